@@ -35,14 +35,14 @@ enum NameChange {
 }
 
 /// The effect of a power cut on one pending change.
-enum Fate {
+enum CrashOutcome {
     Lost,
     /// Applied in part. A change that cannot be torn is applied in full.
     Torn,
     Applied,
 }
 
-impl Fate {
+impl CrashOutcome {
     fn random(rng: &mut fastrand::Rng) -> Self {
         match rng.u8(0..3) {
             0 => Self::Lost,
@@ -67,18 +67,19 @@ struct State {
     /// The inode of each name, as a lookup sees it.
     names: BTreeMap<PathBuf, u64>,
     /// The names that survive a crash.
-    durable: BTreeMap<PathBuf, u64>,
-    pending: Vec<NameChange>,
+    durable_names: BTreeMap<PathBuf, u64>,
+    /// The changes to `names` that have not reached `durable_names` yet, oldest first.
+    pending_names: Vec<NameChange>,
     /// The number of syncs so far.
     syncs: u64,
     /// The number of the sync at which the power is cut.
     cut_at: Option<u64>,
     /// The power is off, so every operation fails.
-    off: bool,
-    /// Syncs fail.
-    failing: bool,
+    is_off: bool,
+    /// Every sync fails, although the power is on.
+    fails_syncs: bool,
     /// Writes fail with `StorageFull`.
-    full: bool,
+    is_full: bool,
     /// The start offset of each `uncache` call.
     uncached: Vec<u64>,
     /// The threads that closed unlinked files.
@@ -99,11 +100,11 @@ struct SimFile {
     inode: u64,
 }
 
-fn power_off() -> io::Error {
+fn power_off_error() -> io::Error {
     io::Error::other("the power is off")
 }
 
-fn apply(bytes: &mut Vec<u8>, change: &Change) {
+fn apply_data_change(bytes: &mut Vec<u8>, change: &Change) {
     match change {
         Change::Write { offset, data } => {
             let end = *offset as usize + data.len();
@@ -131,7 +132,7 @@ fn apply_torn(bytes: &mut Vec<u8>, offset: usize, data: &[u8], rng: &mut fastran
     }
 }
 
-fn apply_name(names: &mut BTreeMap<PathBuf, u64>, change: &NameChange) {
+fn apply_name_change(names: &mut BTreeMap<PathBuf, u64>, change: &NameChange) {
     match change {
         NameChange::Create { path, inode } => {
             names.insert(path.clone(), *inode);
@@ -158,7 +159,7 @@ impl NameChange {
 
 impl State {
     fn check_power(&self) -> io::Result<()> {
-        if self.off { Err(power_off()) } else { Ok(()) }
+        if self.is_off { Err(power_off_error()) } else { Ok(()) }
     }
 
     /// Counts a sync and returns whether it takes effect. A scheduled power cut happens either just
@@ -166,14 +167,15 @@ impl State {
     fn begin_sync(&mut self) -> io::Result<bool> {
         self.check_power()?;
         self.syncs += 1;
-        if self.failing {
+        if self.fails_syncs {
             return Err(io::Error::other("the disk failed a sync"));
         }
-        self.off = self.cut_at == Some(self.syncs);
+        self.is_off = self.cut_at == Some(self.syncs);
         // Alternate between the two: a cut at an even-numbered sync comes just after it.
-        Ok(!self.off || self.syncs.is_multiple_of(2))
+        Ok(!self.is_off || self.syncs.is_multiple_of(2))
     }
 
+    /// Fails if the power was cut at this sync, even if the sync has taken effect.
     fn end_sync(&self) -> io::Result<()> {
         self.check_power()
     }
@@ -190,10 +192,12 @@ impl SimDisk {
         self.state.lock().uncached.clone()
     }
 
+    /// Returns the threads that have closed a file after it was unlinked.
     pub fn freed_by(&self) -> Vec<ThreadId> {
         self.state.lock().freed_by.clone()
     }
 
+    /// Returns the number of file and directory syncs attempted while the power was on.
     pub fn syncs(&self) -> u64 {
         self.state.lock().syncs
     }
@@ -210,7 +214,7 @@ impl SimDisk {
 
     /// Cuts the power immediately.
     pub fn cut(&self) {
-        self.state.lock().off = true;
+        self.state.lock().is_off = true;
     }
 
     /// Simulates a sync of a file whose data is not stored on this disk.
@@ -219,16 +223,17 @@ impl SimDisk {
     }
 
     pub fn is_off(&self) -> bool {
-        self.state.lock().off
+        self.state.lock().is_off
     }
 
+    /// Sets whether syncs fail while the power is on.
     pub fn fail_syncs(&self, failing: bool) {
-        self.state.lock().failing = failing;
+        self.state.lock().fails_syncs = failing;
     }
 
     /// Sets whether writes fail with `StorageFull`.
     pub fn fill(&self, full: bool) {
-        self.state.lock().full = full;
+        self.state.lock().is_full = full;
     }
 
     pub fn exists(&self, path: &Path) -> bool {
@@ -245,30 +250,30 @@ impl SimDisk {
         let state = &mut *state;
         for inode in state.inodes.values_mut() {
             for change in std::mem::take(&mut inode.pending) {
-                match (Fate::random(rng), change) {
-                    (Fate::Lost, _) => {}
-                    (Fate::Torn, Change::Write { offset, data }) => {
+                match (CrashOutcome::random(rng), change) {
+                    (CrashOutcome::Lost, _) => {}
+                    (CrashOutcome::Torn, Change::Write { offset, data }) => {
                         apply_torn(&mut inode.durable, offset as usize, &data, rng);
                     }
-                    (_, change) => apply(&mut inode.durable, &change),
+                    (_, change) => apply_data_change(&mut inode.durable, &change),
                 }
             }
             inode.bytes.clone_from(&inode.durable);
         }
 
-        for change in std::mem::take(&mut state.pending) {
-            match (Fate::random(rng), &change) {
-                (Fate::Lost, _) => {}
+        for change in std::mem::take(&mut state.pending_names) {
+            match (CrashOutcome::random(rng), &change) {
+                (CrashOutcome::Lost, _) => {}
                 // A torn rename leaves both names.
-                (Fate::Torn, NameChange::Rename { to, inode, .. }) => {
-                    state.durable.insert(to.clone(), *inode);
+                (CrashOutcome::Torn, NameChange::Rename { to, inode, .. }) => {
+                    state.durable_names.insert(to.clone(), *inode);
                 }
-                _ => apply_name(&mut state.durable, &change),
+                _ => apply_name_change(&mut state.durable_names, &change),
             }
         }
 
-        state.names.clone_from(&state.durable);
-        state.off = false;
+        state.names.clone_from(&state.durable_names);
+        state.is_off = false;
         state.cut_at = None;
     }
 }
@@ -284,7 +289,7 @@ impl Disk for SimDisk {
                 let inode = state.inodes.len() as u64;
                 state.inodes.insert(inode, Inode::default());
                 state.names.insert(path.to_owned(), inode);
-                state.pending.push(NameChange::Create { path: path.to_owned(), inode });
+                state.pending_names.push(NameChange::Create { path: path.to_owned(), inode });
                 inode
             }
             (None, _) => return Err(io::ErrorKind::NotFound.into()),
@@ -301,8 +306,8 @@ impl Disk for SimDisk {
 
         let inode = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
         let change = NameChange::Rename { from: from.to_owned(), to: to.to_owned(), inode };
-        apply_name(&mut state.names, &change);
-        state.pending.push(change);
+        apply_name_change(&mut state.names, &change);
+        state.pending_names.push(change);
         Ok(())
     }
 
@@ -310,7 +315,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.check_power()?;
         state.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
-        state.pending.push(NameChange::Remove(path.to_owned()));
+        state.pending_names.push(NameChange::Remove(path.to_owned()));
         Ok(())
     }
 
@@ -321,12 +326,12 @@ impl Disk for SimDisk {
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.begin_sync()? {
-            let pending = std::mem::take(&mut state.pending);
+            let pending = std::mem::take(&mut state.pending_names);
             let (synced, later): (Vec<_>, Vec<_>) =
                 pending.into_iter().partition(|change| change.touches(path));
-            state.pending = later;
+            state.pending_names = later;
             for change in &synced {
-                apply_name(&mut state.durable, change);
+                apply_name_change(&mut state.durable_names, change);
             }
         }
         state.end_sync()
@@ -351,11 +356,12 @@ impl Disk for SimDisk {
 }
 
 impl SimFile {
+    /// Makes `change` visible to reads, and keeps it pending until the next sync.
     fn change(&self, change: Change) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         state.check_power()?;
         let inode = state.inodes.get_mut(&self.inode).ok_or(io::ErrorKind::NotFound)?;
-        apply(&mut inode.bytes, &change);
+        apply_data_change(&mut inode.bytes, &change);
         inode.pending.push(change);
         Ok(())
     }
@@ -382,8 +388,9 @@ impl DiskFile for SimFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        // Wait while a test stalls writes.
         drop(self.disk.stall_writes());
-        if self.disk.state.lock().full {
+        if self.disk.state.lock().is_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.change(Change::Write { offset, data: data.to_vec() })
@@ -411,6 +418,7 @@ impl DiskFile for SimFile {
 
     fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
         let len = self.stat()?.len;
+        // The disk does not track holes, so the only one is at the end of the file.
         Ok((offset < len).then_some(if region == Region::Hole { len } else { offset }))
     }
 
@@ -426,8 +434,9 @@ impl DiskFile for SimFile {
             if takes_effect.as_ref().is_ok_and(|takes_effect| *takes_effect) {
                 inode.durable.clone_from(&inode.bytes);
                 inode.pending.clear();
-            } else if takes_effect.is_err() && !state.off {
-                // A failed sync discards the dirty pages and marks them clean.
+            } else if takes_effect.is_err() && !state.is_off {
+                // After a failed sync the kernel marks the dirty pages clean. Reads still see
+                // them, but they are lost in a crash.
                 state.inodes.entry(self.inode).or_default().pending.clear();
             }
         }

@@ -1,7 +1,12 @@
 //! Measures the disk space that the local store uses.
 //!
-//! Counting it means visiting every segment file. The store therefore counts once, and from then on
-//! keeps a running total (see `used_bytes`).
+//! The store keeps its blocks in *segment* files of two kinds: *packs* of small blocks, and *flat*
+//! segments, which hold file data and are spread over subdirectories called *shards*.
+//!
+//! Measuring the space means visiting every segment file. The store therefore counts once, and from
+//! then on keeps a running total (see `used_bytes`).
+
+use std::path::Path;
 
 use super::disk::OpenMode;
 use super::error::{Result, StoreError};
@@ -11,7 +16,7 @@ use crate::types::SegmentId;
 
 impl LocalStore {
     /// Returns used and available space. The first call stats every segment file; later calls only
-    /// query the underlying filesystem.
+    /// query the underlying filesystem. The available space excludes a reserve for the metadata.
     ///
     /// # Errors
     /// `Io`.
@@ -68,22 +73,32 @@ impl LocalStore {
         &self,
         visit: &mut dyn FnMut(SegmentId) -> Result<()>,
     ) -> Result<()> {
-        let list =
-            |dir: &std::path::Path| self.disk.list(dir).map_err(|error| StoreError::io(dir, error));
-        let shards = list(&self.layout.segments())?;
-        let flat_folders = shards.iter().map(|shard| (self.layout.segments().join(shard), "seg"));
-        for (folder, extension) in std::iter::once((self.layout.packs(), "car")).chain(flat_folders)
-        {
-            for name in list(&folder)? {
-                // Skip files that are not named like a segment, or that are in the wrong shard.
-                if let Some(id) = layout::parse_segment_name(&name, extension)
-                    && self.layout.file(id) == folder.join(&name)
-                {
-                    visit(id)?;
-                }
+        let segments = self.layout.segments();
+        let shards = self.disk.list(&segments).map_err(|error| StoreError::io(&segments, error))?;
+
+        self.for_each_segment_in(&self.layout.packs(), "car", visit)?;
+        for shard in &shards {
+            self.for_each_segment_in(&segments.join(shard), "seg", visit)?;
+        }
+        Ok(())
+    }
+
+    /// Visits the segment files in `folder` whose names have `extension`.
+    fn for_each_segment_in(
+        &self,
+        folder: &Path,
+        extension: &str,
+        visit: &mut dyn FnMut(SegmentId) -> Result<()>,
+    ) -> Result<()> {
+        let names = self.disk.list(folder).map_err(|error| StoreError::io(folder, error))?;
+        for name in names {
+            // Skip files that are not named like a segment, or that are in the wrong shard.
+            if let Some(id) = layout::parse_segment_name(&name, extension)
+                && self.layout.file(id) == folder.join(&name)
+            {
+                visit(id)?;
             }
         }
-
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The running total of the space that the segment files take.
+//! The running total of the disk space that the local store's block files take.
 //!
 //! Writes add to the total and garbage collection subtracts from it, so the files need to be
 //! counted only rarely. A cache reserves space here before it stores a block, so that concurrent
@@ -12,7 +12,8 @@ use super::error::Result;
 struct State {
     /// The bytes in use, or `None` until the first count.
     total: Option<u64>,
-    /// The wrapping sum of all additions, from which a count learns what was written meanwhile.
+    /// The wrapping sum of all additions. [`UsedBytes::recount`] compares it before and after a
+    /// count, to find how much was written during the count.
     added: u64,
     /// The sum of the live [`Reservation`]s.
     reserved: u64,
@@ -45,7 +46,8 @@ impl UsedBytes {
         self.state.lock().total
     }
 
-    /// Replaces the total with the result of `count`, and the writes that it may have missed.
+    /// Replaces the total with the result of `count`, plus the bytes added while it ran, which it
+    /// may have missed. Returns the new total.
     pub fn recount(&self, count: impl FnOnce() -> Result<u64>) -> Result<u64> {
         let added_before = self.state.lock().added;
         let counted = count()?;

@@ -10,11 +10,11 @@ use super::local::{LocalStore, VerifyProblem};
 use crate::types::Cid;
 
 /// Index entries checked between progress reports.
-const PAGE_ROWS: usize = 1024;
+const BATCH_BLOCKS: usize = 1024;
 
 impl LocalStore {
-    /// Checks every indexed block. With `deep`, each is read and hashed. Otherwise, its segment
-    /// file only has to exist and be long enough.
+    /// Checks every indexed block. With `deep`, each is read and hashed. Otherwise, the segment
+    /// file that stores it only has to exist and be long enough.
     ///
     /// `report` receives each block that fails. After each batch of blocks, `progress(blocks,
     /// bytes)` receives the number of blocks checked so far and their total size.
@@ -31,15 +31,17 @@ impl LocalStore {
         let mut checked_bytes = 0;
         let mut last_checked = None;
         loop {
-            let mut page = self.index.page(last_checked.as_ref(), PAGE_ROWS)?;
-            let Some((last, _)) = page.last() else { return Ok(()) };
+            let mut batch = self.index.page(last_checked.as_ref(), BATCH_BLOCKS)?;
+            let Some((last, _)) = batch.last() else { return Ok(()) };
             last_checked = Some(*last);
 
             // Read in disk order instead of hash order.
-            page.sort_by_key(|(_, location)| (location.segment, location.offset));
-            for (cid, location) in page {
+            batch.sort_by_key(|(_, location)| (location.segment, location.offset));
+            for (cid, location) in batch {
+                // Keep garbage collection from freeing the block while it is checked.
                 let _gate = self.gate.read();
-                let result = match self.files.holds(&location) {
+                let is_on_disk = self.files.holds(&location);
+                let result = match is_on_disk {
                     Ok(true) if deep => self.rehash(&cid, location).map(drop),
                     Ok(true) => Ok(()),
                     Ok(false) => Err(StoreError::SegmentMissing { cid, segment: location.segment }),

@@ -115,16 +115,17 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
     // A plain level applies only to Cairn; libraries log warnings and errors.
     let is_level = filter.parse::<tracing::Level>().is_ok();
     // `fuser::reply` logs an error when the kernel rejects a reply because the caller was killed,
-    // which is harmless. A closed connection is reported by its owner.
-    let full = if is_level {
+    // which is harmless. A closed connection is reported by the code that uses the connection.
+    let directives = if is_level {
         format!("warn,fuser=error,fuser::reply=off,russh_sftp=error,cairnfs={filter}")
     } else {
         filter.clone()
     };
 
-    let filter = EnvFilter::try_new(format!("{full},{CAPPED_LIBRARIES}")).map_err(|error| {
-        format!("log level `{filter}`: {error}; use error, warn, info, debug or trace")
-    })?;
+    let filter =
+        EnvFilter::try_new(format!("{directives},{CAPPED_LIBRARIES}")).map_err(|error| {
+            format!("log level `{filter}`: {error}; use error, warn, info, debug or trace")
+        })?;
     let (writer, colour) = match target {
         LogTarget::Stderr => (BoxMakeWriter::new(std::io::stderr), std::io::stderr().is_terminal()),
         LogTarget::File(path) => {

@@ -3,6 +3,11 @@
 //! The `metrics!` table declares each metric once, with its field, name and help text. Code updates
 //! a metric without labels through its public field of [`metrics()`]. A metric with labels has a
 //! method on [`Metrics`] instead, which keeps the label types private.
+//!
+//! The help texts use terms from `src/docs/guide/glossary.md`. In short, a *backend* is a disk,
+//! server or bucket that holds copies, and a *pin* is a file's content with the copies that it must
+//! have. A *leaf* is a block of file data, and a *pack* stores many blocks together. A *checkpoint*
+//! is the metadata at one moment, stored as a *base* and later *deltas*.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
@@ -58,6 +63,7 @@ struct AlarmLabel {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct HookRun {
+    /// How the alarm was delivered: `command`, `webhook` or `email`.
     by: &'static str,
     outcome: &'static str,
 }
@@ -87,6 +93,7 @@ struct CacheWait {
 /// A family of histograms of durations.
 type Durations<L> = Family<L, Histogram, fn() -> Histogram>;
 
+/// Creates a histogram of durations in seconds.
 fn histogram() -> Histogram {
     // 10 microseconds to 42 seconds.
     Histogram::new(exponential_buckets(0.000_01, 4.0, 12))
@@ -238,10 +245,10 @@ metrics! {
         "cairn_replication_ahead_blocks", "Blocks requested by prefetching";
     replication_read_bytes: Family<BackendName, Counter> = Family::default(),
         "cairn_replication_read_bytes", "Bytes of verified blocks read, by backend";
-    replication_whole_time: Family<BackendName, Gauge> = Family::default(),
+    replication_restorable_time: Family<BackendName, Gauge> = Family::default(),
         "cairn_replication_whole_timestamp_seconds",
         "Unix time of the last state that a backend restores in full, or 0 if it has none";
-    replication_waiting_files: Family<BackendName, Gauge> = Family::default(),
+    replication_missing_files: Family<BackendName, Gauge> = Family::default(),
         "cairn_replication_lacking_files", "Present files of which a backend has no copy";
     pub replication_hedges_sent: Counter = Counter::default(),
         "cairn_replication_hedges", "Hedged reads sent because the first backend was slow";
@@ -311,7 +318,7 @@ impl Metrics {
         self.daemon_workers.get_or_create(&WorkerState { worker, state }).set(count.into());
     }
 
-    /// Sets the bytes that the cache cannot evict yet. `waits_for` is the released label value:
+    /// Sets the bytes that the cache cannot evict yet. `waits_for` is the reason:
     /// `copies` (awaiting replication) or `proof` (awaiting verification).
     pub fn cache_dirty(&self, waits_for: &'static str, bytes: i64) {
         self.store_cache_dirty_bytes.get_or_create(&CacheWait { waits_for }).set(bytes);
@@ -322,7 +329,8 @@ impl Metrics {
         self.replication_alarms.get_or_create(&AlarmLabel { alarm }).inc();
     }
 
-    /// Counts a run of a hook; `outcome` is `ok`, `failed` or `timeout`.
+    /// Counts a run of an alarm hook. `by` is `command`, `webhook` or `email`, and `outcome` is
+    /// `ok`, `failed` or `timeout`.
     pub fn hook_run(&self, by: &'static str, outcome: &'static str) {
         self.daemon_hooks.get_or_create(&HookRun { by, outcome }).inc();
     }
@@ -338,17 +346,24 @@ impl Metrics {
         self.replication_read_bytes.get_or_create(&name).inc_by(bytes);
     }
 
-    /// Removes the gauges of [`Self::backend_coverage`], so that those of removed backends end.
+    /// Removes the gauges of [`Self::backend_coverage`], so that a backend that has been removed
+    /// is no longer reported.
     pub(crate) fn clear_backend_coverage(&self) {
-        self.replication_whole_time.clear();
-        self.replication_waiting_files.clear();
+        self.replication_restorable_time.clear();
+        self.replication_missing_files.clear();
     }
 
-    /// Sets the time of a backend's last whole state, and the number of files that it lacks.
-    pub(crate) fn backend_coverage(&self, backend: &str, whole_time_s: i64, lacking_files: i64) {
+    /// Sets the Unix time of the newest state that a backend can restore in full, and the number of
+    /// current files of which it has no copy.
+    pub(crate) fn backend_coverage(
+        &self,
+        backend: &str,
+        restorable_time_s: i64,
+        missing_files: i64,
+    ) {
         let name = BackendName { backend: backend.to_owned() };
-        self.replication_whole_time.get_or_create(&name).set(whole_time_s);
-        self.replication_waiting_files.get_or_create(&name).set(lacking_files);
+        self.replication_restorable_time.get_or_create(&name).set(restorable_time_s);
+        self.replication_missing_files.get_or_create(&name).set(missing_files);
     }
 
     /// Counts block bytes downloaded from a backend.

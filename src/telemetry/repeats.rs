@@ -1,7 +1,8 @@
 //! Collapses repeated warnings and errors of a short-lived command into one line and a count.
 //!
 //! A dead backend fails once per block. Two events are repeats if they come from the same log
-//! statement and concern the same backend; a statement's first few different texts are all shown.
+//! statement and concern the same backend. Of each such group, the first few events with distinct
+//! texts are shown, and the rest are only counted.
 
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -36,6 +37,7 @@ struct Fields {
 impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let value = format!("{value:?}");
+        // Leave out long words, so that events which differ only in an identifier compare equal.
         self.text.extend(value.split(' ').filter(|word| word.len() < IDENTIFIER_LEN));
         match field.name() {
             "message" => self.message = value,
@@ -76,19 +78,21 @@ impl Groups {
         is_new
     }
 
+    /// Returns a line for each group with hidden events, and resets their counts.
     fn take_summaries(&mut self) -> Vec<String> {
-        let groups = self.0.iter_mut().filter(|(_, group)| group.hidden > 0);
-        let mut lines: Vec<String> = groups
-            .map(|((_, backend), group)| {
-                let count = counted(std::mem::take(&mut group.hidden), "more time", "more times");
-                let subject = if backend.is_empty() {
-                    String::new()
-                } else {
-                    format!("backend \"{backend}\": ")
-                };
-                format!("{subject}{} ({count}; --log-level warn shows each)", group.message)
-            })
-            .collect();
+        let mut lines = Vec::new();
+        for ((_, backend), group) in &mut self.0 {
+            if group.hidden == 0 {
+                continue;
+            }
+
+            let count = counted(std::mem::take(&mut group.hidden), "more time", "more times");
+            let subject =
+                if backend.is_empty() { String::new() } else { format!("backend \"{backend}\": ") };
+            let message = &group.message;
+            lines.push(format!("{subject}{message} ({count}; --log-level warn shows each)"));
+        }
+
         lines.sort();
         lines
     }

@@ -113,6 +113,7 @@ impl Acl {
             a.tag < b.tag || (a.tag == b.tag && matches!(a.tag, USER | GROUP) && a.id < b.id)
         });
         let has_named_entries = count(USER) + count(GROUP) > 0;
+        // Each tag is a single bit, so a known tag is a power of two within `known_tags`.
         let is_well_formed = |entry: &Entry| {
             entry.tag.is_power_of_two()
                 && entry.tag & known_tags != 0
@@ -230,11 +231,17 @@ impl Acl {
     }
 }
 
-/// Returns `mode` with only those permissions for the group and for others that every user has. It
-/// is safe for a copy that lacks the group or the encoded `access` ACL of its original.
+/// Reduces the group's and others' permissions in `mode` to those that every user has under
+/// `access`, an encoded ACL, or under `mode` itself if there is none. An invalid ACL leaves none.
+///
+/// Use the result for a copy of a file that cannot keep the original's group or ACL, so that the
+/// copy grants nobody more than the original did.
 pub(crate) fn common_mode(mode: u32, access: Option<&[u8]>) -> u32 {
-    let list = access.map_or_else(|| Some(Acl::of_mode(mode)), Acl::parse);
-    let is_common = |bit: &u32| list.as_ref().is_some_and(|list| list.allows_anyone(*bit));
+    let acl = match access {
+        Some(encoded) => Acl::parse(encoded),
+        None => Some(Acl::of_mode(mode)),
+    };
+    let is_common = |bit: &u32| acl.as_ref().is_some_and(|acl| acl.allows_anyone(*bit));
     let common: u32 = [READ, WRITE, EXECUTE].into_iter().map(u32::from).filter(is_common).sum();
     // Keep the owner's and the special bits, and limit the group's and the others' to `common`.
     mode & (!0o077 | common << 3 | common)

@@ -1,4 +1,7 @@
-//! The fast checksums that protect a large block on the local disk. See
+//! The fast checksums that protect a large block on the local disk.
+//!
+//! A block is identified by its cryptographic hash (its CID), which is costly to check on every
+//! read. The local store therefore keeps a CRC of each large block, and checks that instead. See
 //! `src/docs/design/writes.md`.
 
 use std::ops::Range;
@@ -22,7 +25,7 @@ static CRC_64_NVME: LazyLock<CrcParams> = LazyLock::new(|| {
 pub struct Checksum(pub u64);
 
 impl Checksum {
-    /// Up to this size, a block is hashed on first use and then cached in memory.
+    /// A block of up to this size has no checksum. It is hashed whenever it is read from the disk.
     const MAX_HASHED_BYTES: usize = 64 << 10;
 
     /// The checksum of no bytes.
@@ -34,7 +37,8 @@ impl Checksum {
 
     /// Returns the checksum of the bytes that this one covers, followed by `data`.
     fn extended(self, data: &[u8]) -> Self {
-        // The value of this CRC is its state with all bits inverted.
+        // Resume from this checksum. The internal state of the CRC is its value with all bits
+        // inverted.
         let params = CrcParams { init_algorithm: !self.0, ..*CRC_64_NVME };
         // `checksum_with_params` is used because it is compiled inside the library. Its other entry
         // points are compiled into this crate, where a release build with many codegen units fails
@@ -51,8 +55,8 @@ impl Checksum {
 /// Checksums with which a part of a block can be verified without the rest.
 ///
 /// They are the [`Checksum`]s of the block's first 64 KiB, of its first 128 KiB, and so on up to
-/// the whole block. A CRC can be resumed from its value, so two neighbours verify the range between
-/// them, and all of them cost one pass.
+/// the whole block. A CRC can be resumed from its value, so a range is intact if resuming from the
+/// checksum before it yields the checksum after it. All of them are computed in one pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeChecksums {
     /// Never empty.
@@ -71,6 +75,7 @@ impl RangeChecksums {
             prefixes.push(prefix);
         }
 
+        // An empty block has no ranges, but still needs a checksum of the whole.
         if prefixes.is_empty() {
             prefixes.push(prefix);
         }

@@ -1,5 +1,8 @@
-//! Content identifiers (multiformats table; CID spec v1). Cairn writes sha2-256, and also verifies
-//! the functions in `hash`.
+//! Content identifiers (CIDs): creation, encoding and verification.
+//!
+//! A CID names a block by a *codec*, which says how to interpret its bytes, and by their hash. The
+//! codes come from the multiformats table. Cairn writes sha2-256, and can also verify the hash
+//! functions in the `hash` module.
 
 pub use ::cid::Cid;
 use multihash::Multihash;
@@ -16,8 +19,8 @@ pub const SHA2_256: u64 = 0x12;
 pub const IDENTITY: u64 = 0x00;
 
 /// The length of a binary `CIDv1` with a 32-byte digest, and the number of its base32 digits.
-const USUAL_CID_BYTES: usize = 36;
-const USUAL_CID_DIGITS: usize = 58;
+const COMMON_CID_BYTES: usize = 36;
+const COMMON_CID_DIGITS: usize = 58;
 
 /// Returns the sha2-256 digest of `data`.
 #[must_use]
@@ -103,12 +106,12 @@ pub fn text(cid: &Cid) -> String {
 /// Like `str::parse`, but does not allocate for the common 59-character form.
 #[must_use]
 pub fn parse(text: &str) -> Option<Cid> {
-    let usual = text
+    let common_form = text
         .strip_prefix('b')
-        .and_then(|rest| <[u8; USUAL_CID_DIGITS]>::try_from(rest.as_bytes()).ok());
-    let Some(mut digits) = usual else { return text.parse().ok() };
+        .and_then(|rest| <[u8; COMMON_CID_DIGITS]>::try_from(rest.as_bytes()).ok());
+    let Some(mut digits) = common_form else { return text.parse().ok() };
     digits.make_ascii_uppercase();
-    let mut bytes = [0; USUAL_CID_BYTES];
+    let mut bytes = [0; COMMON_CID_BYTES];
     data_encoding::BASE32_NOPAD.decode_mut(&digits, &mut bytes).ok()?;
     Cid::try_from(&bytes[..]).ok()
 }
@@ -134,6 +137,7 @@ pub(crate) fn verify_all(blocks: &[(&Cid, &[u8])]) -> Vec<bool> {
     let messages: Vec<&[u8]> =
         blocks.iter().filter(|(cid, _)| is_sha256(cid)).map(|(_, data)| *data).collect();
     let mut digests = super::sha256::digests(&messages).into_iter();
+    // `digests` has one entry for each sha2-256 block, in the order of `blocks`.
     let matches = |(cid, data): &(&Cid, &[u8])| {
         if is_sha256(cid) {
             digests.next().is_some_and(|digest| cid.hash().digest() == digest)
@@ -163,7 +167,8 @@ pub(crate) fn is_equivalent(a: &Cid, b: &Cid) -> bool {
     a.codec() == b.codec() && a.hash() == b.hash()
 }
 
-/// Returns the CIDs under which the bytes of a block may be stored, the likeliest first.
+/// Returns the CIDs under which the bytes of a block may be stored, the likeliest first. They all
+/// have the hash of `id`, and differ only in codec and version.
 pub(crate) fn stored_forms(id: &Cid) -> Vec<Cid> {
     let node = Cid::new_v1(DAG_PB, *id.hash());
     let forms = match id.codec() {

@@ -1,4 +1,8 @@
 //! The identifiers of volumes, checkpoint writers, backends and the local store's segments.
+//!
+//! A *volume* is one Cairn filesystem, and a *backend* is a disk, server or bucket that holds
+//! copies of it. A *checkpoint* is a saved state of its metadata. A *segment* is a file in which
+//! the local store keeps blocks.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +23,9 @@ impl VolumeId {
         Self(Uuid::new_v4())
     }
 
-    /// Returns whether this is the all-zero id, under which a backup target marks its backend.
+    /// Returns whether this is the all-zero id, which no real volume has. A backend that stores
+    /// backups has a marker object under this id, so that a volume's garbage collection refuses to
+    /// run there.
     pub(crate) fn is_nil(self) -> bool {
         self.0.is_nil()
     }
@@ -52,8 +58,12 @@ impl WriterId {
         Self(Uuid::new_v4())
     }
 
-    /// Returns the id of this writer's journal stream: the same UUID with version 8. A stream's id
-    /// maps to itself.
+    /// Returns the id of this writer's *journal stream*, the sequence of small changes that it
+    /// stores between checkpoints.
+    ///
+    /// A checkpoint's manifest lists writers and streams in one map, so their ids must differ. A
+    /// writer's id is a version 4 UUID, and its stream's id is the same UUID with version 8
+    /// (custom). Calling this on a stream's id returns it unchanged.
     pub(crate) fn stream(self) -> Self {
         Self(
             uuid::Builder::from_bytes(self.0.into_bytes())
@@ -88,6 +98,7 @@ pub struct InvalidBackendId(pub String);
 
 impl BackendId {
     const MAX_LEN: usize = 64;
+
     /// Returns the id of the local store, which is the same in every volume.
     #[must_use]
     pub fn local() -> Self {
@@ -154,7 +165,7 @@ impl fmt::Display for BackendId {
     }
 }
 
-/// Identifies a segment file (flat or pack) in the local store. Ids are never reused.
+/// Identifies a segment file in the local store. Ids are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SegmentId(pub u64);

@@ -2,16 +2,16 @@
 //!
 //! An inode number has two parts. The low 44 bits identify an inode within a tree. The high bits
 //! identify the tree: zero for the live tree, or else a snapshot or a restore point (an automatic,
-//! expiring snapshot). Restore points have the top bit set, and each one that is being shown
-//! occupies a numbered *slot*.
+//! expiring snapshot). Restore points have the top bit set. Their inodes are not stored: while a
+//! restore point is shown, it is assigned a range of inode numbers, called a *slot*.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Low bits of an inode number used by the live tree; the rest identify a snapshot. Each recovery
-/// skips 2^32 numbers, so this allows 4,096 successive recoveries and 500,000 snapshots.
-const SNAPSHOT_BITS: u32 = 44;
+/// The number of low bits that identify an inode within its tree. Each recovery skips 2^32 numbers,
+/// so this allows 4,096 successive recoveries, and leaves high bits for 500,000 snapshots.
+const TREE_SHIFT: u32 = 44;
 
 /// An inode number. Persistent, and never reused within a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,19 +22,22 @@ impl Ino {
     /// The root directory, as FUSE numbers it.
     pub const ROOT: Self = Self(1);
     /// The directory that contains the snapshots.
-    pub const SNAPSHOTS: Self = Self(1 << SNAPSHOT_BITS);
-    /// The directory that shows the restore points. No inode from here on is stored.
+    pub const SNAPSHOTS: Self = Self(1 << TREE_SHIFT);
+    /// The directory that shows the restore points. No inode with this or a higher number is
+    /// stored.
     pub(crate) const RESTORE_POINTS: Self = Self(1 << 63);
-    /// The directory that shows the same points under their times, for Samba.
+    /// The directory that shows the restore points again, named by their times, for Samba.
     pub(crate) const POINTS_BY_TIME: Self = Self(Self::RESTORE_POINTS.0 + 1);
-    /// The number of ranges after [`Ino::RESTORE_POINTS`], each of which can show one point.
-    pub(crate) const POINT_SLOTS: u64 = (Self::RESTORE_POINTS.0 >> SNAPSHOT_BITS) - 2;
+    /// The number of slots, and so of restore points that can be shown at once.
+    pub(crate) const POINT_SLOTS: u64 = (Self::RESTORE_POINTS.0 >> TREE_SHIFT) - 2;
 
     /// Returns the number of this inode in the restore point that is shown in `slot`.
     pub(crate) const fn in_point(self, slot: u64) -> Self {
+        // The first range holds the two directories above, so the slots start at the second.
         Self(Self::RESTORE_POINTS.0 | self.in_snapshot(slot + 1).0)
     }
 
+    /// Returns whether the inode belongs to a restore point, or is a directory that lists them.
     pub(crate) const fn is_in_restore_points(self) -> bool {
         self.0 >= Self::RESTORE_POINTS.0
     }
@@ -44,20 +47,20 @@ impl Ino {
         matches!(self, Self::RESTORE_POINTS | Self::POINTS_BY_TIME)
     }
 
-    /// The inverse of [`Ino::in_point`].
+    /// Returns the slot of the restore point that this inode belongs to, if any.
     pub(crate) fn point_slot(self) -> Option<u64> {
-        (self.0.checked_sub(Self::RESTORE_POINTS.0)? >> SNAPSHOT_BITS).checked_sub(1)
+        (self.0.checked_sub(Self::RESTORE_POINTS.0)? >> TREE_SHIFT).checked_sub(1)
     }
 
     /// Returns the number of this inode within `snapshot`. Snapshot numbers are defined in
     /// `metadata::namespace`.
     #[must_use]
     pub const fn in_snapshot(self, snapshot: u64) -> Self {
-        Self((snapshot << SNAPSHOT_BITS) | (self.0 & (Self::SNAPSHOTS.0 - 1)))
+        Self((snapshot << TREE_SHIFT) | (self.0 & (Self::SNAPSHOTS.0 - 1)))
     }
 
-    /// Returns whether the inode is immutable: it belongs to a snapshot or is the snapshots
-    /// directory.
+    /// Returns whether the inode is immutable: it belongs to a snapshot or a restore point, or is a
+    /// directory that lists them.
     #[must_use]
     pub const fn is_frozen(self) -> bool {
         self.0 >= Self::SNAPSHOTS.0
@@ -66,7 +69,7 @@ impl Ino {
     /// Returns whether both inodes belong to the same snapshot, or both to the live tree.
     #[must_use]
     pub const fn is_same_snapshot(self, other: Self) -> bool {
-        self.0 >> SNAPSHOT_BITS == other.0 >> SNAPSHOT_BITS
+        self.0 >> TREE_SHIFT == other.0 >> TREE_SHIFT
     }
 }
 

@@ -1,6 +1,15 @@
 //! Macros that declare forwarding methods, components and enums with names.
 
 /// Defines public methods that call the methods of the same names on a field.
+///
+/// ```text
+/// forward! {
+///     Owner => inner;
+///     fn len(&self) -> usize;
+/// }
+/// ```
+///
+/// This defines `Owner::len`, which returns `self.inner.len()`.
 macro_rules! forward {
     ($owner:ty => $field:ident $(.$inner:ident)?;) => {};
     (
@@ -20,8 +29,19 @@ macro_rules! forward {
     };
 }
 
-/// Defines a shared struct and its constructor `new`, which takes the arguments in parentheses.
-/// Each field shows whether it is the component's own state or comes from another.
+/// Defines a struct, and a constructor `new` that returns it in an `Arc`.
+///
+/// The parentheses list the parameters of `new`, and each field is followed by its initial value.
+/// The declaration thus shows which fields are the struct's own state, and which are passed in.
+///
+/// ```text
+/// component! {
+///     struct Counter(db: &Arc<Database>) {
+///         db: Arc<Database> = Arc::clone(db),
+///         count: AtomicU64 = AtomicU64::new(0),
+///     }
+/// }
+/// ```
 macro_rules! component {
     (
         $(#[$attribute:meta])*
@@ -44,6 +64,16 @@ macro_rules! component {
 
 /// Defines an enum with a name for each variant, which `as_str` returns. An optional constant lists
 /// the variants in order.
+///
+/// ```text
+/// named_enum! {
+///     enum Role {
+///         Leader = "leader",
+///         Follower = "follower",
+///     }
+///     const ALL: [Self; 2];
+/// }
+/// ```
 macro_rules! named_enum {
     (
         $(#[$($attribute:tt)*])*

@@ -34,7 +34,8 @@ impl Pin {
 
 static PINS: RwLock<Vec<Pin>> = RwLock::new(Vec::new());
 
-/// Returns a path that leads to the open directory for as long as this process runs.
+/// Returns a path that leads to the open directory for as long as this process runs. `name` is the
+/// path to show in messages. A directory that is already pinned keeps its first descriptor.
 pub(crate) fn pin_directory(descriptor: OwnedFd, identity: DirectoryId, name: &Path) -> PathBuf {
     let mut pins = PINS.write();
     if let Some(pinned) = pins.iter().find(|pin| pin.identity == identity) {
@@ -46,13 +47,15 @@ pub(crate) fn pin_directory(descriptor: OwnedFd, identity: DirectoryId, name: &P
     path
 }
 
-/// Returns the form of `path` that the user and other processes know.
+/// Returns the form of `path` that the user and other processes know: a leading `/proc/self/fd/N`
+/// of a pinned directory is replaced by its original path.
 pub(crate) fn named_path(path: &Path) -> PathBuf {
-    let named = PINS.read().iter().find_map(|pin| {
-        let below = path.strip_prefix(pin.path()).ok()?;
-        Some(pin.name.iter().chain(below).collect())
-    });
-    named.unwrap_or_else(|| path.to_owned())
+    for pin in PINS.read().iter() {
+        if let Ok(relative) = path.strip_prefix(pin.path()) {
+            return pin.name.iter().chain(relative).collect();
+        }
+    }
+    path.to_owned()
 }
 
 /// Like [`named_path`], for the paths in a message of the operating system or of a library.
@@ -65,7 +68,8 @@ pub(super) fn with_named_paths(text: String) -> String {
     let mut named = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
-        let path = format!("{PREFIX}{}", &part[..part.len() - rest.len()]);
+        let descriptor = &part[..part.len() - rest.len()];
+        let path = format!("{PREFIX}{descriptor}");
         named.push_str(&named_path(Path::new(&path)).to_string_lossy());
         named.push_str(rest);
     }

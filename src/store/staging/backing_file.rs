@@ -4,10 +4,14 @@
 //! They are kept in memory until they *spill* to a staging file. *Sealing* turns that file into an
 //! immutable segment of the store, and *retiring* sets it aside for later removal.
 //!
-//! A sync makes the staging file durable, and the metadata then stores a record whose *pages* name
-//! the file and list its valid pages. After a crash, [`Staging::adopt`] joins the two again. A file
-//! that a record may still refer to is retired instead of removed, and one that has become a
-//! segment is copied before it is changed.
+//! A sync makes the staging file durable, and the metadata then stores a *record* of it. The record
+//! is a list of byte strings, keyed by the index of a *leaf* (a block of file data). The API calls
+//! these entries `pages`. Most are bitmaps of the leaf's *valid* 4 KiB pages, which are those that
+//! replace the base. Reserved indexes hold other entries, such as the header that names the file.
+//!
+//! After a crash, [`Staging::adopt`] rebuilds the staging from the file and its record. A file that
+//! a record may still refer to is retired instead of removed, and one that has become a segment is
+//! copied before it is changed.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -74,6 +78,7 @@ impl Staging {
         Self::adopt_on(system_disk(), dir, ino, sizes, pages, options)
     }
 
+    /// Like [`Staging::adopt`], but on `disk` instead of the real filesystem.
     pub(crate) fn adopt_on(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -83,9 +88,10 @@ impl Staging {
         options: StagingOptions,
     ) -> Result<Self> {
         let StagedSizes { size, base_size, original_size } = sizes;
+        // A small file is inlined in its record, and has no staging file.
         if let Some((_, row)) = pages.iter().find(|(leaf, _)| *leaf == Self::BYTES_LEAF) {
             let mut staging = Self::on(disk, dir, ino, 0, options);
-            if staging.load_inline_row(row) != Some(size) {
+            if staging.load_inlined_file(row) != Some(size) {
                 return Err(StoreError::invalid(
                     dir,
                     "a staged record's length does not match its data",
@@ -105,6 +111,7 @@ impl Staging {
         let mut staging = Self::on(disk, dir, ino, base_size, options);
         staging.recorded = true;
         staging.original_size = original_size.max(base_size);
+        // The indexes from `APPEND_LEAVES` on are reserved. Those below it hold the bitmaps.
         for (leaf, bits) in pages.iter().filter(|(leaf, _)| *leaf < APPEND_LEAVES.start) {
             if !staging.valid.import(*leaf, bits) {
                 return Err(StoreError::invalid(dir, "a staged bitmap does not fit the leaf size"));
@@ -113,13 +120,13 @@ impl Staging {
 
         let path = dir.join(layout::staging_name(ino, id));
         staging.adopt_file(id, path, pages)?;
-        staging.replay(pages)?;
+        staging.replay_appends(pages)?;
         staging.truncate_to_record(size)?;
         Ok(staging)
     }
 
     /// Loads an inlined file into memory and returns its length.
-    fn load_inline_row(&mut self, row: &[u8]) -> Option<u64> {
+    fn load_inlined_file(&mut self, row: &[u8]) -> Option<u64> {
         let (size, bytes) = row.split_first_chunk::<8>()?;
         self.original_size = u64::from_le_bytes(*size);
         self.len = bytes.len() as u64;
@@ -132,7 +139,8 @@ impl Staging {
     /// data and its record durable.
     #[must_use]
     pub fn is_row(&self) -> bool {
-        matches!(&self.body, Body::Memory(bytes) if (1..=self.record.row_limit()).contains(&bytes.len()))
+        let Body::Memory(bytes) = &self.body else { return false };
+        (1..=self.record.inline_limit()).contains(&bytes.len())
     }
 
     /// Adopts the file at `path`, or a copy if the file is sealed or has another link.
@@ -154,26 +162,28 @@ impl Staging {
         self.record.damage = damage;
 
         // A second link means that a crash during the rename has left the segment's name as well.
-        if found_path != segment_path && stat.links < 2 {
+        let is_segment = found_path == segment_path || stat.links >= 2;
+        if !is_segment {
             self.id = id;
+            // Keep new ids above this one, in case the clock was set back.
             layout::note_id(id);
             self.body = Body::File { path: found_path, file };
             return Ok(());
         }
-        self.copy_into_own(file.as_ref())
+        self.switch_to_copy(file.as_ref())
     }
 
     /// Switches to a copy of `from` under a new id, because segments are immutable.
-    fn copy_into_own(&mut self, from: &dyn DiskFile) -> Result<()> {
+    fn switch_to_copy(&mut self, from: &dyn DiskFile) -> Result<()> {
         self.id = layout::new_id(SegmentKind::Flat);
-        let path = self.own_path();
+        let path = self.staging_path();
         let file = create(self.disk.as_ref(), &path)?;
         copy_sparse(from, file.as_ref()).map_err(|error| StoreError::io(&path, error))?;
         self.body = Body::File { path, file };
-        self.record.checksums.filled(self.len);
+        self.record.checksums.reset_for_new_file(self.len);
         self.frozen = FrozenReaders::default();
         self.mark_unsynced();
-        self.named = false;
+        self.dir_synced = false;
         Ok(())
     }
 
@@ -184,7 +194,7 @@ impl Staging {
             && let Body::File { file, .. } = &self.body
         {
             let file = file.clone();
-            self.copy_into_own(file.as_ref())?;
+            self.switch_to_copy(file.as_ref())?;
         }
         self.sealed = false;
         Ok(())
@@ -193,18 +203,19 @@ impl Staging {
     /// Switches to a new file on truncation to zero. The recorded file is left intact, so a crash
     /// recovers the old data and never a mix of old and new.
     pub(super) fn restart_empty(&mut self) -> Result<()> {
-        self.release()?;
+        self.remove_or_retire()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
         self.frozen = FrozenReaders::default();
         self.mark_unsynced();
-        self.named = false;
+        self.dir_synced = false;
         self.sealed = false;
         self.recorded = false;
         Ok(())
     }
 
-    /// Discards what was appended after the record of `size` bytes, and accepts a later truncation.
+    /// Cuts the file back to `size`, the length in its record. A shorter file keeps its length,
+    /// because it was truncated after the record was written.
     fn truncate_to_record(&mut self, size: u64) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let found = file.stat().map_err(|error| StoreError::io(path, error))?.len;
@@ -237,7 +248,7 @@ impl Staging {
         };
 
         let spilled_bytes = bytes.len() as u64;
-        let path = self.own_path();
+        let path = self.staging_path();
         let file = create(self.disk.as_ref(), &path)?;
         let filled = file.set_len(self.len).and_then(|()| file.write_at(0, bytes));
         if let Err(error) = filled {
@@ -254,7 +265,7 @@ impl Staging {
         }
 
         self.body = Body::File { path, file };
-        self.record.checksums.filled(spilled_bytes);
+        self.record.checksums.reset_for_new_file(spilled_bytes);
         Ok(())
     }
 
@@ -267,12 +278,12 @@ impl Staging {
         self.check_poison()?;
         self.spill()?;
         self.sync_bytes()?;
-        if !self.named {
+        if !self.dir_synced {
             // A failure returns early, and leaves the staging poisoned.
             self.poisoned = true;
             self.disk.sync_dir(&self.dir).map_err(|error| StoreError::io(&self.dir, error))?;
             self.poisoned = false;
-            self.named = true;
+            self.dir_synced = true;
             failpoint::reach("store.staging.named");
         }
 
@@ -378,7 +389,7 @@ impl Staging {
         file.set_len(self.len).map_err(io)
     }
 
-    /// Discards a file that is no longer needed, unless it has become a segment.
+    /// Same as [`Staging::discard`], which also leaves a file that has become a segment in place.
     ///
     /// # Errors
     /// `Io`.
@@ -393,11 +404,11 @@ impl Staging {
     /// # Errors
     /// `Io`.
     pub fn discard(self) -> Result<()> {
-        self.release()
+        self.remove_or_retire()
     }
 
     /// Removes or retires the file, unless it has become a segment.
-    pub(super) fn release(&self) -> Result<()> {
+    pub(super) fn remove_or_retire(&self) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         if self.sealed {
             return Ok(());
@@ -464,11 +475,11 @@ impl Staging {
             return Err(error);
         }
 
-        self.record.wrote(offset, data);
+        self.record.note_write(offset, data);
         Ok(())
     }
 
-    fn own_path(&self) -> PathBuf {
+    fn staging_path(&self) -> PathBuf {
         self.dir.join(layout::staging_name(self.ino, self.id))
     }
 }

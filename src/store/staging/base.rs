@@ -1,4 +1,7 @@
 //! Access to the committed content that a staging file overlays.
+//!
+//! A staging file holds only the changed bytes of a file. All other bytes come from its *base*: the
+//! content of the last commit, which is stored as a DAG of blocks.
 
 use std::path::Path;
 
@@ -12,7 +15,8 @@ pub trait BaseReader {
     /// Fails if no replica can supply the data.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<()>;
 
-    /// Returns the offset of the next known data (or hole) at or after `offset`, if any.
+    /// Returns the offset of the next data at or after `offset`, or of the next hole if `hole` is
+    /// set. The default implementation reports no holes.
     ///
     /// # Errors
     /// Fails if the DAG's interior nodes cannot be loaded.

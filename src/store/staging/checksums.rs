@@ -1,12 +1,16 @@
 //! Checksums of a staging file's synced bytes, which detect damage when the file is recovered.
 //!
 //! A staging file holds the uncommitted writes to a user's file. Its *record* in the metadata has a
-//! checksum for each *chunk* of the file, grouped into *pages* under reserved leaf indexes.
+//! checksum for each 64 KiB *chunk* of the file. A record consists of *pages*: byte strings keyed
+//! by the index of a *leaf* (a block of file data). The checksums use reserved indexes.
 //!
 //! A synced file is overwritten in place, so a mismatch after a crash need not be damage. Each set
-//! of checksums therefore has a *generation*, and before the first overwrite the file is tagged
-//! with that number. A mismatch in a file with an older tag is damage, or a write whose tag a power
-//! cut has lost.
+//! of checksums therefore has a *generation*. Before the first overwrite, that number is stored in
+//! the file's *tag*, an extended attribute. Recovery then judges a mismatch by the tag:
+//!
+//! - If the tag is older than the record's generation, the mismatch is reported as damage. It could
+//!   also be an overwrite whose tag was lost in a power cut.
+//! - Otherwise, or if there is no tag, the file may have been overwritten. The checksum is dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,7 +31,8 @@ const MAX_CHUNKS: usize = 1 << 16;
 /// checksums of one MiB each, in entries of [`ENTRY_BYTES`].
 const GENERATION_LEAF: u64 = (1 << 63) + 1024;
 const CHECKSUM_LEAVES: Range<u64> = GENERATION_LEAF + 1..GENERATION_LEAF + (1 << 32);
-/// The chunk's number in its page, then its length and its checksum, both 4 bytes little endian.
+/// The size of an encoded checksum: the chunk's number within its page (1 byte), then its length
+/// and its hash (4 bytes each, little endian).
 const ENTRY_BYTES: usize = 9;
 
 /// The checksum of the first `len` bytes of a chunk.
@@ -38,6 +43,14 @@ struct Checksum {
 }
 
 impl Checksum {
+    /// Decodes an entry of a page into the chunk's number within that page, and its checksum.
+    fn decode(entry: [u8; ENTRY_BYTES]) -> (u8, Self) {
+        let [number, l0, l1, l2, l3, hash @ ..] = entry;
+        let len = u32::from_le_bytes([l0, l1, l2, l3]).min(CHUNK_BYTES as u32);
+        (number, Self { len, hash: u32::from_le_bytes(hash) })
+    }
+
+    /// Computes the checksum of as much of `chunk` as exists and fits into `buffer`.
     fn read(file: &dyn DiskFile, chunk: u64, buffer: &mut [u8]) -> io::Result<Self> {
         let len = file.read_at(chunk * CHUNK_BYTES, buffer)?;
         Ok(Self { len: len as u32, hash: xxh3_64(&buffer[..len]) as u32 })
@@ -68,6 +81,8 @@ impl Checksums {
     /// made.
     pub(super) fn before_change(&mut self, file: &dyn DiskFile, range: &Range<u64>) {
         let chunks = range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES);
+        // A checksum stays valid if the change begins after the bytes that it covers, as an append
+        // does.
         let stale: Vec<u64> = (self.chunks.range(chunks.clone()))
             .filter(|(chunk, checksum)| {
                 range.start < *chunk * CHUNK_BYTES + u64::from(checksum.len)
@@ -85,12 +100,13 @@ impl Checksums {
         self.add_changed(chunks);
     }
 
-    /// Notes that a new file was filled with `len` bytes.
-    pub(super) fn filled(&mut self, len: u64) {
+    /// Forgets all checksums, and treats the first `len` bytes of the new file as changed.
+    pub(super) fn reset_for_new_file(&mut self, len: u64) {
         *self = Self::default();
         self.add_changed(0..len.div_ceil(CHUNK_BYTES));
     }
 
+    /// Adds `chunks` to those that need a new checksum, up to [`MAX_CHANGED_CHUNKS`] in all.
     fn add_changed(&mut self, chunks: Range<u64>) {
         let capacity = MAX_CHANGED_CHUNKS.saturating_sub(self.changed.len());
         self.changed.extend(chunks.take(capacity));
@@ -158,20 +174,18 @@ impl Checksums {
         let mut buffer = vec![0; CHUNK_BYTES as usize];
         for (leaf, page) in pages.iter().filter(|(leaf, _)| CHECKSUM_LEAVES.contains(leaf)) {
             let (entries, _) = page.as_chunks::<ENTRY_BYTES>();
-            for &[number, a, b, c, d, e, f, g, h] in entries {
+            for &entry in entries {
+                let (number, expected) = Checksum::decode(entry);
                 let chunk = (leaf - CHECKSUM_LEAVES.start) * CHUNKS_PER_PAGE + u64::from(number);
-                let len = u32::from_le_bytes([a, b, c, d]).min(CHUNK_BYTES as u32);
-                let expected = Checksum { len, hash: u32::from_le_bytes([e, f, g, h]) };
-                match Checksum::read(file, chunk, &mut buffer[..len as usize]) {
+                match Checksum::read(file, chunk, &mut buffer[..expected.len as usize]) {
                     Ok(found) if found == expected => {
                         matching.chunks.insert(chunk, found);
                     }
                     // The chunk may have been overwritten after the record, which is no damage.
                     Ok(_) if !is_unchanged => {}
                     Ok(_) | Err(_) => {
-                        damage.get_or_insert(
-                            chunk * CHUNK_BYTES..chunk * CHUNK_BYTES + u64::from(len),
-                        );
+                        let start = chunk * CHUNK_BYTES;
+                        damage.get_or_insert(start..start + u64::from(expected.len));
                     }
                 }
             }

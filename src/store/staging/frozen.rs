@@ -3,7 +3,7 @@
 //! A [`Staging`] holds the uncommitted changes to a file. *Freezing* it lets a reader hash a
 //! consistent state without blocking the writer. The *live* file is the one that the writer uses.
 //!
-//! Freezing copies no file data. Both sides share the staging file, and before the writer changes a
+//! Freezing does not copy the staging file. Both sides share it, and before the writer changes a
 //! page of it for the first time, it saves that page in a sparse file without a name
 //! (copy-before-write). The layout that a crash recovers is therefore the same as without a freeze.
 
@@ -30,19 +30,22 @@ const COPY_BYTES: u64 = 1 << 20;
 /// The number of [`PinPermit`]s in this process.
 static PINNED_FILES: AtomicUsize = AtomicUsize::new(0);
 
-/// The right to keep a file without a name open, which the descriptor pool cannot close and reopen.
-/// Such files get at most half of the descriptors, so that a freeze never makes a writer fail.
+/// The right to keep one unlinked file open.
+///
+/// The store's pool of file descriptors closes files and reopens them by path. An unlinked file has
+/// no path, so it must be *pinned*: kept open outside the pool. Pinned files get at most half of
+/// the descriptors, so that a freeze never makes a writer fail.
 #[derive(Debug)]
 struct PinPermit;
 
 impl PinPermit {
     fn acquire() -> io::Result<Self> {
-        let limit = descriptor_share(2, usize::MAX);
+        let half_of_descriptors = descriptor_share(2, usize::MAX);
         let previous_count = PINNED_FILES.fetch_add(1, Ordering::Relaxed);
 
         // Dropping the permit undoes the count, also after a refusal.
         let permit = Self;
-        if previous_count >= limit {
+        if previous_count >= half_of_descriptors {
             return Err(io::Error::other(
                 "too many open files changed at once for the descriptor limit (ulimit -Hn)",
             ));
@@ -73,19 +76,23 @@ impl FrozenStaging {
         self.staging.len
     }
 
+    /// Returns the size of the committed content on which the staging began.
     pub fn original_size(&self) -> u64 {
         self.staging.original_size
     }
 
+    /// Returns the change counter that `leaf` (a block of file data) had at the freeze.
     pub fn generation(&self, leaf: u64) -> u64 {
         self.staging.generation(leaf)
     }
 
+    /// Like [`Staging::leaves_to_commit`], but also fails if a sync of the file has failed.
     pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
         self.staging.check_poison()?;
         self.staging.leaves_to_commit(all)
     }
 
+    /// Reads one leaf. Its unchanged bytes come from `base`, the committed content.
     pub fn read_leaf(&self, leaf: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
         let size = self.staging.options.leaf_size;
         let mut bytes = vec![0; self.staging.len.saturating_sub(leaf * size).min(size) as usize];
@@ -93,8 +100,8 @@ impl FrozenStaging {
         Ok(bytes)
     }
 
-    /// Fails if the bytes that were read may differ from those written; see
-    /// [`Staging::sync_bytes`].
+    /// Syncs the file, and fails if the bytes that were read may differ from those written. Pages
+    /// whose writeback failed can read as zeros, and only a sync reports that.
     pub fn confirm(mut self) -> Result<()> {
         self.staging.sync_bytes()
     }
@@ -121,6 +128,7 @@ struct SaveFailure {
 /// The old content of the pages that the writer has changed since the freeze.
 #[derive(Debug)]
 struct SavedPages {
+    /// The pages that have been saved.
     pages: PageMap,
     /// A sparse file that holds the old content of `pages`, each at its own offset.
     file: Option<Arc<dyn DiskFile>>,
@@ -160,7 +168,7 @@ impl FrozenFile {
     }
 
     /// Saves the pages of `range` that have not changed yet.
-    fn save(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
+    fn save_pages(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
         let mut page = range.start / PAGE;
         let end = range.end.min(self.len).div_ceil(PAGE);
         while page < end {
@@ -169,6 +177,7 @@ impl FrozenFile {
             if !is_saved {
                 let mut bytes = vec![0; ((stop - page) * PAGE) as usize];
                 read_padded(self.live.as_ref(), page * PAGE, &mut bytes)?;
+                // The file is created when the first page is saved.
                 let file = if let Some(file) = saved.file.take() {
                     file
                 } else {
@@ -184,21 +193,22 @@ impl FrozenFile {
         Ok(())
     }
 
-    /// Like [`FrozenFile::save`], but skips holes, which a truncation or a punch leaves as they
-    /// are.
-    fn save_data(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
+    /// Like [`FrozenFile::save_pages`], but skips holes. They still read as zeros after a
+    /// truncation or a punch.
+    fn save_pages_with_data(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
         let mut position = range.start;
         let end = range.end.min(self.len);
         while position < end
             && let Some(start) = self.live.next_data(position)?.filter(|start| *start < end)
         {
             position = self.live.next_hole(start)?.unwrap_or(end).clamp(start + 1, end);
-            self.save(saved, start..position)?;
+            self.save_pages(saved, start..position)?;
         }
         Ok(())
     }
 
-    /// Calls `read` on the live file without blocking its writer.
+    /// Calls `read` on the live file without blocking its writer. If that fails and the file has
+    /// been pinned for its removal, retries with the pinned handle.
     fn with_live<T>(&self, mut read: impl FnMut(&dyn DiskFile) -> io::Result<T>) -> io::Result<T> {
         let result = read(self.live.as_ref());
         if result.is_ok() {
@@ -244,7 +254,8 @@ impl DiskFile for FrozenFile {
         Ok(count as usize)
     }
 
-    /// Reports no holes, and may report data where there was a hole.
+    /// Answers conservatively: the only hole that it reports is the end of the file, and it may
+    /// report data where there was a hole at the freeze.
     fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
         if region == Region::Hole {
             return Ok((offset < self.len).then_some(self.len));
@@ -329,13 +340,13 @@ impl FrozenReaders {
     /// Saves the old data of `range` for each reader. It must be called before the range is
     /// written.
     pub fn before_write(&self, range: &Range<u64>) {
-        self.for_each_reader(|reader, saved| reader.save(saved, range.clone()));
+        self.for_each_reader(|reader, saved| reader.save_pages(saved, range.clone()));
     }
 
     /// Saves the old data of `range` for each reader. It must be called before the range is punched
     /// out or truncated away.
     pub fn before_discard(&self, range: &Range<u64>) {
-        self.for_each_reader(|reader, saved| reader.save_data(saved, range.clone()));
+        self.for_each_reader(|reader, saved| reader.save_pages_with_data(saved, range.clone()));
     }
 
     /// Keeps the file readable for each reader. It must be called before the file is removed.

@@ -1,12 +1,16 @@
-//! The header row of a staged record. It names the staging file and the size of the base content.
+//! The header of a staged record.
+//!
+//! A *staging file* holds the uncommitted changes to a file, on top of its *base* (the committed
+//! content). The *staged record* is the metadata from which it is recovered after a crash. Its
+//! header identifies the staging file, and gives the size of the base.
 
 use crate::types::SegmentId;
 
-/// A decoded header row.
+/// A decoded header.
 pub(super) struct Header {
     /// The id of the staging file.
     pub id: SegmentId,
-    /// The full size of the base.
+    /// The size of the base in bytes, before any truncation.
     pub base_size: u64,
 }
 

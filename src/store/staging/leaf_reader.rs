@@ -1,5 +1,7 @@
 //! Reads one leaf of a staging file without the writer's lock, so that hashing can run in parallel
 //! with writes.
+//!
+//! A *staging file* holds the uncommitted writes to a file, and a *leaf* is one block of its data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,8 +17,10 @@ use crate::store::error::StoreError;
 pub struct LeafReader {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn DiskFile>,
+    /// The position of the leaf in the file, in bytes.
     pub(super) offset: u64,
     pub(super) len: usize,
+    /// The leaf's change counter when this reader was created.
     pub(super) generation: u64,
 }
 

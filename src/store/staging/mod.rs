@@ -2,8 +2,12 @@
 //! larger one becomes a sparse file that overlays its last committed content.
 //!
 //! That content is the *base*. An `fsync` stores a *record* in the metadata, which names the
-//! staging file and says which of its pages replace the base. A commit hashes the changed leaves,
-//! and *seals* the file as a segment.
+//! staging file and says which of its pages replace the base. A commit hashes the changed *leaves*
+//! (blocks of file data), and *seals* the file: it becomes a *segment*, one of the immutable files
+//! in which the local store keeps its blocks.
+//!
+//! Start at `overlay`, which defines `Staging` with its reads and writes. `backing_file` syncs,
+//! recovers and removes the staging file, and `record` updates the metadata.
 
 pub(super) mod backing_file;
 pub(super) mod base;

@@ -27,8 +27,8 @@ use crate::store::layout;
 use crate::store::layout::SegmentKind;
 use crate::types::{Cid, Ino, SegmentId};
 
-/// Estimated disk overhead of a block in a pack, including its index entry.
-const FRAME_BYTES: u64 = 512;
+/// Estimated disk overhead of a block in a *pack* (a file of small blocks), with its index entry.
+const PACK_OVERHEAD_BYTES: u64 = 512;
 
 /// Returns the disk space for a write of `len` bytes, and for each base leaf that it is the first
 /// to change. `is_changed` returns whether a leaf has been changed before.
@@ -60,7 +60,7 @@ pub struct StagedLeaves {
 pub struct StagingOptions {
     /// Files up to this size stay in memory until sealed or synced (default 128 KiB).
     pub memory_limit: u64,
-    /// Leaf size of the profile, in bytes.
+    /// The size of a full leaf, in bytes.
     pub leaf_size: u64,
 }
 
@@ -104,32 +104,36 @@ struct ByteRun {
 /// `base_size`, and as zeros beyond it. Every other byte comes from the body. `base_size <= len`,
 /// and `base_size` never grows.
 ///
-/// Where the filesystem supports it, a flat base segment could be reflinked (FICLONE) when the file
-/// is created. The overlay is used because it works on every filesystem.
+/// An overlay is used instead of a reflink (FICLONE) because it works on every filesystem.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Staging {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    /// The list to which this file is added when it is retired.
+    /// The store's queue of discarded files whose removal must wait for the metadata.
     pub(crate) retired: Arc<RetiredFiles>,
     pub(crate) ino: Ino,
     /// The file's future segment id, assigned at creation.
     pub(crate) id: SegmentId,
     pub(crate) options: StagingOptions,
     pub(crate) len: u64,
+    /// The length of the base that is still visible after any truncation.
     pub(crate) base_size: u64,
     /// Full size of the base, according to its DAG.
     pub(crate) original_size: u64,
     pub(crate) body: Body,
+    /// The pages of the base that the staging file replaces.
     pub(crate) valid: PageMap,
+    /// A change counter for each leaf.
     pub(crate) generations: Generations,
+    /// The state of the *record*, the metadata from which a crash recovers this staging.
     pub(crate) record: Record,
+    /// The point-in-time views of the file, for which old data is saved before each change.
     pub(crate) frozen: FrozenReaders,
     /// The file's data is durable.
     pub(crate) synced: bool,
     /// The file's directory entry is durable.
-    pub(crate) named: bool,
-    /// A sync failed.
+    pub(crate) dir_synced: bool,
+    /// A sync failed, so the file's contents are unknown.
     pub(crate) poisoned: bool,
     /// A sync was acknowledged, so a record may refer to this file until the metadata that replaces
     /// the record is persisted.
@@ -155,6 +159,7 @@ impl Staging {
         Self::on(system_disk(), dir, ino, base_size, options)
     }
 
+    /// Like [`Staging::over`], but on `disk` instead of the real filesystem.
     pub(crate) fn on(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -178,7 +183,7 @@ impl Staging {
             record: Record::default(),
             frozen: FrozenReaders::default(),
             synced: false,
-            named: false,
+            dir_synced: false,
             poisoned: false,
             recorded: false,
             sealed: false,
@@ -233,7 +238,7 @@ impl Staging {
     pub fn owed_bytes(&self) -> u64 {
         match &self.body {
             Body::Nothing => 0,
-            Body::Memory(bytes) => bytes.len() as u64 + FRAME_BYTES,
+            Body::Memory(bytes) => bytes.len() as u64 + PACK_OVERHEAD_BYTES,
             Body::File { .. } => self.valid.missing_bytes(),
         }
     }
@@ -246,7 +251,8 @@ impl Staging {
             Body::Nothing => Self::first_cost(self.len, &self.options, offset, len),
             Body::Memory(_) => len,
             Body::File { .. } => {
-                write_cost(self.base_size, &self.options, &|leaf| self.valid.has(leaf), offset, len)
+                let is_changed = |leaf| self.valid.has_page_in(leaf);
+                write_cost(self.base_size, &self.options, &is_changed, offset, len)
             }
         }
     }
@@ -256,7 +262,7 @@ impl Staging {
     pub fn first_cost(size: u64, options: &StagingOptions, offset: u64, len: u64) -> u64 {
         if offset.saturating_add(len).max(size) <= options.memory_limit {
             // The whole file is rewritten to a pack.
-            return size + len + FRAME_BYTES;
+            return size + len + PACK_OVERHEAD_BYTES;
         }
         write_cost(size, options, &|_| false, offset, len)
     }
@@ -265,7 +271,7 @@ impl Staging {
     /// concurrently with writes is valid only while the generation stays the same.
     #[must_use]
     pub fn generation(&self, leaf: u64) -> u64 {
-        self.generations.of(leaf)
+        self.generations.get(leaf)
     }
 
     /// Reads into `buf`, stopping at the end of the file. Returns the number of bytes read.
@@ -290,7 +296,7 @@ impl Staging {
                 let end = offset + count;
                 let mut position = offset;
                 while position < end {
-                    let ByteRun { is_in_body, stop } = self.run(position, end);
+                    let ByteRun { is_in_body, stop } = self.byte_run(position, end);
                     let part = &mut buf[(position - offset) as usize..(stop - offset) as usize];
                     if is_in_body {
                         read_exact(path, file.as_ref(), position, part)?;
@@ -317,7 +323,8 @@ impl Staging {
         }
 
         let end = Self::checked_end(offset, data.len() as u64)?;
-        self.touch(offset.min(self.len), end);
+        // A write beyond the end also changes the leaves of the gap before it.
+        self.advance_generations(offset.min(self.len), end);
         self.materialize(end, base)?;
         if let Body::Memory(bytes) = &mut self.body {
             if bytes.len() < end as usize {
@@ -325,7 +332,7 @@ impl Staging {
             }
             bytes[offset as usize..end as usize].copy_from_slice(data);
         } else {
-            self.complete_edges(offset..end, base)?;
+            self.fill_partial_pages(offset..end, base)?;
             self.write_file(offset, data)?;
         }
 
@@ -404,12 +411,12 @@ impl Staging {
             return Ok(());
         }
 
-        self.touch(range.start, range.end);
+        self.advance_generations(range.start, range.end);
         self.materialize(self.len, base)?;
         if let Body::Memory(bytes) = &mut self.body {
             bytes[range.start as usize..range.end as usize].fill(0);
         } else {
-            self.complete_edges(range.clone(), base)?;
+            self.fill_partial_pages(range.clone(), base)?;
             self.mark_unsynced();
             if let Body::File { path, file } = &self.body {
                 self.frozen.before_discard(&range);
@@ -461,7 +468,7 @@ impl Staging {
         let region = if hole { Region::Hole } else { Region::Data };
         let mut position = offset;
         while position < self.len {
-            let ByteRun { is_in_body, stop } = self.run(position, self.len);
+            let ByteRun { is_in_body, stop } = self.byte_run(position, self.len);
             let found = if is_in_body {
                 self.seek_in_body(position, region)?.filter(|found| *found < stop)
             } else if position < self.base_size {
@@ -528,13 +535,15 @@ impl Staging {
             self.len
         };
 
-        // A leaf that ends exactly at the truncation point is unchanged.
-        let first_resized_leaf = if self.len == changed_from && changed_from == self.original_size {
+        // The division rounds down, so a leaf that ends exactly at `changed_from` is unchanged.
+        let has_original_extent = self.len == changed_from && changed_from == self.original_size;
+        let first_resized_leaf = if has_original_extent {
             leaf_count
         } else {
             (changed_from / leaf_size).min(leaf_count)
         };
 
+        // List the written leaves, then add the resized ones, joining the two if they touch.
         let mut runs = self.valid.leaf_runs(first_resized_leaf);
         match runs.last_mut() {
             Some(last) if last.end == first_resized_leaf => last.end = leaf_count,
@@ -569,10 +578,11 @@ impl Staging {
             let next_data_leaf = data_offset.map_or(run.end, |offset| offset / leaf_size);
             // A short last leaf cannot use the full-size zero leaf, so it ends the zeros too.
             let zeros_end = next_data_leaf.min(self.len / leaf_size).max(leaf);
-            match leaves.zeros.last_mut() {
-                _ if zeros_end == leaf => {}
-                Some(last) if last.end == leaf => last.end = zeros_end,
-                _ => leaves.zeros.push(leaf..zeros_end),
+            if zeros_end > leaf {
+                match leaves.zeros.last_mut() {
+                    Some(last) if last.end == leaf => last.end = zeros_end,
+                    _ => leaves.zeros.push(leaf..zeros_end),
+                }
             }
 
             if zeros_end < run.end {
@@ -587,7 +597,7 @@ impl Staging {
     fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>> {
         let mut position = from;
         while position < end {
-            let ByteRun { is_in_body, stop } = self.run(position, end);
+            let ByteRun { is_in_body, stop } = self.byte_run(position, end);
             if !is_in_body {
                 return Ok(Some(position));
             }
@@ -611,8 +621,9 @@ impl Staging {
         let Some(range) = self.leaf_range(leaf) else { return Ok(()) };
         let mut position = range.start;
         while position < range.end {
-            let ByteRun { is_in_body, stop } = self.run(position, range.end);
+            let ByteRun { is_in_body, stop } = self.byte_run(position, range.end);
             if !is_in_body && matches!(self.body, Body::Nothing) {
+                // Create the body, which may copy the whole base, and look at this run again.
                 self.materialize(self.len, base)?;
                 continue;
             }
@@ -654,7 +665,7 @@ impl Staging {
     pub fn leaf_reader(&self, leaf: u64) -> Option<LeafReader> {
         let Body::File { path, file } = &self.body else { return None };
         let Range { start, end } = self.leaf_range(leaf)?;
-        let ByteRun { is_in_body, stop } = self.run(start, end);
+        let ByteRun { is_in_body, stop } = self.byte_run(start, end);
         if !is_in_body || stop != end {
             return None;
         }
@@ -670,7 +681,7 @@ impl Staging {
 
     /// Returns the run that starts at `position`, up to `end` at most. Requires
     /// `position < end <= len`.
-    fn run(&self, position: u64, end: u64) -> ByteRun {
+    fn byte_run(&self, position: u64, end: u64) -> ByteRun {
         debug_assert!(position < end && end <= self.len, "a run is empty or ends beyond the file");
         match &self.body {
             Body::Nothing if position < self.base_size => {
@@ -678,14 +689,14 @@ impl Staging {
             }
             Body::Nothing | Body::Memory(_) => ByteRun { is_in_body: true, stop: end },
             Body::File { .. } => {
-                let pages = self.base_size.div_ceil(PAGE);
+                let base_pages = self.base_size.div_ceil(PAGE);
                 let page = position / PAGE;
-                if page >= pages {
+                if page >= base_pages {
                     return ByteRun { is_in_body: true, stop: end };
                 }
-                let PageRun { is_set, end: end_page } = self.valid.run(page, pages);
+                let PageRun { is_set, end: end_page } = self.valid.run(page, base_pages);
                 // Everything after the base's last page also comes from the body.
-                let stop = if is_set && end_page == pages { end } else { end_page * PAGE };
+                let stop = if is_set && end_page == base_pages { end } else { end_page * PAGE };
                 ByteRun { is_in_body: is_set, stop: stop.min(end) }
             }
         }
@@ -708,17 +719,17 @@ impl Staging {
 
     /// Fills the unwritten parts of the first and last page of `written` from the base, so that
     /// both pages can be marked valid.
-    fn complete_edges(&mut self, written: Range<u64>, base: &dyn BaseReader) -> Result<()> {
+    fn fill_partial_pages(&mut self, written: Range<u64>, base: &dyn BaseReader) -> Result<()> {
         debug_assert!(!written.is_empty(), "an empty write has no edges");
         let first = written.start / PAGE;
         let last = (written.end - 1) / PAGE;
-        self.complete_edge(first, &written, base)?;
-        if last == first { Ok(()) } else { self.complete_edge(last, &written, base) }
+        self.fill_partial_page(first, &written, base)?;
+        if last == first { Ok(()) } else { self.fill_partial_page(last, &written, base) }
     }
 
     /// Copies the parts of `page` before and after `written` from the base, unless the page is
     /// valid.
-    fn complete_edge(
+    fn fill_partial_page(
         &mut self,
         page: u64,
         written: &Range<u64>,
@@ -744,12 +755,12 @@ impl Staging {
 
     /// Records that the pages of `range` no longer come from the base.
     fn mark_valid(&mut self, range: Range<u64>) {
-        let pages = self.base_size.div_ceil(PAGE);
-        self.valid.set(range.start / PAGE, range.end.div_ceil(PAGE).min(pages));
+        let base_pages = self.base_size.div_ceil(PAGE);
+        self.valid.set(range.start / PAGE, range.end.div_ceil(PAGE).min(base_pages));
     }
 
     /// Advances the generation of the leaves that the bytes `start..end` lie in.
-    fn touch(&mut self, start: u64, end: u64) {
+    fn advance_generations(&mut self, start: u64, end: u64) {
         let size = self.options.leaf_size;
         self.generations.touch(start.min(end - 1) / size, (end - 1) / size);
     }

@@ -5,7 +5,7 @@
 //! *leaf* is one block of file data, and consists of many pages.
 //!
 //! A [`PageMap`] is the set of pages that a staging file holds itself. It is persisted in the
-//! staged record, so that the overlay can be recovered after a crash. [`Generations`] live only in
+//! metadata, so that the overlay can be recovered after a crash. [`Generations`] live only in
 //! memory, and let a leaf be hashed without blocking its writer.
 
 use std::collections::BTreeMap;
@@ -21,11 +21,11 @@ pub(crate) struct PageMap {
     /// The number of pages in a leaf.
     pages_per_leaf: u64,
     /// Bitmaps of the leaves that are, or once were, partially set. None of them is in a run.
-    leaves: BTreeMap<u64, Vec<u8>>,
-    /// Runs, from first leaf to exclusive end. Adjacent runs are merged.
-    whole: BTreeMap<u64, u64>,
-    /// Number of pages set in `leaves`.
-    pages: u64,
+    bitmaps: BTreeMap<u64, Vec<u8>>,
+    /// Runs of fully set leaves, from first leaf to exclusive end. Adjacent runs are merged.
+    full_runs: BTreeMap<u64, u64>,
+    /// Number of pages set in `bitmaps`.
+    bitmap_pages: u64,
 }
 
 /// Consecutive pages that are all set, or all clear.
@@ -44,7 +44,12 @@ const RUN_BYTES: usize = 9;
 impl PageMap {
     pub fn new(leaf_size: u64) -> Self {
         let pages_per_leaf = leaf_size.div_ceil(PAGE).max(1);
-        Self { pages_per_leaf, leaves: BTreeMap::new(), whole: BTreeMap::new(), pages: 0 }
+        Self {
+            pages_per_leaf,
+            bitmaps: BTreeMap::new(),
+            full_runs: BTreeMap::new(),
+            bitmap_pages: 0,
+        }
     }
 
     /// Marks pages `start..end`.
@@ -62,51 +67,52 @@ impl PageMap {
         }
 
         self.set_bits(start, first * self.pages_per_leaf);
-        self.set_whole(first, last);
+        self.set_full_leaves(first, last);
         self.set_bits(last * self.pages_per_leaf, end);
     }
 
+    /// Marks pages `start..end` in the bitmaps of their leaves, unless a run already covers them.
     fn set_bits(&mut self, start: u64, end: u64) {
         let bytes = self.pages_per_leaf.div_ceil(8) as usize;
         for page in start..end {
             let leaf = page / self.pages_per_leaf;
-            if self.whole_run(leaf).is_some() {
+            if self.full_run_containing(leaf).is_some() {
                 continue;
             }
 
-            let bits = self.leaves.entry(leaf).or_insert_with(|| vec![0; bytes]);
+            let bits = self.bitmaps.entry(leaf).or_insert_with(|| vec![0; bytes]);
             let index = page % self.pages_per_leaf;
             let byte = &mut bits[(index / 8) as usize];
             let bit = 1 << (index % 8);
-            self.pages += u64::from(*byte & bit == 0);
+            self.bitmap_pages += u64::from(*byte & bit == 0);
             *byte |= bit;
         }
     }
 
     /// Marks all pages of the leaves `first..last`.
-    fn set_whole(&mut self, mut first: u64, mut last: u64) {
+    fn set_full_leaves(&mut self, mut first: u64, mut last: u64) {
         debug_assert!(first < last, "a run of leaves is empty");
-        let inside: Vec<u64> = self.leaves.range(first..last).map(|(leaf, _)| *leaf).collect();
+        let inside: Vec<u64> = self.bitmaps.range(first..last).map(|(leaf, _)| *leaf).collect();
         for leaf in inside {
-            let bits = self.leaves.remove(&leaf).unwrap_or_default();
-            self.pages -= count_set_bits(&bits);
+            let bits = self.bitmaps.remove(&leaf).unwrap_or_default();
+            self.bitmap_pages -= count_set_bits(&bits);
         }
 
         // Merge overlapping and adjacent runs.
-        while let Some((&start, &end)) = self.whole.range(..=last).next_back() {
+        while let Some((&start, &end)) = self.full_runs.range(..=last).next_back() {
             if end < first {
                 break;
             }
-            self.whole.remove(&start);
+            self.full_runs.remove(&start);
             first = first.min(start);
             last = last.max(end);
         }
-        self.whole.insert(first, last);
+        self.full_runs.insert(first, last);
     }
 
     /// Returns the run of fully set leaves that contains `leaf`.
-    fn whole_run(&self, leaf: u64) -> Option<Range<u64>> {
-        let (&start, &end) = self.whole.range(..=leaf).next_back()?;
+    fn full_run_containing(&self, leaf: u64) -> Option<Range<u64>> {
+        let (&start, &end) = self.full_runs.range(..=leaf).next_back()?;
         (leaf < end).then_some(start..end)
     }
 
@@ -115,35 +121,35 @@ impl PageMap {
         let leaf = start / self.pages_per_leaf;
         // A run that contains `start` is cut back. The pages of its last leaf that stay set become
         // a bitmap.
-        if let Some(Range { start: first, .. }) = self.whole_run(leaf) {
-            self.whole.remove(&first);
+        if let Some(Range { start: first, .. }) = self.full_run_containing(leaf) {
+            self.full_runs.remove(&first);
             if first < leaf {
-                self.whole.insert(first, leaf);
+                self.full_runs.insert(first, leaf);
             }
             self.set_bits(leaf * self.pages_per_leaf, start);
         }
-        drop(self.whole.split_off(&leaf));
+        drop(self.full_runs.split_off(&leaf));
 
-        let mut rest = self.leaves.split_off(&leaf);
+        let mut rest = self.bitmaps.split_off(&leaf);
         if let Some(mut bits) = rest.remove(&leaf) {
             for index in start % self.pages_per_leaf..self.pages_per_leaf {
                 bits[(index / 8) as usize] &= !(1 << (index % 8));
             }
             if bits.iter().any(|byte| *byte != 0) {
-                self.leaves.insert(leaf, bits);
+                self.bitmaps.insert(leaf, bits);
             }
         }
-        self.pages = self.leaves.values().map(|bits| count_set_bits(bits)).sum();
+        self.bitmap_pages = self.bitmaps.values().map(|bits| count_set_bits(bits)).sum();
     }
 
     /// Returns the unset bytes of partially set leaves, which a commit copies from the base.
     pub fn missing_bytes(&self) -> u64 {
-        (self.leaves.len() as u64 * self.pages_per_leaf).saturating_sub(self.pages) * PAGE
+        (self.bitmaps.len() as u64 * self.pages_per_leaf).saturating_sub(self.bitmap_pages) * PAGE
     }
 
     /// Returns whether any page of `leaf` is set.
-    pub fn has(&self, leaf: u64) -> bool {
-        self.leaves.contains_key(&leaf) || self.whole_run(leaf).is_some()
+    pub fn has_page_in(&self, leaf: u64) -> bool {
+        self.bitmaps.contains_key(&leaf) || self.full_run_containing(leaf).is_some()
     }
 
     pub fn is_set(&self, page: u64) -> bool {
@@ -156,20 +162,19 @@ impl PageMap {
         let mut stop = page + 1;
         while stop < end {
             let leaf = stop / self.pages_per_leaf;
-            if is_set && let Some(leaves) = self.whole_run(leaf) {
+            if is_set && let Some(leaves) = self.full_run_containing(leaf) {
+                // Skip over the fully set leaves.
                 stop = (leaves.end * self.pages_per_leaf).min(end);
             } else if !is_set
                 && stop.is_multiple_of(self.pages_per_leaf)
-                && !self.leaves.contains_key(&leaf)
+                && !self.bitmaps.contains_key(&leaf)
             {
-                if self.whole_run(leaf).is_some() {
+                if self.full_run_containing(leaf).is_some() {
                     break;
                 }
 
                 // A leaf without a bitmap has no page set, so skip to the next bitmap or run.
-                let next_bitmap = self.leaves.range(leaf..).next().map(|(leaf, _)| *leaf);
-                let next_run = self.whole.range(leaf..).next().map(|(leaf, _)| *leaf);
-                let next = next_bitmap.into_iter().chain(next_run).min();
+                let next = self.next_stored_leaf(leaf);
                 stop = next.map_or(end, |next| next * self.pages_per_leaf).min(end);
             } else if self.bit(stop) == is_set {
                 stop += 1;
@@ -181,31 +186,39 @@ impl PageMap {
         PageRun { is_set, end: stop.min(end) }
     }
 
+    /// Returns the first leaf from `from` onwards that has a bitmap or starts a run.
+    fn next_stored_leaf(&self, from: u64) -> Option<u64> {
+        let next_bitmap = self.bitmaps.range(from..).next().map(|(leaf, _)| *leaf);
+        let next_run = self.full_runs.range(from..).next().map(|(leaf, _)| *leaf);
+        next_bitmap.into_iter().chain(next_run).min()
+    }
+
     fn bit(&self, page: u64) -> bool {
         let leaf = page / self.pages_per_leaf;
         let index = page % self.pages_per_leaf;
-        match self.leaves.get(&leaf) {
+        match self.bitmaps.get(&leaf) {
             Some(bits) => bits[(index / 8) as usize] & (1 << (index % 8)) != 0,
-            None => self.whole_run(leaf).is_some(),
+            None => self.full_run_containing(leaf).is_some(),
         }
     }
 
     /// Returns the sorted, disjoint runs of leaves below `end` that have any page set.
     pub fn leaf_runs(&self, end: u64) -> Vec<Range<u64>> {
+        let partial = self.bitmaps.range(..end).map(|(leaf, _)| *leaf..*leaf + 1);
+        let mut partial = partial.peekable();
+        let full = self.full_runs.range(..end).map(|(first, last)| *first..(*last).min(end));
+        let mut full = full.peekable();
+
+        // Merge the two sorted sequences, and join ranges that touch.
         let mut runs: Vec<Range<u64>> = Vec::new();
-        let bits = self.leaves.range(..end).map(|(leaf, _)| *leaf..*leaf + 1);
-        let mut bits = bits.peekable();
-        let whole = self.whole.range(..end).map(|(first, last)| *first..(*last).min(end));
-        let mut whole = whole.peekable();
         loop {
-            let is_bitmap_next = match (bits.peek(), whole.peek()) {
+            let is_partial_next = match (partial.peek(), full.peek()) {
                 (Some(a), Some(b)) => a.start < b.start,
                 (Some(_), None) => true,
                 (None, _) => false,
             };
-            let Some(next) = (if is_bitmap_next { bits.next() } else { whole.next() }) else {
-                return runs;
-            };
+            let next = if is_partial_next { partial.next() } else { full.next() };
+            let Some(next) = next else { return runs };
             match runs.last_mut() {
                 Some(last) if last.end == next.start => last.end = next.end,
                 _ => runs.push(next),
@@ -215,8 +228,8 @@ impl PageMap {
 
     /// Serializes the map: bitmaps keyed by leaf, and runs keyed by their first leaf.
     pub fn export(&self) -> Vec<(u64, Vec<u8>)> {
-        let bits = self.leaves.iter().map(|(leaf, bits)| (*leaf, bits.clone()));
-        let runs = self.whole.iter().map(|(first, last)| {
+        let bits = self.bitmaps.iter().map(|(leaf, bits)| (*leaf, bits.clone()));
+        let runs = self.full_runs.iter().map(|(first, last)| {
             let mut run = vec![RUN_TAG];
             run.extend(last.to_le_bytes());
             (*first, run)
@@ -229,18 +242,19 @@ impl PageMap {
     pub fn import(&mut self, leaf: u64, bits: &[u8]) -> bool {
         if bits.len() as u64 == self.pages_per_leaf.div_ceil(8) {
             if bits.iter().any(|byte| *byte != 0) {
-                let before = self.leaves.insert(leaf, bits.to_vec());
-                self.pages += count_set_bits(bits);
-                self.pages -= before.map_or(0, |bits| count_set_bits(&bits));
+                let before = self.bitmaps.insert(leaf, bits.to_vec());
+                self.bitmap_pages += count_set_bits(bits);
+                self.bitmap_pages -= before.map_or(0, |bits| count_set_bits(&bits));
             }
             return true;
         }
 
+        // An entry that does not have the length of a bitmap must be a run.
         let Some((&RUN_TAG, end)) = bits.split_first() else { return false };
         let end = end.try_into().map_or(0, u64::from_le_bytes);
         let fits = bits.len() == RUN_BYTES && end > leaf;
         if fits {
-            self.set_whole(leaf, end);
+            self.set_full_leaves(leaf, end);
         }
         fits
     }
@@ -250,8 +264,8 @@ impl PageMap {
         const ENTRY_BYTES: u64 = 64;
 
         let bitmap_bytes = self.pages_per_leaf.div_ceil(8);
-        self.leaves.len() as u64 * (bitmap_bytes + ENTRY_BYTES)
-            + self.whole.len() as u64 * ENTRY_BYTES
+        self.bitmaps.len() as u64 * (bitmap_bytes + ENTRY_BYTES)
+            + self.full_runs.len() as u64 * ENTRY_BYTES
     }
 }
 
@@ -274,9 +288,10 @@ struct Tail {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Generations {
     /// The latest generation. Every change increases it.
-    clock: u64,
+    latest: u64,
     /// The generation of the last change to each leaf.
     leaves: BTreeMap<u64, u64>,
+    /// The counter that is shared by all leaves from some index onwards.
     tail: Option<Tail>,
 }
 
@@ -284,25 +299,25 @@ impl Generations {
     /// Records a change to leaves `first..=last`.
     pub fn touch(&mut self, first: u64, last: u64) {
         debug_assert!(first <= last, "a change ends before it begins");
-        self.clock += 1;
+        self.latest += 1;
         if last - first > MAX_TRACKED_LEAVES {
             return self.touch_from(first);
         }
         for leaf in first..=last {
-            self.leaves.insert(leaf, self.clock);
+            self.leaves.insert(leaf, self.latest);
         }
     }
 
     /// Records a change to all leaves from `first` onwards.
     pub fn touch_from(&mut self, first: u64) {
-        self.clock += 1;
+        self.latest += 1;
         let first = self.tail.map_or(first, |tail| tail.first_leaf.min(first));
         drop(self.leaves.split_off(&first));
-        self.tail = Some(Tail { first_leaf: first, generation: self.clock });
+        self.tail = Some(Tail { first_leaf: first, generation: self.latest });
     }
 
     /// Returns the generation of `leaf`, which is 0 if it has never changed.
-    pub fn of(&self, leaf: u64) -> u64 {
+    pub fn get(&self, leaf: u64) -> u64 {
         let own = self.leaves.get(&leaf).copied().unwrap_or(0);
         match self.tail {
             Some(tail) if leaf >= tail.first_leaf => own.max(tail.generation),
@@ -324,12 +339,12 @@ mod tests {
         assert_eq!(map.run(3, 5000), PageRun { is_set: true, end: 6 });
         assert_eq!(map.run(6, 5000), PageRun { is_set: false, end: 1000 });
         assert_eq!(map.run(1001, 5000), PageRun { is_set: false, end: 5000 });
-        assert_eq!((map.pages, map.missing_bytes()), (5, 7 * PAGE));
+        assert_eq!((map.bitmap_pages, map.missing_bytes()), (5, 7 * PAGE));
 
         map.set(2, 4);
-        assert_eq!(map.pages, 5);
+        assert_eq!(map.bitmap_pages, 5);
         map.clear_from(3);
-        assert_eq!((map.pages, map.missing_bytes()), (1, 3 * PAGE));
+        assert_eq!((map.bitmap_pages, map.missing_bytes()), (1, 3 * PAGE));
         assert_eq!(map.run(2, 5000), PageRun { is_set: true, end: 3 });
         assert_eq!(map.leaf_runs(u64::MAX).as_slice(), std::slice::from_ref(&(0..1)));
     }
@@ -400,14 +415,14 @@ mod tests {
     fn leaf_generation_increases_on_touch() {
         let mut generations = Generations::default();
         generations.touch(3, 3);
-        let three = generations.of(3);
+        let three = generations.get(3);
         generations.touch(4, 4);
-        assert_eq!(generations.of(3), three);
+        assert_eq!(generations.get(3), three);
         generations.touch_from(2);
-        assert!(generations.of(3) > three && generations.of(2) > 0 && generations.of(1) == 0);
+        assert!(generations.get(3) > three && generations.get(2) > 0 && generations.get(1) == 0);
 
-        let three = generations.of(3);
+        let three = generations.get(3);
         generations.touch(3, 3);
-        assert!(generations.of(3) > three);
+        assert!(generations.get(3) > three);
     }
 }

@@ -2,11 +2,12 @@
 //!
 //! A file that is being written is *staged*: its changes are in memory or in a staging file. Its
 //! *record* in the metadata database has what is needed to recover it after a crash. The record
-//! consists of *pages*: byte strings that are keyed by leaf index, where some indexes beyond any
-//! real leaf are reserved for other data.
+//! consists of *pages*: byte strings that are keyed by the index of a *leaf* (a block of file
+//! data). Some indexes beyond any real leaf are reserved for other data.
 //!
 //! Small files and small appends are inlined in the record, so that an fsync flushes only the
-//! database, and not the staging file as well. A file that is wholly inlined is called a *row*.
+//! database, and not the staging file as well. [`Staging::is_row`] returns whether a whole file is
+//! inlined.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,9 +18,9 @@ use crate::store::error::StoreError;
 
 /// Maximum bytes inlined in a record per sync. They are written twice, which is cheaper than a
 /// second flush.
-pub(super) const ROW_BYTES: usize = 16 << 10;
+pub(super) const MAX_INLINE_BYTES: usize = 16 << 10;
 /// The limit for a file's first record after [`Staging::allow_large_row`].
-const LARGE_ROW_BYTES: usize = 128 << 10;
+const MAX_FIRST_INLINE_BYTES: usize = 128 << 10;
 /// Reserved leaf indexes that log, in order, the appends that the file may lose in a crash. Each
 /// entry is an offset (8 bytes, little endian) followed by the data. When the range is used up, the
 /// file itself is synced.
@@ -41,12 +42,12 @@ pub enum StagedPages {
 #[derive(Default)]
 pub(crate) struct Record {
     /// A copy of the record's pages, with inlined file data left empty. Reading them from the
-    /// metadata engine would slow down with each sync, because a scan visits every old version of a
-    /// row.
+    /// database would slow down with each sync, because a scan visits every old version of a page.
     pages: BTreeMap<u64, Vec<u8>>,
     /// Set while the file has only been appended to since it was synced and recorded.
     tail: Option<Tail>,
-    allows_large_row: bool,
+    /// Whether the first record may inline up to [`MAX_FIRST_INLINE_BYTES`].
+    allows_large_inline: bool,
     pub(super) checksums: Checksums,
     /// A range that did not match its checksum when the file was reopened after a crash.
     pub(super) damage: Option<Range<u64>>,
@@ -64,8 +65,13 @@ struct Tail {
 
 impl Record {
     /// Returns the size up to which a file is inlined in its record.
-    pub fn row_limit(&self) -> usize {
-        if self.allows_large_row && self.pages.is_empty() { LARGE_ROW_BYTES } else { ROW_BYTES }
+    pub fn inline_limit(&self) -> usize {
+        let is_first_record = self.pages.is_empty();
+        if self.allows_large_inline && is_first_record {
+            MAX_FIRST_INLINE_BYTES
+        } else {
+            MAX_INLINE_BYTES
+        }
     }
 
     pub fn memory_bytes(&self) -> u64 {
@@ -74,11 +80,11 @@ impl Record {
     }
 
     /// Tracks a successful write, dropping the tail unless the write is an append that fits.
-    pub fn wrote(&mut self, offset: u64, data: &[u8]) {
+    pub fn note_write(&mut self, offset: u64, data: &[u8]) {
         let Some(tail) = &mut self.tail else { return };
         let buffered = tail.bytes.len();
         let is_append = offset == tail.offset + buffered as u64;
-        if is_append && buffered + data.len() <= ROW_BYTES {
+        if is_append && buffered + data.len() <= MAX_INLINE_BYTES {
             tail.bytes.extend_from_slice(data);
         } else {
             self.tail = None;
@@ -90,7 +96,7 @@ impl Staging {
     /// Lets the first record inline a larger file. Most files are written only once, and a staging
     /// file of their own would cost two more flushes.
     pub(crate) fn allow_large_row(&mut self) {
-        self.record.allows_large_row = true;
+        self.record.allows_large_inline = true;
     }
 
     /// Returns a synced range that was found damaged after a crash.
@@ -107,12 +113,12 @@ impl Staging {
     /// Returns whether [`Staging::record`] alone captures all changes, without a [`Staging::sync`].
     #[must_use]
     pub fn fits_record(&self) -> bool {
-        self.is_row() || (self.appended().is_some() && self.check_poison().is_ok())
+        self.is_row() || (self.loggable_appends().is_some() && self.check_poison().is_ok())
     }
 
-    /// Returns the unsynced appends, if they are the only change and the record has a leaf for
-    /// them.
-    fn appended(&self) -> Option<&Tail> {
+    /// Returns the unsynced appends, if they are the only change and [`APPEND_LEAVES`] has an
+    /// index left for them.
+    fn loggable_appends(&self) -> Option<&Tail> {
         if self.synced {
             return None;
         }
@@ -126,14 +132,17 @@ impl Staging {
     /// Returns the error from `put`.
     pub fn record<E>(&mut self, put: impl FnOnce(StagedPages) -> Result<(), E>) -> Result<(), E> {
         let mut next_leaf = APPEND_LEAVES.start;
-        if let Some(&Tail { leaf, offset, ref bytes }) = self.appended() {
-            put(StagedPages::Changed(vec![(leaf, [&offset.to_le_bytes(), &bytes[..]].concat())]))?;
+        if let Some(&Tail { leaf, offset, ref bytes }) = self.loggable_appends() {
+            let entry = [&offset.to_le_bytes(), &bytes[..]].concat();
+            put(StagedPages::Changed(vec![(leaf, entry)]))?;
+            // Remember only that the page exists, so that a later update deletes it.
             self.record.pages.insert(leaf, Vec::new());
             next_leaf = leaf + 1;
         } else {
             self.record_changed_pages(put)?;
         }
 
+        // Start to buffer the next appends. Only data in a staging file needs that.
         let tail = Tail { leaf: next_leaf, offset: self.len, bytes: Vec::new() };
         self.record.tail = (!self.is_in_memory()).then_some(tail);
         Ok(())
@@ -168,12 +177,12 @@ impl Staging {
 
     /// Replays a record's logged appends after a crash, skipping those that start beyond the end of
     /// a file that has since been truncated.
-    pub(super) fn replay(&self, pages: &[(u64, Vec<u8>)]) -> Result<(), StoreError> {
+    pub(super) fn replay_appends(&self, pages: &[(u64, Vec<u8>)]) -> Result<(), StoreError> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         let io = |error| StoreError::io(path, error);
         for (_, page) in pages.iter().filter(|(leaf, _)| APPEND_LEAVES.contains(leaf)) {
-            let short = || StoreError::invalid(path, "an append in its record has no offset");
-            let (offset, bytes) = page.split_first_chunk().ok_or_else(short)?;
+            let too_short = || StoreError::invalid(path, "an append in its record has no offset");
+            let (offset, bytes) = page.split_first_chunk().ok_or_else(too_short)?;
             let offset = u64::from_le_bytes(*offset);
             if file.stat().map_err(io)?.len >= offset {
                 file.write_at(offset, bytes).map_err(io)?;

@@ -1,8 +1,12 @@
 //! Retired staging files: discarded, but possibly still referenced by a durable record.
 //!
-//! They stay in the segment directory, unindexed, until the metadata that drops the reference is
-//! durable. The thread that persists the metadata takes a batch beforehand and removes the files
-//! afterwards. Garbage collection finds those left by a crash or in excess of
+//! A *staging file* holds the uncommitted writes to a file, and its *record* in the metadata lets
+//! recovery find it after a crash. Until the removal of the record is durable, a crash can bring
+//! the record back. A discarded file is therefore *retired* first: it is moved among the store's
+//! segment files, without an entry in the block index.
+//!
+//! The thread that persists the metadata takes a batch of retired files beforehand, and removes
+//! them afterwards. Garbage collection finds those left by a crash or in excess of
 //! [`MAX_TRACKED_FILES`].
 
 use std::collections::VecDeque;
@@ -24,13 +28,14 @@ pub struct Aside {
     /// The inode whose record may refer to the file.
     pub ino: Ino,
     pub(crate) id: SegmentId,
+    /// The disk space that the file occupies.
     pub(crate) bytes: u64,
 }
 
 impl Aside {
     /// Returns whether `header`, the page that [`crate::store::Staging::pages`] stores under
-    /// [`crate::store::Staging::HEADER_LEAF`], refers to this file. An unparsable header is assumed
-    /// to.
+    /// [`crate::store::Staging::HEADER_LEAF`], refers to this file. Also returns true if the header
+    /// cannot be parsed, so that the file is kept.
     #[must_use]
     pub fn is_named_by(&self, header: &[u8]) -> bool {
         parse_header(header).is_none_or(|header| header.id == self.id)
@@ -40,11 +45,14 @@ impl Aside {
 /// The retired files of one store.
 #[derive(Debug, Default)]
 pub(crate) struct RetiredFiles {
+    /// The files that await removal, in the order in which they were queued.
     files: Mutex<VecDeque<Aside>>,
+    /// The total size of all files retired so far, including those that have been removed.
     bytes: AtomicU64,
 }
 
 impl RetiredFiles {
+    /// Counts a newly retired file that occupies `bytes`, and queues it for removal.
     pub fn add(&self, ino: Ino, id: SegmentId, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.keep(Aside { ino, id, bytes });

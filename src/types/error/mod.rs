@@ -1,7 +1,8 @@
-//! The error of parsers, operations and commands: a kind, a message, a hint and a source.
+//! [`Error`]: the general error type of parsers, operations and commands.
 //!
-//! The kind alone determines the exit code and the HTTP status. A layer whose callers handle its
-//! errors one by one has an enum of its own, which becomes the source.
+//! It has a kind, a message, an optional *hint* that suggests the next step, and a source. The kind
+//! determines the exit code and the HTTP status. A layer whose callers need to tell its errors
+//! apart defines its own enum, which becomes the source.
 
 mod released;
 
@@ -14,7 +15,7 @@ pub use self::released::Failure;
 use super::macros::named_enum;
 
 /// Precedes the hint in an error's text.
-const HINT: &str = "\nhint: ";
+const HINT_SEPARATOR: &str = "\nhint: ";
 
 type Source = dyn std::error::Error + Send + Sync;
 
@@ -22,12 +23,12 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Returns the text of an error that has a hint. [`Error::new`] takes it apart again.
 pub(crate) fn text_with_hint(problem: &str, hint: &str) -> String {
-    format!("{problem}{HINT}{hint}")
+    format!("{problem}{HINT_SEPARATOR}{hint}")
 }
 
-/// Like [`Error::one_line`], for an error of which only the text is left, as in the API's `Job`.
+/// Like [`Error::one_line`], for an error that has already been converted to text.
 pub(crate) fn text_on_one_line(text: &str) -> String {
-    text.replace(HINT, "; ")
+    text.replace(HINT_SEPARATOR, "; ")
 }
 
 /// The category of a failure, which determines the CLI's exit code.
@@ -79,6 +80,7 @@ impl PathError {
 #[serde(from = "Failure", into = "Failure")]
 pub struct Error {
     pub(crate) code: ErrorCode,
+    /// Set if the error is one of the filesystem conditions in [`PathError`].
     pub(crate) condition: Option<PathError>,
     message: String,
     hint: Option<String>,
@@ -92,15 +94,17 @@ impl Error {
     /// `io::Error`, and the public types [`Failure`], `BackendError` and `ConfigError`. If `text`
     /// ends with such a hint, it is split off here.
     pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
+        // Replace `/proc/self/fd/N` in the text with the path that the user knows.
         let text = super::pinned::with_named_paths(text.into());
-        let (message, hint) = match text.split_once(HINT) {
+        let (message, hint) = match text.split_once(HINT_SEPARATOR) {
             Some((message, hint)) => (message, Some(hint.to_owned())),
             None => (text.as_str(), None),
         };
         Self { code, condition: None, message: message.to_owned(), hint, source: None }
     }
 
-    /// Creates an error with the text of `source`.
+    /// Creates an error with the text of `source`. If `source` is already an [`Error`], only its
+    /// code is replaced.
     pub(crate) fn from_source(code: ErrorCode, source: impl Into<Box<Source>>) -> Self {
         match source.into().downcast::<Self>() {
             Ok(error) => Self { code, ..*error },
@@ -112,10 +116,10 @@ impl Error {
         Self { source: Some(source.into().into()), ..self }
     }
 
-    /// Adds a next step, after any that the error has.
+    /// Adds a hint, after any hints that the error already has.
     pub(crate) fn with_hint(self, hint: impl fmt::Display) -> Self {
         let hint = super::pinned::with_named_paths(hint.to_string());
-        let earlier = self.hint.map(|earlier| earlier + HINT).unwrap_or_default();
+        let earlier = self.hint.map(|earlier| earlier + HINT_SEPARATOR).unwrap_or_default();
         Self { hint: Some(format!("{earlier}{hint}")), ..self }
     }
 
@@ -124,8 +128,8 @@ impl Error {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
-    /// Adds `remark` to the very end of the text, which is the hint if there is one. The result is
-    /// no longer a plain [`PathError`].
+    /// Adds `remark` to the very end of the text, which is the hint if there is one. The result
+    /// no longer has a [`PathError`] condition.
     pub(crate) fn followed_by(mut self, remark: &str) -> Self {
         self.hint.as_mut().unwrap_or(&mut self.message).push_str(remark);
         Self { condition: None, ..self }
@@ -149,7 +153,7 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        self.hint.iter().try_for_each(|hint| write!(f, "{HINT}{hint}"))
+        self.hint.iter().try_for_each(|hint| write!(f, "{HINT_SEPARATOR}{hint}"))
     }
 }
 
@@ -159,6 +163,7 @@ impl PartialEq for Error {
     }
 }
 
+/// Defines a function for each `name: ErrorCode` pair, as a shorthand for [`Error::from_source`].
 macro_rules! constructors {
     ($($name:ident: $code:ident),*) => {$(
         /// Returns an error of this kind, from a text or from its source.

@@ -22,7 +22,7 @@ pub(super) enum DurationError {
 /// that `M` is months and `m` is minutes.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration> {
     let text = text.trim();
-    duration(text).map_err(|cause| usage(format!("`{text}` is not a duration: {cause}")))
+    parse_with_units(text).map_err(|cause| usage(format!("`{text}` is not a duration: {cause}")))
 }
 
 /// Like [`parse_duration`], for a setting whose unit is seconds: a bare number is accepted.
@@ -31,19 +31,22 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
         return parse_duration(text);
     }
 
-    parse_count(text).map(Duration::from_secs).or_else(|error| {
-        // Accept a fraction such as `1.5`, but not `1.500`, whose point may separate thousands.
-        let is_unambiguous =
-            text.trim().split_once('.').is_some_and(|(_, places)| places.len() < 3);
-        if is_unambiguous {
-            duration(&format!("{}s", text.trim())).map_err(|_| error)
-        } else {
-            Err(error)
-        }
-    })
+    let count_error = match parse_count(text) {
+        Ok(seconds) => return Ok(Duration::from_secs(seconds)),
+        Err(error) => error,
+    };
+
+    // Accept a fraction such as `1.5`, but not `1.500`, whose point may separate thousands.
+    let text = text.trim();
+    let is_unambiguous = text.split_once('.').is_some_and(|(_, places)| places.len() < 3);
+    if !is_unambiguous {
+        return Err(count_error);
+    }
+    parse_with_units(&format!("{text}s")).map_err(|_| count_error)
 }
 
-pub(super) fn duration(text: &str) -> Result<Duration, DurationError> {
+/// Like [`parse_duration`], for text that is already trimmed. The error is only the cause.
+pub(super) fn parse_with_units(text: &str) -> Result<Duration, DurationError> {
     if text.starts_with('-') {
         return Err(NumberError::Negative.into());
     }
@@ -52,17 +55,17 @@ pub(super) fn duration(text: &str) -> Result<Duration, DurationError> {
     }
 
     let terms = split_terms(text)?;
-    let joined = |unit_of: fn(&str) -> String| -> String {
-        terms.iter().flat_map(|term| [term.number.clone(), unit_of(term.unit)]).collect()
+    let join_terms = |convert_unit: fn(&str) -> String| -> String {
+        terms.iter().flat_map(|term| [term.number.clone(), convert_unit(term.unit)]).collect()
     };
     // Try the units as written first, where `M` and `m` differ, and then in lower case.
-    if let Ok(duration) = humantime::parse_duration(&joined(str::to_owned)) {
+    if let Ok(duration) = humantime::parse_duration(&join_terms(str::to_owned)) {
         return Ok(duration);
     }
 
     // In `1H30M`, the neighbouring unit shows that `M` is minutes. In `1Y2M`, nothing does.
     let has_clock_unit = terms.iter().any(|term| term.unit.starts_with(['h', 'H', 's', 'S']));
-    match humantime::parse_duration(&joined(str::to_lowercase)) {
+    match humantime::parse_duration(&join_terms(str::to_lowercase)) {
         Ok(_) if !has_clock_unit && terms.iter().any(|term| term.unit == "M") => {
             Err(DurationError::AmbiguousUnit)
         }

@@ -34,7 +34,7 @@ pub(super) struct Decimal {
     denominator: u128,
 }
 
-/// The values that a quantity can take.
+/// Whether the number that is being parsed may have a fractional part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Quantity {
     Whole,
@@ -77,6 +77,7 @@ impl Decimal {
             return Err(NumberError::NotWhole);
         }
 
+        // The leading zero stands in for the missing integer part of `.5`.
         let whole = format!("0{}", groups.concat()).parse().map_err(|_| NumberError::TooLarge)?;
         let mut numerator = 0;
         let mut denominator = 1;

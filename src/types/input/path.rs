@@ -10,6 +10,7 @@ pub(crate) fn parse_path(text: &str) -> Result<PathBuf> {
     parse_path_from(text, std::env::home_dir().as_deref())
 }
 
+/// Like [`parse_path`], with `home` as the home directory.
 pub(super) fn parse_path_from(text: &str, home: Option<&Path>) -> Result<PathBuf> {
     let text = text.trim();
     if text.is_empty() {

@@ -14,6 +14,7 @@ pub(crate) enum SizeError {
 
 /// Returns the bytes in a lower-case unit. `k`, `ki` and `kib` are binary; `kb` is decimal.
 fn unit_bytes(unit: &str) -> Option<u64> {
+    /// The letter, the decimal name and the binary name of each prefix, from the smallest.
     const PREFIXES: [(&str, &str, &str); 5] = [
         ("k", "kilo", "kibi"),
         ("m", "mega", "mebi"),
@@ -27,16 +28,16 @@ fn unit_bytes(unit: &str) -> Option<u64> {
         return Some(1);
     }
 
-    (1..).zip(PREFIXES).find_map(|(power, (letter, decimal, binary))| {
-        let rest = unit.strip_prefix(letter);
-        if matches!(rest, Some("" | "i" | "ib")) || spelled_prefix == Some(binary) {
-            Some(1024_u64.pow(power))
-        } else if rest == Some("b") || spelled_prefix == Some(decimal) {
-            Some(1000_u64.pow(power))
-        } else {
-            None
+    for (power, (letter, decimal, binary)) in (1..).zip(PREFIXES) {
+        let after_letter = unit.strip_prefix(letter);
+        if matches!(after_letter, Some("" | "i" | "ib")) || spelled_prefix == Some(binary) {
+            return Some(1024_u64.pow(power));
         }
-    })
+        if after_letter == Some("b") || spelled_prefix == Some(decimal) {
+            return Some(1000_u64.pow(power));
+        }
+    }
+    None
 }
 
 /// Parses a size into bytes.
@@ -69,7 +70,8 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     }
 
     let bytes = match size.strip_suffix("bit").or_else(|| size.strip_suffix("bits")) {
-        Some(bits) => size_in_bytes(&format!("{bits}b")).map(|bits| bits / 8),
+        // Parse `100mbit` as `100mb`, which gives the number of bits.
+        Some(amount) => size_in_bytes(&format!("{amount}b")).map(|bits| bits / 8),
         None => size_in_bytes(size),
     };
     bytes.map_err(|error| match error {

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 
-use super::duration::{DurationError, duration};
+use super::duration::{DurationError, parse_with_units};
 use super::number::NumberError;
 use crate::types::error::{Result, usage};
 use crate::types::units::Timestamp;
@@ -25,7 +25,9 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         _ => {}
     }
 
-    let age = duration(lower.strip_suffix(" ago").map_or(text, |age| &text[..age.len()]).trim());
+    // An age keeps its original case, because `M` is months and `m` is minutes.
+    let without_ago = lower.strip_suffix(" ago").map_or(text, |age| &text[..age.len()]);
+    let age = parse_with_units(without_ago.trim());
     if let Ok(age) = age {
         let time = now.to_system().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
         return Ok(Timestamp::from_system(time));
@@ -57,24 +59,26 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
 
 /// Parses a date with an optional time and offset, and returns its distance from the Unix epoch.
 fn parse_absolute(text: &str) -> Option<SignedDuration> {
-    // As in the IDs of backups and the default names of snapshots.
+    // These formats are used in the IDs of backups and the default names of snapshots.
     for format in ["%Y%m%d-%H%M%S", "%Y-%m-%dT%H-%M-%SZ"] {
         if let Ok(time) = DateTime::strptime(format, text) {
             return Some(time.duration_since(EPOCH));
         }
     }
 
+    // Brackets hold the name of a time zone, as in `[Europe/Paris]`.
     if text.contains('[') {
         return text.parse::<jiff::Zoned>().ok().map(|time| time.timestamp().as_duration());
     }
 
     let text = text.to_ascii_uppercase().replace('/', "-");
     let mut words: Vec<&str> = text.split_whitespace().collect();
-    // The zone is then UTC, which is also the default.
+    // UTC is the default, so its name can be dropped.
     if matches!(words.last(), Some(&("UTC" | "GMT"))) {
         words.pop();
     }
 
+    // Join the words into the ISO 8601 form.
     let text = match words.as_slice() {
         [whole] => (*whole).to_owned(),
         [time, offset] if offset.starts_with(['+', '-', 'Z']) => format!("{time}{offset}"),
@@ -88,7 +92,7 @@ fn parse_absolute(text: &str) -> Option<SignedDuration> {
         return Some(time.as_duration());
     }
 
-    // A civil time ignores an offset, so it is only used for text without one.
+    // Parsing as a `DateTime` would ignore an offset, so text that has one is rejected here.
     let clock = text.split_once('T').map_or("", |(_, clock)| clock);
     if clock.contains(['+', '-']) {
         return None;
@@ -97,7 +101,8 @@ fn parse_absolute(text: &str) -> Option<SignedDuration> {
     Some(civil.duration_since(EPOCH))
 }
 
-/// Returns a date, with or without a time of day, if `text` is one and names no zone.
+/// Parses a date with an optional time of day. Returns `None` if `text` is not one, or if it names
+/// a time zone.
 pub(crate) fn civil_time(text: &str) -> Option<DateTime> {
     let as_utc = parse_absolute(text.trim())?;
     let text = text.trim().to_ascii_uppercase();
@@ -107,24 +112,24 @@ pub(crate) fn civil_time(text: &str) -> Option<DateTime> {
     if has_zone { None } else { EPOCH.checked_add(as_utc).ok() }
 }
 
-/// Formats the time of a saved state for a response. It is rounded up to whole seconds, so that it
-/// selects this state and not the one before.
+/// Formats a time in UTC, rounded up to whole seconds. Use it for the time of a saved state: when a
+/// user passes the text back, it then selects that state and not the one before.
 pub(crate) fn rfc3339_rounded_up(time: Timestamp) -> String {
     rfc3339(Timestamp { seconds: time.seconds + i64::from(time.nanoseconds > 0), nanoseconds: 0 })
 }
 
-/// Formats a time for a response, in UTC and with its fraction of a second.
+/// Formats a time in UTC and with its fraction of a second.
 pub(crate) fn rfc3339_exact(time: Timestamp) -> String {
     let time = jiff::Timestamp::new(time.seconds, time.nanoseconds.cast_signed());
     time.unwrap_or_default().to_string()
 }
 
-/// Formats a time for a response, in UTC and whole seconds.
+/// Formats a time in UTC and whole seconds.
 pub(crate) fn rfc3339(time: Timestamp) -> String {
     jiff::Timestamp::from_second(time.seconds).unwrap_or_default().to_string()
 }
 
-/// Formats an RFC 3339 time of a response in the local time zone: `2026-11-22 09:00:00 +01:00`.
+/// Formats an RFC 3339 time in the local time zone: `2026-11-22 09:00:00 +01:00`.
 /// Other text is returned unchanged.
 pub(crate) fn local_time(rfc3339: &str) -> String {
     format_locally(rfc3339, "%F %T %:z")

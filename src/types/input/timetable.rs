@@ -1,5 +1,8 @@
 //! Bandwidth limits that depend on the time of day, written as for rclone's `--bwlimit`:
 //! `10MiB`, `1MiB:20MiB` or `08:00,512KiB:10MiB Sat-00:00,off 23:00,off`.
+//!
+//! A limit is `UPLOAD:DOWNLOAD`, or a single rate for uploads. A timetable is a list of
+//! `[DAY-]HH:MM,LIMIT` entries, each of which applies until the next one starts.
 
 use std::collections::HashSet;
 use std::str::FromStr;
@@ -27,10 +30,10 @@ struct Change {
     limits: Bandwidth,
 }
 
-/// The limits through a week. The default has none.
+/// The bandwidth limits over the course of a week. The default is unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Timetable {
-    /// Sorted by their start. The last one also applies before the first.
+    /// Sorted by their start. The week wraps around, so the last also applies before the first.
     changes: Vec<Change>,
 }
 
@@ -117,6 +120,7 @@ struct Start {
 /// A change as it was written, before the changes are sorted.
 struct ParsedChange {
     change: Change,
+    /// Whether the entry was written for this day, and not for every day.
     names_day: bool,
 }
 
@@ -178,7 +182,7 @@ impl Timetable {
             }
         }
 
-        // At the same time, an entry that names the day wins.
+        // If two entries start together, the one that names the day sorts last, and so wins.
         changes.sort_by_key(|parsed| (parsed.change.start, parsed.names_day));
         Ok(Self { changes: changes.into_iter().map(|parsed| parsed.change).collect() })
     }

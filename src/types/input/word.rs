@@ -23,26 +23,44 @@ pub(crate) fn closest<'a>(
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let word = keyword(word);
-    let contains_words =
-        |long: &str, short: &str| format!("_{long}_").contains(&format!("_{short}_"));
     let scored = candidates.into_iter().filter_map(|candidate| {
         let normalized = keyword(candidate);
         let distance = strsim::damerau_levenshtein(&word, &normalized);
-        let stem = normalized.rsplit_once('_').map_or(normalized.as_str(), |(stem, _)| stem);
-        // Lower ranks win: a single typing error, then added or omitted words, then up to a third
-        // of the letters wrong, then a match of everything before the candidate's last word.
-        let rank = if distance <= 1 && normalized.len() > 2 {
-            0
-        } else if contains_words(&normalized, &word) || contains_words(&word, &normalized) {
-            1
-        } else if distance <= word.len().max(normalized.len()) / 3 {
-            2
-        } else if stem.len() > 3 && word.starts_with(stem) {
-            3
-        } else {
-            return None;
-        };
-        Some((rank, distance, candidate))
+        let similarity = classify(&word, &normalized, distance)?;
+        Some((similarity, distance, candidate))
     });
     scored.min().map(|(_, _, candidate)| candidate)
+}
+
+/// The ways in which a candidate can resemble the typed word, from the best match to the worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Similarity {
+    /// They differ by at most one typing error.
+    SingleTypo,
+    /// One is the other with whole words added.
+    AddedWords,
+    /// Up to a third of the letters are wrong.
+    SeveralTypos,
+    /// The typed word starts with the candidate, without the last word if it has several.
+    SameStem,
+}
+
+/// Compares two normalized keywords, given their edit `distance`. Returns `None` if they are not
+/// similar.
+fn classify(word: &str, candidate: &str, distance: usize) -> Option<Similarity> {
+    let contains_words =
+        |long: &str, short: &str| format!("_{long}_").contains(&format!("_{short}_"));
+    let stem = candidate.rsplit_once('_').map_or(candidate, |(stem, _)| stem);
+
+    if distance <= 1 && candidate.len() > 2 {
+        Some(Similarity::SingleTypo)
+    } else if contains_words(candidate, word) || contains_words(word, candidate) {
+        Some(Similarity::AddedWords)
+    } else if distance <= word.len().max(candidate.len()) / 3 {
+        Some(Similarity::SeveralTypos)
+    } else if stem.len() > 3 && word.starts_with(stem) {
+        Some(Similarity::SameStem)
+    } else {
+        None
+    }
 }

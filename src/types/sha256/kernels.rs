@@ -2,6 +2,9 @@
 //!
 //! A *kernel* is an implementation of the compression function for one instruction set. It hashes
 //! one message in each *lane* of its vectors, so several messages take about the time of one.
+//!
+//! The compression function is written once, in the `compression_function!` macro. Each kernel's
+//! module in this file supplies the vector operations that it uses, such as `add` and `rotate!`.
 
 #[cfg(target_arch = "x86_64")]
 mod sha_pairs;
@@ -59,6 +62,7 @@ enum Instructions {
     #[cfg(target_arch = "x86_64")]
     Avx512,
     #[cfg(target_arch = "x86_64")]
+    /// The processor's SHA instructions, applied to two messages at once.
     ShaPairs,
 }
 
@@ -181,8 +185,11 @@ impl<'m> Lane<'m> {
     }
 }
 
-/// Pads the messages and runs `compress` over them, each time until the next lane runs out. Lanes
-/// that have no message, or have finished theirs, repeat another.
+/// Pads the messages and hashes them with `compress`, one message in each lane.
+///
+/// `compress` needs the same number of chunks in every lane, so each call takes as many as the
+/// shortest unfinished lane has. An idle lane is given a copy of that input, and its result is
+/// ignored.
 fn digests<const LANES: usize>(
     messages: &[&[u8]],
     compress: impl Fn(&mut [[u32; LANES]; 8], [&[Chunk]; LANES]),
@@ -242,17 +249,22 @@ macro_rules! compression_function {
     };
 }
 
-// These three are unrolled, so that the arrays stay in registers at any level of optimisation.
+// The next three macros are unrolled, so that the arrays stay in registers at any level of
+// optimisation.
+
+/// Replaces the 16 words of the message schedule with the next 16 (FIPS 180-4, 6.2.2, step 1).
 macro_rules! extend_schedule {
     ($words:ident; $($n:literal)*) => {$(
-        let early = $words[($n + 1) % 16];
-        let late = $words[($n + 14) % 16];
-        let early = xor(rotate!(early, 7), rotate!(early, 18), shift!(early, 3));
-        let late = xor(rotate!(late, 17), rotate!(late, 19), shift!(late, 10));
-        $words[$n] = add(add($words[$n], early), add($words[($n + 9) % 16], late));
+        // The standard's W[t-15] and W[t-2]. The array is a ring of the last 16 words.
+        let w15 = $words[($n + 1) % 16];
+        let w2 = $words[($n + 14) % 16];
+        let sigma0 = xor(rotate!(w15, 7), rotate!(w15, 18), shift!(w15, 3));
+        let sigma1 = xor(rotate!(w2, 17), rotate!(w2, 19), shift!(w2, 10));
+        $words[$n] = add(add($words[$n], sigma0), add($words[($n + 9) % 16], sigma1));
     )*};
 }
 
+/// Runs one round for each listed word (step 3). `first` and `second` are T1 and T2.
 macro_rules! rounds {
     ($working:ident, $words:ident, $constants:ident; $($n:literal)*) => {$(
         let [a, b, c, d, e, f, g, h] = $working;
@@ -264,6 +276,7 @@ macro_rules! rounds {
     )*};
 }
 
+/// Adds the working variables to the hash state (step 4).
 macro_rules! accumulate {
     ($sum:ident, $working:ident; $($n:literal)*) => {$(
         $sum[$n] = add($sum[$n], $working[$n]);
@@ -493,6 +506,7 @@ mod avx512 {
     #[inline]
     #[target_feature(enable = "avx512f,avx512bw")]
     fn load(lanes: &[&[super::Chunk]; LANES], index: usize) -> [__m512i; 16] {
+        // These select the even or the odd 128-bit parts of two vectors.
         const EVEN: i32 = 0x88;
         const ODD: i32 = 0xdd;
 
