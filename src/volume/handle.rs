@@ -1,4 +1,7 @@
 //! [`Volume`], which owns the components of an open volume.
+//!
+//! A *session* lasts from opening a volume to closing it. A cluster's node starts a new session,
+//! with a new [`Volume`], whenever it becomes the leader or stops being it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,29 +24,40 @@ use crate::vfs::Vfs;
 
 /// An open volume.
 pub struct Volume {
+    /// The volume folder.
     pub(crate) dir: PathBuf,
     pub(crate) identity: Identity,
     /// The configuration at the time the volume was opened.
     pub(crate) config: Config,
     /// Current values of the settings that can change without a remount.
     pub(crate) runtime_settings: Arc<RwLock<RuntimeSettings>>,
+    /// The destinations of alarms.
     pub(crate) hooks: Arc<ActiveHooks>,
     pub(crate) restore_points: RestorePointsConfig,
     pub(crate) schedule_log: Arc<ScheduleLog>,
+    /// The memory budget of each component.
     pub(crate) memory: MemoryPlan,
+    /// Runs asynchronous backend calls for synchronous code.
     pub(crate) bridge: Bridge,
     pub(crate) clock: Arc<dyn Clock>,
+    /// The metadata: the directory tree, and the records of contents and their replicas.
     pub(crate) namespace: Arc<Namespace>,
+    /// The blocks on the local disk.
     pub(crate) store: Arc<LocalStore>,
+    /// The backends and their state.
     pub(crate) registry: Arc<Registry>,
+    /// Copies blocks to the backends, and reads them back.
     pub(crate) replicator: Arc<Replicator>,
+    /// Writes checkpoints of the metadata, and publishes them on the backends.
     pub(crate) checkpointer: Arc<Checkpointer>,
     /// Garbage collector for the backends.
     pub(crate) collector: Arc<BackendCollector>,
+    /// Tracks, for each backend, the newest restore point of which it has all data.
     pub(crate) whole_points: Arc<WholePoints>,
     /// Evicts blocks when the local store is a cache.
     pub(crate) evictor: Arc<Evictor>,
     pub(crate) vfs: Arc<Vfs>,
+    /// Finds the paths of files.
     pub(crate) paths: Arc<PathFinder>,
     /// Event emitter.
     pub(crate) events: Events,
@@ -61,16 +75,19 @@ pub struct Volume {
     pub(super) is_served: bool,
     /// Present if the tree follows another machine's.
     pub(crate) follower: Option<Arc<Follower>>,
-    /// Locked for reading while the follower updates the tree.
+    /// Locked for reading while the follower updates the tree. A session that ends locks it for
+    /// writing, to wait for such an update.
     pub(super) updating: RwLock<()>,
-    /// The sequence of the newest list of backends that a tombstone or etcd has supplied.
+    /// The checkpoint number of the newest list of backends that was read from etcd, or from the
+    /// tombstone that a removed backend holds.
     pub(super) newest_backend_list: AtomicU64,
     /// Stops the backends' probes and with them all reads. On a cluster's node, reads continue
     /// after `shutdown`, until the next session serves them.
     pub(super) reads_shutdown: Shutdown,
-    /// The sessions of a cluster's node alternate between two folders of pack indexes.
+    /// Whether this session uses the second of the two folders of cached pack indexes. The sessions
+    /// of a cluster's node alternate between them.
     pub(super) uses_spare_indexes: bool,
-    /// Shared with the next session of a cluster's node.
+    /// The lock on the volume folder. It is shared with the next session of a cluster's node.
     pub(super) lock: Arc<Lock>,
 }
 

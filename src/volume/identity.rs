@@ -121,7 +121,8 @@ impl Identity {
             return Ok(self);
         }
         let upgraded = Self { format: FORMAT, ..self };
-        upgraded.store(volume).map(|()| upgraded)
+        upgraded.store(volume)?;
+        Ok(upgraded)
     }
 
     /// Writes the identity atomically and durably.
@@ -152,8 +153,10 @@ pub(crate) fn not_a_volume(dir: &Path) -> Error {
 }
 
 /// Returns the volume for commands that specify none: `$CAIRN_VOLUME` if set, otherwise
-/// `$XDG_DATA_HOME/cairn/default`. Root gets a new one in its own home, even if it has kept another
-/// user's environment.
+/// `$XDG_DATA_HOME/cairn/default`.
+///
+/// Root may have kept another user's environment. If that leads to a path which has no volume yet
+/// and which another user could replace, the path in root's own home is returned instead.
 #[must_use]
 pub fn default_volume() -> PathBuf {
     if let Some(dir) = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty()) {
@@ -163,16 +166,16 @@ pub fn default_volume() -> PathBuf {
     let home = || {
         PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into())).join(".local/share")
     };
-    let usual = data.unwrap_or_else(home).join(DEFAULT_VOLUME);
+    let from_environment = data.unwrap_or_else(home).join(DEFAULT_VOLUME);
 
     if rustix::process::geteuid().is_root()
-        && !Identity::exists(&usual)
+        && !Identity::exists(&from_environment)
         && let Ok(own) = base_directory("XDG_DATA_HOME", ".local/share")
-        && is_replaceable(&usual)
+        && is_replaceable(&from_environment)
     {
         return own.join(DEFAULT_VOLUME);
     }
-    usual
+    from_environment
 }
 
 /// An exclusive lock on a volume folder, released on drop or process exit. The lock file holds the
@@ -211,6 +214,7 @@ impl Lock {
     /// It always retries briefly, because [`Self::is_held`] in another process takes the lock for a
     /// moment. It waits longer if the file says that its holder is shutting down.
     fn acquire(file: &mut File, volume: &Path, path: &Path) -> Result<(), Error> {
+        // Nothing triggers this signal, so waiting for it is a plain sleep.
         let pause = Shutdown::default();
         let start = Instant::now();
         let mut retries = 0;
@@ -256,8 +260,8 @@ impl Lock {
         busy(text)
     }
 
-    /// Overwrites before truncating, so that a concurrent reader always sees the old or the new
-    /// pid.
+    /// Replaces the content of the lock file. It overwrites before truncating, so that a concurrent
+    /// reader always sees the old or the new pid.
     fn write(&self, text: &str) -> std::io::Result<()> {
         self.file.write_all_at(text.as_bytes(), 0)?;
         self.file.set_len(text.len() as u64)

@@ -75,6 +75,8 @@ pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId> {
 pub(crate) fn unknown_backend<'k>(id: &str, known: impl Iterator<Item = &'k str>) -> Error {
     let known = known.collect::<Vec<_>>().join(", ");
     let known = if known.is_empty() { " none".into() } else { format!(": {known}") };
+
+    // An id that is not even well-formed is a usage error.
     let code = if id.parse::<BackendId>().is_ok() { ErrorCode::NotFound } else { ErrorCode::Usage };
     Error::new(code, format!("there is no backend `{}`; this volume has{known}", printable(id)))
 }

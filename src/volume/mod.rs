@@ -4,9 +4,10 @@
 //! and the filesystem. One process holds a volume at a time, either the daemon of a mount or a
 //! command that works offline.
 //!
-//! Opening takes the folder's lock, settles ownership with the backends and fast-forwards stale
-//! metadata (`startup`), and then builds the components (`open`). Closing commits, writes a final
-//! checkpoint and releases ownership (`close`).
+//! Only one writer at a time *owns* a volume, which it records on the backends. Opening takes the
+//! folder's lock, obtains that ownership, and loads the backends' metadata if the local one is
+//! outdated (`startup`). It then builds the components (`open`). Closing commits all changes,
+//! writes a final checkpoint of the metadata and releases ownership (`close`).
 //!
 //! The volume folder holds:
 //!

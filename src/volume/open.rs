@@ -47,8 +47,8 @@ const RUNTIME_THREADS: usize = 2;
 /// checkpoints with its own.
 pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Gives a failure the code for damage, if the metadata of the volume in `dir` is known to have
-/// any.
+/// Changes the code of a general failure to `Damaged`, if the metadata of the volume in `dir` is
+/// known to be damaged.
 pub(crate) fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
     if failure.code == ErrorCode::Failed && EmbeddedEngine::has_met_damage(&dir.join("meta")) {
         failure.code = ErrorCode::Damaged;
@@ -56,10 +56,25 @@ pub(crate) fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
     failure
 }
 
+/// Adds a likely cause to a general failure to open a volume: damaged metadata, or a full disk.
+fn explain_open_failure(dir: &Path, mode: &VolumeMode, failure: Error) -> Error {
+    let failure = blame_damaged_metadata(dir, failure);
+
+    let is_full = space_reserve(&dir.join("store")).is_disk_full();
+    if failure.code == ErrorCode::Failed && is_full && !mode.read_only {
+        return failure.with_hint(
+            "the volume's disk is full and its reserve is used up; free 64 MiB \
+             there, or mount with --read-only to read the files",
+        );
+    }
+    failure
+}
+
 impl Volume {
     /// Opens a volume and starts its background work. Unreachable backends are retried later, and
     /// never stop a mount. If the backends have newer changes and this folder has none of its own,
-    /// it is fast-forwarded. In read-only mode nothing is written to any backend.
+    /// it is fast-forwarded: it loads their metadata. In read-only mode nothing is written to any
+    /// backend.
     ///
     /// # Errors
     /// `NotFound`; `Busy` while the folder is in use or another owner of the volume is running;
@@ -75,16 +90,7 @@ impl Volume {
         let shutdown = Shutdown::default();
         Self::build(dir, mode, start, shutdown.clone()).map_err(|failure| {
             shutdown.trigger();
-            let mut failure = blame_damaged_metadata(dir, failure);
-
-            let is_full = space_reserve(&dir.join("store")).is_disk_full();
-            if failure.code == ErrorCode::Failed && is_full && !mode.read_only {
-                failure = failure.with_hint(
-                    "the volume's disk is full and its reserve is used up; free 64 MiB \
-                     there, or mount with --read-only to read the files",
-                );
-            }
-            failure
+            explain_open_failure(dir, mode, failure)
         })
     }
 
@@ -104,6 +110,7 @@ impl Volume {
         config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
         let profile: Profile = identity.profile.parse().map_err(failed)?;
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        // A cluster's node keeps serving reads after `shutdown`, until its next session does.
         let reads_shutdown =
             if start.node.is_some() { Shutdown::default() } else { shutdown.clone() };
         let identity = identity.upgrade(dir)?;
@@ -121,6 +128,7 @@ impl Volume {
         let Started { namespace, backends, session, slow, follower } = startup.run(&config)?;
         let role = Role::decide(start, follower);
         let mode = &role.restrict(mode.clone());
+        // Load the settings again, because a fast-forward during the startup may have changed them.
         let settings = Settings::load(dir).map_err(usage)?;
 
         // Opening the store truncates unindexed data, so the index must be durable first: a crash
@@ -198,8 +206,8 @@ impl Volume {
         volume.assume_role(role, start, deadline)
     }
 
-    /// The last stage: waits up to `deadline` for the backends, and ends what an earlier session
-    /// left.
+    /// The last stage: waits up to `deadline` until the backends have been compared with this
+    /// folder, and completes the work that an earlier session has left unfinished.
     fn assume_role(self, role: Role, start: &StartOptions, deadline: Duration) -> Result<Self> {
         let handover = start.handover();
         self.start_following(start.intent)?;
@@ -212,6 +220,7 @@ impl Volume {
         }
 
         self.checkpointer.await_reconciled(deadline);
+        // The session is *fenced* if another writer has the volume. It must then end at once.
         if let Some(reason) = self.registry.fence_reason() {
             if handover.is_some() {
                 self.quiesce();
@@ -222,6 +231,7 @@ impl Volume {
             return Err(busy(format!("cannot take ownership of the volume: {reason}")));
         }
 
+        // Complete the repairs and rollbacks that a recovery or a crash has left to the mount.
         if is_writer && !self.vfs.is_read_only() && handover.is_none() {
             RecoveryWorker::new(&self)
                 .attempt(&|file| self.vfs.unlink(file.parent, &file.name).map_err(failed));
@@ -244,12 +254,17 @@ struct LockedDirectory {
 }
 
 impl LockedDirectory {
+    /// Locks the folder and completes an interrupted rebuild of its metadata. After a handover, it
+    /// shares the lock of the previous session instead.
     fn take(dir: &Path, start: &StartOptions) -> Result<Self> {
         if start.intent.writes() {
+            // A volume is read-only once `cairn leave` has begun to move its files out.
             Transition::Left.refuse(dir)?;
         }
 
         if let Some(handover) = start.handover() {
+            // Remove the previous session's callback for pruning policies, so that this session can
+            // install its own.
             handover.namespace.db.forget_strictest();
             let lock = Arc::clone(&handover.lock);
             return Ok(Self { lock, bridge: handover.bridge.clone() });
@@ -259,13 +274,16 @@ impl LockedDirectory {
         let lock = Arc::new(Lock::take(dir)?);
         rebuild::finish(dir)?;
         if start.intent.writes() && start.node.is_none() {
+            // The marker says that the backends have every acknowledged change. Only the leader of
+            // a cluster keeps it up to date.
             super::follow::leftovers::remove_marker(dir)?;
         }
         Ok(Self { lock, bridge: Bridge::start(RUNTIME_THREADS).map_err(failed)? })
     }
 }
 
-/// Creates the backend registry, with the write access and the term that the session has.
+/// Creates the backend registry, with the write access that the session has. An elected leader also
+/// gets its *term*, which identifies its period of leadership.
 fn new_registry(
     dir: &Path,
     volume: VolumeId,

@@ -76,7 +76,7 @@ fn entry_owners(directory: &Directory) -> impl Iterator<Item = OwnedEntry> {
     })
 }
 
-fn hand_to_root(dir: &Path) -> Suggestion {
+fn chown_to_root_command(dir: &Path) -> Suggestion {
     Suggestion::program("chown -R root").path(dir)
 }
 
@@ -91,12 +91,12 @@ fn root_volume_in_user_directory(dir: &Path, owner: u32) -> Error {
     .with_hint(format!(
         "check its cairn.toml, and run {}; or give that user the backends, the mountpoint \
          and the mounted files, and then the volume with {}",
-        hand_to_root(dir),
+        chown_to_root_command(dir),
         Suggestion::program("chown -R").arg(owner).path(dir)
     ))
 }
 
-/// Decides whose the existing directory `dir` is.
+/// Decides which user the volume in the existing directory `dir` belongs to.
 ///
 /// # Errors
 /// `NotFound` if it is missing; `Usage` if two users control it.
@@ -105,6 +105,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
     let stat = rustix::fs::fstat(&directory).map_err(|errno| cannot_open(dir, errno.into()))?;
     let caller = geteuid().as_raw();
     let is_trusted = |user: u32| user == caller || user == ROOT_UID;
+    // On a FUSE filesystem of another user, that user controls the directory.
     let owner = fuse_user(stat.st_dev).filter(|user| !is_trusted(*user)).unwrap_or(stat.st_uid);
 
     if !is_trusted(owner) {
@@ -148,6 +149,8 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
     if !may_move {
         return Ok(Ownership::Own(dir.to_owned()));
     }
+
+    // Keep the directory open, and return a path that leads through its descriptor.
     let name = std::path::absolute(dir).map_err(failed)?;
     let identity = DirectoryId { device: stat.st_dev, inode: stat.st_ino };
     Ok(Ownership::Own(pin_directory(directory.into(), identity, &name)))
@@ -161,7 +164,7 @@ pub(crate) fn foreign_volume(dir: &Path, owner: u32) -> Error {
     }
     usage(problem).with_hint(format!(
         "run this command as that user, or hand the directory over with {}",
-        hand_to_root(dir)
+        chown_to_root_command(dir)
     ))
 }
 

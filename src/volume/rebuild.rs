@@ -6,7 +6,8 @@
 //!
 //! A *fast-forward* adopts a newer checkpoint that contains all of this folder's changes. A *head*
 //! is the newest checkpoint on a backend, and a *survey* has the heads of all reachable backends. A
-//! *pin* is a file's content, with the records of its replicas.
+//! *pin* is a file's content, with the records of its replicas. The new metadata is called the
+//! *stage* until it has been moved into place.
 
 pub(crate) mod repair;
 
@@ -38,22 +39,23 @@ use crate::types::{BackendId, Cid};
 use crate::vfs::EngineIndex;
 
 /// The subdirectory in which the new metadata is built.
-const STAGE: &str = "rebuild";
+const STAGE_DIR: &str = "rebuild";
 /// The commit marker. It contains the name of the folder for the old metadata, or is empty to
 /// discard it.
-const READY: &str = "ready";
+const READY_MARKER: &str = "ready";
 /// A marker file that exists if the new metadata has the same tree as the old.
-const SAME_TREE: &str = "same-tree";
+const SAME_TREE_MARKER: &str = "same-tree";
 
-/// The content of [`READY`] that discards the old metadata.
+/// The content of [`READY_MARKER`] that discards the old metadata.
 const DISCARD_OLD: &str = "";
-const READY_MODE: u32 = 0o600;
+const READY_MARKER_MODE: u32 = 0o600;
 /// The cache size of the metadata engine while new metadata is built, in bytes.
-const ENGINE_CACHE: u64 = 64 << 20;
+const ENGINE_CACHE_BYTES: u64 = 64 << 20;
 
 /// The result of an attempt to fast-forward.
 pub(crate) enum Outcome {
-    /// The new metadata is staged; [`finish`] moves it into place.
+    /// The new metadata is staged; [`finish`] moves it into place. The value lists the files that
+    /// were rolled back or removed, because their data is on no backend.
     Staged(Unsent),
     /// The head must be treated as a conflict, for this reason.
     Refused(String),
@@ -70,20 +72,21 @@ pub(super) fn remove_all(path: &Path) -> std::io::Result<()> {
     if_exists(fs::remove_dir_all(path)).map(drop)
 }
 
-fn index_of(namespace: &Namespace) -> EngineIndex {
+fn block_index_of(namespace: &Namespace) -> EngineIndex {
     EngineIndex { engine: Arc::clone(namespace.engine()) }
 }
 
-/// Completes or discards a staged rebuild. The metadata must be closed.
+/// Moves the stage in the volume folder `dir` into place if it has its commit marker, and discards
+/// it otherwise. Does nothing if there is no stage. The metadata must be closed.
 pub(crate) fn finish(dir: &Path) -> Result<()> {
-    let stage = dir.join(STAGE);
+    let stage = dir.join(STAGE_DIR);
     install_stage(dir, &stage).map_err(|error| failed(format!("{}: {error}", stage.display())))
 }
 
 /// Moves the files of a committed `stage` into the volume folder `dir`, and removes the stage. Each
 /// step can be repeated after a crash.
 fn install_stage(dir: &Path, stage: &Path) -> std::io::Result<()> {
-    let Some(keep_old_as) = if_exists(fs::read_to_string(stage.join(READY)))? else {
+    let Some(keep_old_as) = if_exists(fs::read_to_string(stage.join(READY_MARKER)))? else {
         return remove_all(stage);
     };
 
@@ -98,8 +101,9 @@ fn install_stage(dir: &Path, stage: &Path) -> std::io::Result<()> {
     }
 
     rename_if_present(&Config::path(stage), &Config::path(dir))?;
-    if !stage.join(SAME_TREE).try_exists()? {
-        // The new tree knows none of the staged files, and would delete them.
+    if !stage.join(SAME_TREE_MARKER).try_exists()? {
+        // `store/staging` has the uncommitted data of files. The new tree knows none of it, and
+        // would delete it.
         rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
     }
 
@@ -107,7 +111,7 @@ fn install_stage(dir: &Path, stage: &Path) -> std::io::Result<()> {
     remove_all(&dir.join("collect"))?;
     File::open(dir)?.sync_all()?;
 
-    fs::remove_file(stage.join(READY))?;
+    fs::remove_file(stage.join(READY_MARKER))?;
     File::open(stage)?.sync_all()?;
     remove_all(stage)
 }
@@ -124,7 +128,7 @@ struct Stage {
 
 impl Stage {
     fn create(volume: &Path) -> Result<Self> {
-        let dir = volume.join(STAGE);
+        let dir = volume.join(STAGE_DIR);
         remove_all(&dir).and_then(|()| fs::create_dir(&dir)).map_err(failed)?;
         Ok(Self { namespace: new_namespace(&dir)?, dir })
     }
@@ -141,7 +145,8 @@ impl Stage {
         drop(namespace);
         File::open(&dir).and_then(sync_filesystem).map_err(failed)?;
         failpoint::reach("rebuild.staged");
-        replace_file(&dir.join(READY), keep_old_as.as_bytes(), READY_MODE).map_err(failed)
+        replace_file(&dir.join(READY_MARKER), keep_old_as.as_bytes(), READY_MARKER_MODE)
+            .map_err(failed)
     }
 
     fn discard(self) -> Result<()> {
@@ -149,8 +154,10 @@ impl Stage {
         remove_all(&self.dir).map_err(failed)
     }
 
-    /// Loads another folder's head, and carries over what belongs to this folder.
-    fn adopt(
+    /// Loads a head that another volume folder has written, and whose files are already in the
+    /// stage. Then copies from the old tree what describes this folder: its records of the
+    /// backends, its block index, its local replicas and its history.
+    fn load_foreign_head(
         &self,
         old_tree: OldTree<'_>,
         head: &Head,
@@ -164,19 +171,22 @@ impl Stage {
             new.set_backend_record(&id, Some(&record))?;
         }
 
-        let is_own_head = false;
-        let loaded = load_head(head, new, &checkpoints, is_own_head)?;
-        copy_index(&index_of(old), &index_of(new))?;
+        let is_own_checkpoint = false;
+        let loaded = load_head(head, new, &checkpoints, is_own_checkpoint)?;
+        copy_index(&block_index_of(old), &block_index_of(new))?;
         copy_local_replicas(old, new)?;
 
+        // Roll back the files whose data reached no backend. Those without an earlier version are
+        // removed, unless the local store has their data.
         let (mut recovered, has_undone_acknowledged) = loaded.check(new, survey)?;
         if recovered.unsent.missing.count > 0 {
-            let index = index_of(new);
+            let index = block_index_of(new);
             let is_cached = |root: &Cid| Ok(index.get(root)?.is_some());
             recovered.unsent.missing = remove_unsent(new, is_cached, SystemClock.now())?;
         }
 
-        // The new tree has the same unchecked replica records as a recovered one.
+        // If the check for missing blocks that follows a recovery has not ended, the new tree's
+        // replica records need it too.
         if BlockCheck::is_pending(old)? {
             BlockCheck::begin(new)?;
         }
@@ -200,8 +210,10 @@ impl Stage {
             new.append_event(&event.detail(detail))?;
         }
 
+        // If the rollbacks have left files from different moments, keep a consistent restore point.
         whole::hold_if_mixed(new, survey, &recovered.unsent, has_undone_acknowledged)?;
 
+        // The new history contains both the head's and this folder's.
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
         merged.store(new)?;
@@ -231,9 +243,9 @@ impl Stage {
 
         // A backend that the new head lacks is dropped only if the old head listed it. Otherwise it
         // was added on this machine since.
-        let before = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
+        let old_head = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
         let was_listed =
-            |id: &str| before.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
+            |id: &str| old_head.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
         let mut specs = config.backends;
         specs.retain(|spec| {
             recovered.manifest.backends.contains_key(spec.id.as_str())
@@ -256,21 +268,20 @@ impl Stage {
     }
 
     /// Counts the pins that exist only on this disk and that the new tree does not reference.
-    fn count_stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
-        let mut stranded = 0;
+    fn count_dropped_contents(&self, old: &Namespace) -> Result<u64, ReplicationError> {
+        let mut dropped = 0;
         let mut failure = None;
 
         let journaled = journaled_references(old)?;
 
         old.each_content(&mut |root, record| {
-            // Files that the journal has replicated are not stranded: the new tree descends from
-            // them.
-            if record.refs > journaled.get(root).copied().unwrap_or(0)
-                && !record.is_elsewhere()
-                && !is_self_contained(root)
-            {
+            // Files that the journal has replicated do not count: the new tree descends from them.
+            let journaled_files = journaled.get(root).copied().unwrap_or(0);
+            let is_only_on_this_disk =
+                record.refs > journaled_files && !record.is_elsewhere() && !is_self_contained(root);
+            if is_only_on_this_disk {
                 match self.namespace.content(root) {
-                    Ok(new) => stranded += u64::from(new.is_none_or(|new| new.refs == 0)),
+                    Ok(new) => dropped += u64::from(new.is_none_or(|new| new.refs == 0)),
                     Err(error) => failure = Some(error),
                 }
             }
@@ -280,7 +291,7 @@ impl Stage {
 
         match failure {
             Some(error) => Err(error.into()),
-            None => Ok(stranded),
+            None => Ok(dropped),
         }
     }
 }
@@ -347,7 +358,7 @@ pub(crate) fn fast_forward(
 ) -> Result<Outcome> {
     let stage = Stage::create(dir)?;
     let downloaded = head.download(&survey.sources_of(head), &stage.dir.join("checkpoints"));
-    let recovered = match downloaded.and_then(|()| stage.adopt(old, head, survey)) {
+    let recovered = match downloaded.and_then(|()| stage.load_foreign_head(old, head, survey)) {
         Ok(recovered) => recovered,
         Err(error) if is_damage(&error) => {
             return stage.discard().map(|()| Outcome::Refused(error.to_string()));
@@ -360,9 +371,9 @@ pub(crate) fn fast_forward(
         }
     };
 
-    let stranded = stage.count_stranded(old.namespace).map_err(failed)?;
-    if stranded > 0 {
-        let files = crate::types::counted(stranded, "file", "files");
+    let dropped = stage.count_dropped_contents(old.namespace).map_err(failed)?;
+    if dropped > 0 {
+        let files = crate::types::counted(dropped, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");
         return stage.discard().map(|()| Outcome::Refused(reason));
     }
@@ -373,6 +384,7 @@ pub(crate) fn fast_forward(
 }
 
 /// Stages the other side of a conflict as the new metadata. This side becomes its ancestor.
+/// Returns the files that were rolled back or removed, because their data is on no backend.
 pub(crate) fn switch(
     dir: &Path,
     old: OldTree<'_>,
@@ -381,7 +393,7 @@ pub(crate) fn switch(
 ) -> Result<Unsent> {
     let stage = Stage::create(dir)?;
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
-    let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
+    let recovered = stage.load_foreign_head(old, &conflict.head, survey).map_err(failed)?;
     stage.adopt_settings(dir, old.namespace, &recovered, survey)?;
     stage.commit(
         &format!("conflict {} resolved; switched to {recovered}", conflict.id),
@@ -392,13 +404,13 @@ pub(crate) fn switch(
 
 /// Opens an empty namespace in `dir/meta`.
 pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace> {
-    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE).map_err(failed)?;
+    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE_BYTES).map_err(failed)?;
     Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
 }
 
 /// Records the state of each backend at the time `manifest` was loaded. A backend that was not
 /// surveyed is expected to have that head, so its replicas become suspect if it returns with an
-/// older one.
+/// older one. `markers` has the known unique IDs of such backends.
 pub(crate) fn note_backends(
     namespace: &Namespace,
     specs: &[BackendSpec],
@@ -432,7 +444,7 @@ pub(crate) fn note_backends(
     Ok(())
 }
 
-/// Marks a backend's record as draining if the tree says that it is being drained.
+/// Marks a backend's record as draining if the tree says that it is being emptied for removal.
 fn resume_draining(namespace: &Namespace, id: &BackendId) -> Result<(), MetadataError> {
     if !namespace.facts.is_draining(id)? {
         return Ok(());

@@ -7,7 +7,7 @@
 //!
 //! A *head* is the newest checkpoint on a backend, and a *survey* has the heads of all backends
 //! that were reached. A backend's *marker* holds its unique ID. The *journal* has the changes that
-//! are newer than the last checkpoint.
+//! are newer than the last checkpoint. An *orphan* is a file that was deleted while it was open.
 
 mod fit;
 pub(crate) mod held_folders;
@@ -62,7 +62,9 @@ const BLOCK_CHECK_FILES: u64 = 10_000;
 
 /// The result of a recovery.
 pub(crate) struct Recovery {
+    /// The checkpoint that was loaded, and the files that were rolled back.
     pub recovered: Recovered,
+    /// The files that the reachable backends cannot supply.
     pub unreadable: Unreadable,
     /// The number of files, without those that were deleted but still open.
     pub files: u64,
@@ -76,17 +78,19 @@ pub(crate) struct Recovery {
     pub removed_files: u64,
     /// Number of files of which only the first block was looked for.
     pub unchecked_files: u64,
-    /// Present if damage in the journal has lost changes: the files that they are known to concern.
+    /// Present if damage in the journal has lost changes. Lists the files that are known to be
+    /// affected.
     pub lost_changes: Option<NamedFiles>,
     /// A newer checkpoint is damaged, so its changes are lost.
     pub has_lost_checkpoint: bool,
-    /// No backend could read all of its names, so a newer checkpoint may be hidden.
+    /// Every backend has objects whose names it cannot read, so a newer checkpoint may be hidden.
     pub has_unreadable_names: bool,
     /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
     pub settings: RestoredSettings,
     /// Number of diverged heads that were not loaded.
     pub conflicts: usize,
+    /// Whether the recovered files show a single moment, and otherwise the last state that does.
     pub wholeness: Wholeness,
     /// The owner of the top directory.
     pub owner: FileOwner,
@@ -176,7 +180,7 @@ pub(crate) fn recover(
     };
 
     let LoadedVolume { mut recovery, specs, saved } =
-        unfinished::resumable(dir, || load(dir, options, wanted, &prompt))?;
+        unfinished::run_resumably(dir, || load_volume(dir, options, wanted, &prompt))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
@@ -190,7 +194,8 @@ pub(crate) fn recover(
     Ok(recovery)
 }
 
-/// Writes the identity of a loaded folder and plans its replicas. Returns the number of conflicts.
+/// Turns a folder with loaded metadata into a volume, by writing its identity. Then opens it once,
+/// to plan its replicas and write a first local checkpoint. Returns the number of conflicts.
 pub(crate) fn complete_folder(
     dir: &Path,
     lock: Lock,
@@ -222,12 +227,15 @@ pub(crate) fn complete_folder(
         tracing::warn!(%error, "cannot sweep the restore points");
     }
 
+    // Queue the replication that the files' policies require.
     volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
     failpoint::reach("recover.replanned");
     // The recovery's own changes must not cause a conflict if the original volume advances.
     volume.checkpointer.checkpoint_as(Version::of(manifest)).map_err(failed)?;
     let conflicts = volume.checkpointer.conflicts().len();
+
     if let Err(error) = sealed {
+        // Stop without the final commit of `close`. The changes stay in the journal.
         tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
         volume.namespace.journal.note_covered(&Version::of(manifest)).map_err(failed)?;
         volume.namespace.engine().persist().map_err(failed)?;
@@ -235,7 +243,8 @@ pub(crate) fn complete_folder(
         volume.stop();
         return Ok(conflicts);
     }
-    Ok(volume.close().map(|()| conflicts)?)
+    volume.close()?;
+    Ok(conflicts)
 }
 
 fn not_found(error: impl std::fmt::Display) -> Error {
@@ -274,11 +283,14 @@ fn cannot_choose_volume(
 
 /// A volume's backends, as found from the one that the user named.
 pub(super) struct Discovered {
+    /// The address of the backend that the user named.
     named: BackendSpec,
+    /// That backend, opened for reading.
     source: Arc<dyn Backend>,
     /// The address of each surveyed backend.
     addresses: Vec<BackendSpec>,
     pub survey: Survey,
+    /// The settings that the volume's last owner has published.
     pub saved: Option<SavedSettings>,
 }
 
@@ -303,6 +315,7 @@ impl Discovered {
 
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(cannot_load)?] };
+        // A backend that was removed from the volume holds a *tombstone*, which lists the others.
         for tombstone in survey.backends.iter().flat_map(|surveyed| &surveyed.heads.tombstone) {
             let remaining = &tombstone.remaining.backends;
             tracing::warn!(
@@ -320,7 +333,7 @@ impl Discovered {
             _ => named,
         };
 
-        let addresses = discover(&mut survey, &named, dir, prompt)?;
+        let addresses = discover_backends(&mut survey, &named, dir, prompt)?;
         let authentic = authenticated_backends(&survey, &addresses, &named, dir);
         let saved = SavedSettings::latest(survey.owners(), || authentic.owners());
         Ok(Self { named, source: source.backend, addresses, survey, saved })
@@ -333,8 +346,8 @@ impl Discovered {
         }
     }
 
-    /// Returns the error for a backend that has archived objects. Missing data may be in them, so
-    /// it must be neither rolled back nor reported as lost.
+    /// Returns the error for a backend that has objects in archival storage, which cannot be read
+    /// now. Missing data may be in them, so it must be neither rolled back nor reported as lost.
     fn archive_error(&self) -> Option<Error> {
         let mut backends = self.addresses.iter().zip(&self.survey.backends);
         let (spec, surveyed) =
@@ -342,7 +355,8 @@ impl Discovered {
         Some(archived_error(ErrorCode::Failed, spec, &*surveyed.backend))
     }
 
-    /// Matches a checkpoint's backends with those that were found.
+    /// Matches a checkpoint's backends, `specs`, with those that were found. `url` is the one that
+    /// the user gave.
     pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<Identified> {
         let surveyed_at = |spec: &BackendSpec| {
             let index = self.addresses.iter().position(|address| address.is_same_place(spec))?;
@@ -401,7 +415,7 @@ fn authenticated_backends(
     Survey { backends, ..survey.clone() }
 }
 
-/// The result of [`load`].
+/// The result of [`load_volume`].
 struct LoadedVolume {
     recovery: Recovery,
     /// The volume's backends.
@@ -411,7 +425,7 @@ struct LoadedVolume {
 }
 
 /// Builds the metadata of the recovered volume in `dir`, and finds out what the backends lack.
-fn load(
+fn load_volume(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
@@ -426,13 +440,15 @@ fn load(
     let loaded = load_newest(&mut discovered.survey, &namespace, &checkpoints, &location)
         .map_err(|error| discovered.archive_error().unwrap_or(cannot_load(error)))?;
 
+    // Give the surveyed backends the ids that the checkpoint uses for them.
     let Identified { backends, survey } =
         discovered.identify(&options.from, loaded.recovered.backends.clone())?;
     let markers = discovered.saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
-    backends.forget_dropped(&namespace).map_err(failed)?;
+    backends.forget_aliases(&namespace).map_err(failed)?;
 
+    // Roll back the files whose data reached no backend, and list every loss.
     let Totals { files, bytes } =
-        linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
+        totals_without_orphans(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let lost_creations = loaded.lost_creations.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
@@ -443,7 +459,8 @@ fn load(
 
     let lost_changes = match lost_changes {
         Some(inodes) => Some(
-            lost_in_journal(&namespace, &inodes, &lost_creations, &mut losses).map_err(failed)?,
+            files_with_lost_changes(&namespace, &inodes, &lost_creations, &mut losses)
+                .map_err(failed)?,
         ),
         None => None,
     };
@@ -471,6 +488,7 @@ fn load(
         return Err(error);
     }
 
+    // If there are gaps, find the last restore point that has none.
     let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
     namespace.holdings.save_coverage().map_err(failed)?;
     namespace.engine().persist().map_err(failed)?;
@@ -563,7 +581,10 @@ struct Totals {
 }
 
 /// Returns the manifest's file count and size without the orphans, which the next session deletes.
-fn linked_totals(namespace: &Namespace, manifest: &Manifest) -> Result<Totals, MetadataError> {
+fn totals_without_orphans(
+    namespace: &Namespace,
+    manifest: &Manifest,
+) -> Result<Totals, MetadataError> {
     let mut files = manifest.files;
     let mut bytes = manifest.bytes;
     for ino in namespace.orphans()? {
@@ -613,8 +634,10 @@ fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataE
     BlockCheck::remaining_files(namespace)
 }
 
-/// Returns the paths in `created`, and of those `inodes` that are regular files in the tree.
-fn lost_in_journal(
+/// Returns the files that have lost changes through damage in the journal, and adds them to
+/// `losses`. These are the paths in `created`, whose creation is lost, and those `inodes` that are
+/// regular files in the tree.
+fn files_with_lost_changes(
     namespace: &Namespace,
     inodes: &BTreeSet<Ino>,
     created: &[Vec<u8>],
@@ -682,9 +705,11 @@ fn unlock_others(
     Ok(())
 }
 
-/// Adds the backends that the best head names to `survey`, which starts with `named` alone.
+/// Adds the backends that the best head or a tombstone lists to `survey`, which starts with `named`
+/// alone. This is repeated, because those backends may have a newer head.
+///
 /// Returns the address of each surveyed backend, in the same order.
-fn discover(
+fn discover_backends(
     survey: &mut Survey,
     named: &BackendSpec,
     dir: &Path,
@@ -716,9 +741,8 @@ fn discover(
         // backend. So each round caches them in a directory of its own.
         let scratch = dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len()));
         let opened = open_readers(&untried, &scratch, &keys);
-        for surveyed in
-            Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends
-        {
+        let round = Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE);
+        for surveyed in round.backends {
             addresses.extend(untried.iter().find(|spec| spec.id == surveyed.id).cloned());
             survey.backends.push(surveyed);
         }

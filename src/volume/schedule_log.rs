@@ -45,6 +45,7 @@ pub(crate) struct Deadline {
     pub task: ScheduleTask,
     /// When the next successful run is due.
     pub due: Timestamp,
+    /// When the other nodes consider the schedule overdue.
     pub overdue_after: Timestamp,
 }
 
@@ -74,6 +75,8 @@ fn add_seconds(time: Timestamp, by: Duration) -> Timestamp {
     Timestamp { seconds, nanoseconds: 0 }
 }
 
+/// Returns when a run that is `due` becomes overdue: one interval later, but at least
+/// [`MIN_LATENESS`].
 fn overdue_after(due: Timestamp, timing: Timing) -> Timestamp {
     add_seconds(due, timing.every.max(MIN_LATENESS))
 }
@@ -82,11 +85,12 @@ impl ScheduleRecord {
     /// Returns when a successful run is due. A first snapshot or backup without a time of day is
     /// due at once; the other tasks have nothing to check yet.
     fn due(&self, task: ScheduleTask, timing: Timing, zone: &TimeZone) -> Timestamp {
-        let is_copy = matches!(task, ScheduleTask::Snapshot | ScheduleTask::Backup);
+        let makes_copy = matches!(task, ScheduleTask::Snapshot | ScheduleTask::Backup);
         match self.succeeded {
             Some(last) => timing.after(last, zone),
-            None if !is_copy => timing.after(self.since, zone),
+            None if !makes_copy => timing.after(self.since, zone),
             None if timing.at.is_none() => self.since,
+            // The first copy waits for the next occurrence of its time of day.
             None => Timing { every: Duration::from_hours(24), ..timing }.after(self.since, zone),
         }
     }
@@ -95,7 +99,7 @@ impl ScheduleRecord {
     pub fn next(&self, task: ScheduleTask, timing: Timing, now: Timestamp) -> Timestamp {
         let next = match self.failed {
             // Damage does not pass by itself, and finding it again reads the whole target.
-            Some((failed_at, _)) if self.last_result() == Some(RunResult::Damaged) => {
+            Some((failed_at, _)) if self.last_failure_result() == Some(RunResult::Damaged) => {
                 add_seconds(failed_at, timing.every)
             }
             Some((failed_at, count)) => {
@@ -111,7 +115,7 @@ impl ScheduleRecord {
         if next.seconds > limit.seconds { now } else { next }
     }
 
-    /// Returns the time since which a successful run is lacking, once that exceeds the interval.
+    /// Returns when a successful run was due, if the schedule is overdue at `now`.
     pub fn overdue(&self, task: ScheduleTask, timing: Timing, now: Timestamp) -> Option<Timestamp> {
         let due = self.due(task, timing, &TimeZone::system());
         (now.seconds > overdue_after(due, timing).seconds).then_some(due)
@@ -137,12 +141,15 @@ impl ScheduleRecord {
         self.succeeded.max(self.failed.map(|(failed_at, _)| failed_at))
     }
 
-    /// Returns whether this record has a later run than `other` or, in a tie, is the older record.
+    /// Returns whether this record has a later run than `other`. In a tie, the record that was
+    /// created first wins.
     fn supersedes(&self, other: &Self) -> bool {
-        self.last_activity().cmp(&other.last_activity()).then(other.since.cmp(&self.since)).is_gt()
+        let by_activity = self.last_activity().cmp(&other.last_activity());
+        let by_age = other.since.cmp(&self.since);
+        by_activity.then(by_age).is_gt()
     }
 
-    fn last_result(&self) -> Option<RunResult> {
+    fn last_failure_result(&self) -> Option<RunResult> {
         self.failure().map(|run| run.result)
     }
 
@@ -182,11 +189,11 @@ pub(crate) struct ActiveRun {
     pub progress: RunProgress,
 }
 
-/// The state of a volume's schedules. The sessions of a cluster's node share it.
+/// The state of a volume's schedules. A cluster's node keeps it when its role changes.
 pub(crate) struct ScheduleLog {
     path: PathBuf,
     records: Mutex<BTreeMap<String, ScheduleRecord>>,
-    /// Locked after `records`.
+    /// The deadlines of the other nodes' schedules. Locked after `records`.
     remote: Mutex<RemoteDeadlines>,
     /// The runs in progress, by the name of their schedule.
     pub active: Mutex<BTreeMap<String, ActiveRun>>,
@@ -308,7 +315,7 @@ impl ScheduleLog {
         }
     }
 
-    /// Stores the runs that were kept only in memory.
+    /// Stores the records if any ends with a skipped run, which may so far be only in memory.
     pub fn flush(&self) {
         let records = self.records.lock();
         let is_skipped = |run: &ScheduleRun| run.result == RunResult::Skipped;

@@ -5,6 +5,10 @@
 //!
 //! The successor has all acknowledged changes if every acknowledgement has waited for the journal
 //! of a backend. A leader keeps a marker file for as long as that holds.
+//!
+//! A *standby* is a former leader that still shows its own tree. *Voters* are the nodes' own disks,
+//! in a cluster that uses them as backends. A *survey* has the newest checkpoint of each reachable
+//! backend.
 
 use std::fs;
 use std::fs::File;
@@ -34,7 +38,7 @@ pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
 }
 
 /// Returns every policy that a file of the volume can have.
-fn policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
+fn possible_policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
     let mut policies = volume.replicator.policies().all();
     policies.push(Arc::new(volume.vfs.policy_of(Ino::ROOT).map_err(failed)?));
     Ok(policies)
@@ -45,15 +49,15 @@ fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
     if volume.registry.voting.has_voters() {
         return policy.level != Level::LocalDurability;
     }
-    let is_replica = !volume.registry.is_local_cache();
-    let locations = volume.registry.specs().len() + usize::from(is_replica);
+    let is_local_replica = !volume.registry.is_local_cache();
+    let locations = volume.registry.specs().len() + usize::from(is_local_replica);
     // The write waits for a backend if it needs more copies than the local store provides.
-    policy.copies_to_wait_for(locations, is_replica) > usize::from(is_replica)
+    policy.copies_to_wait_for(locations, is_local_replica) > usize::from(is_local_replica)
 }
 
 /// Creates or removes a leader's marker, according to whether the backends have every acknowledged
-/// change. `is_fresh` means that the leader's tree has just been loaded from the backends.
-pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
+/// change. `is_freshly_loaded` means that the leader's tree has just been loaded from the backends.
+pub(crate) fn update_marker(volume: &Volume, is_freshly_loaded: bool) -> Result<()> {
     // Without a writable backend, nothing is acknowledged.
     let has_no_available_backend = || {
         let locations = volume.registry.locations();
@@ -64,31 +68,32 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
         waits_for_backend(volume, policy)
             && (volume.vfs.journal().serves(&quorum) || has_no_available_backend())
     };
-    if !policies(volume)?.iter().all(is_replicated) {
+    if !possible_policies(volume)?.iter().all(is_replicated) {
         return remove_marker(&volume.dir);
     }
 
     let path = volume.dir.join(MARKER);
-    let has_caught_up = || {
-        let metadata = volume.checkpointer.metadata_state();
-        volume.local_only_files() == 0
-            && !metadata.local_syncs
-            && !metadata.holders.is_empty()
-            && (volume.registry.voting.has_voters()
-                || (volume.vfs.uncommitted().files == 0 && volume.vfs.journal().lag().is_zero()))
-    };
-
-    if !path.exists() && (is_fresh || has_caught_up()) {
+    if !path.exists() && (is_freshly_loaded || have_backends_caught_up(volume)) {
         fs::write(path, "").map_err(failed)?;
     }
     Ok(())
+}
+
+/// Returns whether the backends have received all changes that were acknowledged so far.
+fn have_backends_caught_up(volume: &Volume) -> bool {
+    let metadata = volume.checkpointer.metadata_state();
+    volume.local_only_files() == 0
+        && !metadata.local_syncs
+        && !metadata.holders.is_empty()
+        && (volume.registry.voting.has_voters()
+            || (volume.vfs.uncommitted().files == 0 && volume.vfs.journal().lag().is_zero()))
 }
 
 /// Returns whether the successor of a standby has every change that the standby has acknowledged.
 pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<bool> {
     let history = volume.checkpointer.history();
     let acknowledged_only_replicated = volume.dir.join(MARKER).exists()
-        && policies(volume)?.iter().all(|policy| waits_for_backend(volume, policy));
+        && possible_policies(volume)?.iter().all(|policy| waits_for_backend(volume, policy));
     if !acknowledged_only_replicated {
         return Ok(false);
     }

@@ -21,9 +21,11 @@ const MIN_FREE_BYTES: u64 = 2 << 20;
 impl Volume {
     /// Returns why this node's block store or metadata engine would refuse a write.
     pub(crate) fn disk_obstacle(&self) -> Option<String> {
+        // This checks only the present free space, without writes that are accepted but not stored.
         let owed_bytes = 0;
-        match self.store.check_poison().and_then(|()| self.store.admit(MIN_FREE_BYTES, owed_bytes))
-        {
+        let store_check =
+            self.store.check_poison().and_then(|()| self.store.admit(MIN_FREE_BYTES, owed_bytes));
+        match store_check {
             Ok(()) => self.namespace.engine().admit().err().map(|error| error.to_string()),
             Err(StoreError::NoSpace) => Some("its local disk is full".to_owned()),
             Err(error) => Some(error.to_string()),
@@ -80,6 +82,7 @@ impl Volume {
     pub(crate) fn possible_election(&self, lost_store: Option<&BackendId>) -> Option<Election> {
         let is_forced = false;
         let absent_backends = self.dispensable_backends(is_forced);
+        // A store is identified by the unique ID in its marker file.
         let present = self
             .registry
             .markers()
@@ -92,7 +95,7 @@ impl Volume {
     }
 
     /// Describes a store that the leader keeps in sync, but this node cannot use.
-    fn unreachable_member(&self, election: &Election) -> Option<String> {
+    fn unreachable_member_obstacle(&self, election: &Election) -> Option<String> {
         let set = &election.set;
         let is_member =
             |id: &BackendId| set.members.iter().any(|store| set.voters.get(store) == Some(id));
@@ -113,9 +116,10 @@ impl Volume {
     /// majority of the stores must be in sync. Without them, every writable backend is needed.
     fn backend_obstacle(&self, lost_store: Option<&BackendId>) -> Option<String> {
         if let Some(election) = self.possible_election(lost_store) {
-            let is_behind = election.sources().len() < election.set.majority();
-            let obstacle = election.obstacle().or_else(|| self.unreachable_member(&election));
-            if obstacle.is_none() && is_behind {
+            let lacks_majority = election.sources().len() < election.set.majority();
+            let obstacle =
+                election.obstacle().or_else(|| self.unreachable_member_obstacle(&election));
+            if obstacle.is_none() && lacks_majority {
                 return Some("writes would wait until another store has caught up".to_owned());
             }
             return obstacle;

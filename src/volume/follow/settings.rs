@@ -13,7 +13,8 @@ use crate::replication::Policy;
 use crate::types::BackendId;
 use crate::types::error::{Result, failed};
 
-/// Updates the file and returns its settings. The URLs of known backends stay this machine's.
+/// Updates `cairn.toml` in `dir` from `manifest`, and returns the new configuration. A backend that
+/// this machine already knows keeps its URL.
 ///
 /// A backend that the manifest lacks is kept while none of the manifest's is `reachable`, because
 /// it may be the mirror that this machine follows.
@@ -32,17 +33,17 @@ pub(crate) fn adopt_settings(
     Ok(Settings::load(dir).map_err(failed)?.config)
 }
 
-/// Writes the default policy and the named policies of `manifest`, where they differ from `config`.
-fn adopt_policies(dir: &Path, config: &Settings, manifest: &Manifest) -> Result<()> {
+/// Writes the default policy and the named policies of `manifest`, where they differ from `own`.
+fn adopt_policies(dir: &Path, own: &Settings, manifest: &Manifest) -> Result<()> {
     let policy: Policy = manifest.policy.parse().map_err(failed)?;
-    if config.policy() != policy {
+    if own.policy() != policy {
         Config::set_policy(dir, &policy).map_err(failed)?;
     }
 
-    for name in config.policies.keys().chain(manifest.policies.keys()) {
-        let text = manifest.policies.get(name);
-        if config.policies.get(name) != text {
-            Config::set_definition(dir, name, text.map(String::as_str)).map_err(failed)?;
+    for name in own.policies.keys().chain(manifest.policies.keys()) {
+        let definition = manifest.policies.get(name);
+        if own.policies.get(name) != definition {
+            Config::set_definition(dir, name, definition.map(String::as_str)).map_err(failed)?;
         }
     }
 

@@ -8,7 +8,8 @@
 //! last change that no failover can take back. Without a leader, the tree stays where it is.
 //!
 //! A *head* is a checkpoint on a backend. A *patch* is a change to a file that is still only in the
-//! journal. A *tombstone* marks a removed backend, and lists the remaining ones.
+//! journal. A *tombstone* marks a removed backend, and lists the remaining ones. A backend's
+//! *marker* file holds a unique ID, which identifies its storage.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,8 +33,10 @@ impl Volume {
     /// Prepares a follower's new session. With [`Intent::Follow`], also tries to update its tree.
     pub(crate) fn start_following(&self, intent: Intent) -> Result<()> {
         let Some(follower) = &self.follower else { return Ok(()) };
-        let files = follower.patched_files();
-        self.vfs.tree_reader().publish(&mut || Ok(files.clone())).map_err(failed)?;
+
+        // Tell the filesystem which files must be read from their patches.
+        let patched_files = follower.patched_files();
+        self.vfs.tree_reader().publish(&mut || Ok(patched_files.clone())).map_err(failed)?;
         if let Some(head) = follower.progress().head {
             self.checkpointer.show(&head);
         }
@@ -70,6 +73,7 @@ impl Volume {
         }
 
         let mut backends = self.registry.reachable();
+        // Abandon the calls to a store that has stopped responding, if another one can serve.
         self.registry.voting.liveness.impatient(&mut backends);
 
         // The watermark is the tree's own position, because a newer one may be unacknowledged.
@@ -123,8 +127,9 @@ impl Volume {
         };
 
         let mut backends = self.registry.reachable();
-        if let Some(limit) = &watermark {
-            backends.retain(|(id, _)| limit.stores.contains(id));
+        if let Some(watermark) = &watermark {
+            backends.retain(|(id, _)| watermark.stores.contains(id));
+            // Abandon the calls to a store that has stopped responding, if another one can serve.
             self.registry.voting.liveness.impatient(&mut backends);
         }
 
@@ -138,10 +143,11 @@ impl Volume {
         });
 
         self.vfs.wake_readers();
+        // If the update has reached a new checkpoint, apply its settings.
         let adopted_cid = self.checkpointer.newest().map(|(_, id)| id);
         if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != adopted_cid) {
             let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();
-            self.adopt(&head, &reachable)?;
+            self.adopt_head_settings(&head, &reachable)?;
         }
 
         for (id, tombstone) in follower.take_tombstones() {
@@ -151,24 +157,24 @@ impl Volume {
     }
 
     /// Applies the policies and backends of a new checkpoint.
-    fn adopt(&self, head: &Head, reachable: &[BackendId]) -> Result<()> {
+    fn adopt_head_settings(&self, head: &Head, reachable: &[BackendId]) -> Result<()> {
         let _membership_lock = self.registry.arrange();
         let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
         *self.policy.write() = config.policy();
 
         let current = self.registry.specs();
-        for removed in
-            current.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id))
-        {
-            self.registry.remove(&removed.id);
+        for old in &current {
+            if config.backends.iter().all(|new| new.id != old.id) {
+                self.registry.remove(&old.id);
+            }
         }
 
         self.checkpointer.show(head);
         for spec in config.backends {
             let old = current.iter().find(|old| old.id == spec.id);
             if old.is_none_or(|old| old.is_encrypted() != spec.is_encrypted()) {
-                self.attach(spec);
+                self.attach_backend(spec);
             }
         }
         Ok(())
@@ -186,16 +192,17 @@ impl Volume {
 
         // While etcd is down, only the stores can tell that there are voters.
         let survey = Survey::run(self.identity.id, &open, &self.bridge, SURVEY_DEADLINE);
-        // Reading the ballot records what they report.
+        // The result is not needed: reading it records the stores' reports in `voting`.
         Ballot::read(&survey, &self.registry.voting);
     }
 
     /// Adds or replaces a backend of this session, and opens it in the background.
-    fn attach(&self, spec: BackendSpec) {
+    fn attach_backend(&self, spec: BackendSpec) {
         let id = spec.id.clone();
         let not_open = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
         if self.registry.specs().iter().any(|own| own.id == id && !own.is_same_place(&spec)) {
-            // A change would keep the handle of the old address until the new one opens.
+            // The address has changed. `Registry::change` would keep using the connection to the
+            // old address until the new one opens.
             self.registry.remove(&id);
         }
 
@@ -221,10 +228,12 @@ impl Volume {
     /// reused. The writer's next checkpoint removes the obsolete ones.
     pub(crate) fn learn_backends(&self, list: &BackendList) -> Result<()> {
         let _membership_lock = self.registry.arrange();
-        if self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed) > list.sequence {
+        let newest_seen = self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed);
+        if newest_seen > list.sequence {
             return Ok(());
         }
 
+        // Ignore a list that this tree's last checkpoint has superseded.
         let is_newer = self.is_before(list.sequence);
         let is_current = self
             .checkpointer
@@ -247,20 +256,22 @@ impl Volume {
                 tracing::info!(backend = %listed.id, "the volume has a new backend");
                 specs.push(listed.clone());
                 Config::set_backends(&self.dir, &specs).map_err(failed)?;
-                self.attach(listed);
+                self.attach_backend(listed);
             }
         }
 
         Ok(())
     }
 
-    /// Finds the backends that have replaced a removed one.
+    /// Handles the `tombstone` that was found on the backend `id`, by adding the backends that have
+    /// replaced the removed one.
     pub(super) fn leave_removed(&self, id: &BackendId, tombstone: &Tombstone) -> Result<()> {
         if self.is_before(tombstone.remaining.sequence) {
             return self.learn_backends(&tombstone.remaining);
         }
 
-        // The writer may have given the id to another backend.
+        // This tree already has a checkpoint from after the removal. If that lists the id at a new
+        // address, the writer has given it to another backend, so switch to that address.
         let _membership_lock = self.registry.arrange();
         let Some((manifest, _)) = self.checkpointer.newest() else { return Ok(()) };
         let removed = BackendSpec { id: id.clone(), url: tombstone.url.clone() };
@@ -272,7 +283,7 @@ impl Volume {
         {
             own.clone_from(&listed);
             Config::set_backends(&self.dir, &specs).map_err(failed)?;
-            self.attach(listed);
+            self.attach_backend(listed);
         }
 
         Ok(())

@@ -48,6 +48,7 @@ impl AdoptedFolder {
         serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()
     }
 
+    /// Reads the path and identity of `directory`.
     fn describe(directory: &Directory) -> io::Result<Self> {
         let metadata = fs::metadata(descriptor_path(directory))?;
         let path = directory.canonical_path()?.into_os_string();
@@ -61,12 +62,15 @@ impl AdoptedFolder {
     /// Returns the path for another machine, where the home directory may have another name.
     pub fn portable_path(&self) -> Option<String> {
         let home = std::env::home_dir().filter(|home| home.parent().is_some());
-        let in_home = home.and_then(|home| self.path().strip_prefix(home).ok());
-        let path = in_home.map_or_else(|| self.path().to_owned(), |rest| Path::new("~").join(rest));
+        let path = match home.and_then(|home| self.path().strip_prefix(home).ok()) {
+            Some(below_home) => Path::new("~").join(below_home),
+            None => self.path().to_owned(),
+        };
         path.into_os_string().into_string().ok()
     }
 
-    fn is_same(&self, other: &Self) -> bool {
+    /// Returns whether both describe one directory, which may have been renamed in between.
+    fn is_same_directory(&self, other: &Self) -> bool {
         // An inode number may have been reused, so it needs confirmation: by the creation time or,
         // on a filesystem without one, by the directory's name.
         let is_confirmed =
@@ -78,7 +82,7 @@ impl AdoptedFolder {
     /// Returns whether the unmounted `directory` is this folder.
     pub fn is_at(&self, directory: &Path) -> bool {
         let described = Directory::open(directory).and_then(|opened| Self::describe(&opened));
-        described.is_ok_and(|described| self.is_same(&described))
+        described.is_ok_and(|described| self.is_same_directory(&described))
     }
 
     /// Closes the unmounted `mountpoint` if release 95125673, which kept no record, has adopted it.
@@ -107,8 +111,10 @@ impl AdoptedFolder {
         opened.sync_all()
     }
 
-    /// Closes the mountpoint of an adopted volume, if it is that volume's folder. A volume without
-    /// a folder takes an empty one. Returns the directory that the mount will cover.
+    /// Closes the mountpoint of an adopted volume, if it is that volume's folder. If no folder is
+    /// recorded, or the recorded one is gone, an empty mountpoint becomes the volume's folder.
+    ///
+    /// Returns the closed directory, which the mount will cover, or `None` if it was left alone.
     pub fn close_for_mount(volume: &Path, mountpoint: &Path) -> io::Result<Option<Directory>> {
         let directory = Directory::open(mountpoint)?;
         let described = Self::describe(&directory)?;
@@ -119,9 +125,10 @@ impl AdoptedFolder {
         }
 
         let is_its_folder = match Self::of_volume(volume) {
-            Some(known) if known.is_same(&described) => true,
+            Some(known) if known.is_same_directory(&described) => true,
             Some(known) if known.path().exists() => false,
             _ => {
+                // The directory may be closed already. This guard allows listing it.
                 let _reopened = Reopened::new(&directory)?;
                 let mut entries = fs::read_dir(descriptor_path(&directory))?;
                 entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
@@ -136,25 +143,29 @@ impl AdoptedFolder {
 
 /// Returns whether `mountpoint` has the traces of an adoption into `volume` by release 95125673.
 pub(crate) fn was_adopted(volume: &Path, mountpoint: &Path) -> bool {
-    let is_elsewhere = |other: PathBuf| other.canonicalize().ok() != volume.canonicalize().ok();
+    let is_other_volume = |other: PathBuf| other.canonicalize().ok() != volume.canonicalize().ok();
     let Ok(identity) = Identity::load(volume) else { return false };
     let Ok(path) = mountpoint.canonicalize() else { return false };
     // The times of a mount's top directory are those of its volume.
-    let is_covered =
+    let is_in_cairn_mount =
         |mounts: Vec<Mount>| Mount::containing(&path, &mounts).is_some_and(Mount::is_cairn);
-    if Mount::all().is_ok_and(is_covered) || remembered(&path).is_some_and(is_elsewhere) {
+    if Mount::all().is_ok_and(is_in_cairn_mount) || remembered(&path).is_some_and(is_other_volume) {
         return false;
     }
 
-    // Only an adoption chooses this name.
+    // Only an adoption names the volume directory `.NAME.cairn` after the mountpoint.
     let is_beside = path.file_name().map(name_for).as_deref() == named_path(volume).file_name();
-    is_beside || was_renewed(volume, identity.created.to_system(), &path).unwrap_or(false)
+    is_beside || has_times_of_adoption(volume, identity.created.to_system(), &path).unwrap_or(false)
 }
 
 /// Returns whether the times of `directory` fit an adoption by release 95125673. That release
 /// filled the volume, replaced the emptied folder with a new directory, gave it the times of the
 /// old one, and mounted the volume at once.
-fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> io::Result<bool> {
+fn has_times_of_adoption(
+    volume: &Path,
+    volume_created: SystemTime,
+    directory: &Path,
+) -> io::Result<bool> {
     let metadata = directory.metadata()?;
     let created = metadata.created()?;
     // A modification time before the directory's own creation must have been copied.
@@ -165,12 +176,14 @@ fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> i
     // The two times may also be equal, as they are after any `mkdir`. Then other evidence is
     // needed: the first mount followed at once, and the store has data from before the directory
     // existed.
-    let birth_of = |name: &str| volume.join(name).metadata()?.created();
-    let is_recovered = birth_of(".")? > volume_created;
+    let creation_time_of = |name: &str| volume.join(name).metadata()?.created();
+    // If the volume directory is newer than the volume, it is not the original one.
+    let is_recovered = creation_time_of(".")? > volume_created;
     // The first mount creates both of these files. Either suffices, since the log may have been
     // rotated.
     let is_mounted_at_once = ["daemon.log", "store.reserve"].into_iter().any(|name| {
-        birth_of(name).is_ok_and(|birth| (created..created + MAX_MOUNT_DELAY).contains(&birth))
+        creation_time_of(name)
+            .is_ok_and(|birth| (created..created + MAX_MOUNT_DELAY).contains(&birth))
     });
     if is_recovered || !is_mounted_at_once {
         return Ok(false);

@@ -25,7 +25,8 @@ pub(crate) fn is_beside_folder(volume: &Path) -> bool {
     stem.starts_with(b".") && stem.ends_with(SUFFIX.as_bytes())
 }
 
-/// Returns the present path of the volume that was mounted from `source`, if it has moved.
+/// Returns the present path of the volume that was mounted from `source`, if it has moved together
+/// with its folder, which is now at `mountpoint`.
 pub(crate) fn moved_with(mountpoint: &Path, source: &Path) -> Option<PathBuf> {
     if !is_beside_folder(source) || Identity::exists(source) {
         return None;

@@ -35,19 +35,20 @@ pub(crate) struct HiddenFiles {
 }
 
 impl HiddenFiles {
-    /// Counts the files that a mount at `mountpoint` is about to hide.
+    /// Counts the files that a mount at `mountpoint` is about to hide, and stores the count.
     pub fn record(volume: &Path, mountpoint: &Path, accepted: bool) -> io::Result<()> {
         Self::count_in(&Directory::open(mountpoint)?, accepted)?.save(volume)
     }
 
-    /// Counts again whenever the `covered` directory has new entries, until `stop`. Root can write
-    /// there despite its mode, such as from a container that does not see the mount.
+    /// Starts a thread that counts again whenever `covered`, the directory below the mount, has new
+    /// entries. The thread runs until `stop`. Root can write to that directory despite its mode,
+    /// such as from a container that does not see the mount.
     pub fn watch(volume: PathBuf, covered: Directory, stop: Shutdown) -> io::Result<()> {
         let modified = |directory: &Directory| descriptor_path(directory).metadata()?.modified();
-        let mut counted_at = modified(&covered)?;
+        let mut last_counted_mtime = modified(&covered)?;
         let mut check = move || -> io::Result<()> {
-            let modified_at = modified(&covered)?;
-            if modified_at == counted_at {
+            let mtime = modified(&covered)?;
+            if mtime == last_counted_mtime {
                 return Ok(());
             }
 
@@ -57,7 +58,7 @@ impl HiddenFiles {
             // Files that arrive in a new subdirectory do not change this directory's time again. So
             // the counting is repeated until it has found some.
             if hidden.files > 0 {
-                counted_at = modified_at;
+                last_counted_mtime = mtime;
             }
             if stored.as_ref() == Some(&hidden) { Ok(()) } else { hidden.save(&volume) }
         };
@@ -72,10 +73,11 @@ impl HiddenFiles {
     }
 
     fn count_in(directory: &Directory, accepted: bool) -> io::Result<Self> {
+        // The mode of an adopted folder denies all access. This guard allows listing it.
         let _reopened = Reopened::new(directory)?;
         let mountpoint = directory.canonical_path()?.into_os_string();
         let mut hidden = Self { mountpoint, files: 0, bytes: 0, is_partial: false, accepted };
-        hidden.count(descriptor_path(directory));
+        hidden.add_files_below(descriptor_path(directory));
         Ok(hidden)
     }
 
@@ -83,6 +85,7 @@ impl HiddenFiles {
         serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()
     }
 
+    /// Writes `hidden.json`, or removes it if no files are hidden.
     fn save(&self, volume: &Path) -> io::Result<()> {
         let path = volume.join(FILE);
         if self.files > 0 {
@@ -96,7 +99,7 @@ impl HiddenFiles {
 
     /// Adds the files below `top` to the totals. Skips directories that this user cannot list, such
     /// as `lost+found`.
-    fn count(&mut self, top: PathBuf) {
+    fn add_files_below(&mut self, top: PathBuf) {
         let mut directories = vec![top];
         let mut examined = 0;
         while let Some(directory) = directories.pop() {

@@ -34,7 +34,7 @@ fn link_directory() -> io::Result<PathBuf> {
 
 /// Returns the path of the symbolic link for `mountpoint`, which is named after a digest of its
 /// canonical path.
-fn link_of(mountpoint: &Path) -> io::Result<PathBuf> {
+fn link_path(mountpoint: &Path) -> io::Result<PathBuf> {
     let digest = blake3::hash(mountpoint.canonicalize()?.as_os_str().as_bytes());
     Ok(link_directory()?.join(&digest.to_hex()[..LINK_NAME_CHARS]))
 }
@@ -42,12 +42,15 @@ fn link_of(mountpoint: &Path) -> io::Result<PathBuf> {
 /// Returns the id of the volume that was mounted at `mountpoint`, or `None` if it was remembered
 /// without one, as early releases did.
 fn remembered_id(mountpoint: &Path) -> io::Result<Option<String>> {
-    if_exists(fs::read_to_string(link_of(mountpoint)?.with_extension(ID_EXTENSION)))
+    if_exists(fs::read_to_string(link_path(mountpoint)?.with_extension(ID_EXTENSION)))
 }
 
 /// Returns the directory of the volume that this user last mounted at `mountpoint`.
 pub(crate) fn remembered(mountpoint: &Path) -> Option<PathBuf> {
-    link_of(mountpoint).and_then(fs::read_link).ok().or_else(|| volume_of_moved_folder(mountpoint))
+    link_path(mountpoint)
+        .and_then(fs::read_link)
+        .ok()
+        .or_else(|| volume_of_moved_folder(mountpoint))
 }
 
 /// Returns the volume of each mountpoint that this user has used. Some may no longer exist.
@@ -58,6 +61,7 @@ pub(crate) fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
 
 /// Finds the volume of an adopted folder that was renamed or moved, among this user's own volumes.
 fn volume_of_moved_folder(mountpoint: &Path) -> Option<PathBuf> {
+    // While it is not mounted, an adopted folder is *closed*: its mode denies all access.
     if !fs::metadata(mountpoint).is_ok_and(|metadata| is_closed(&metadata)) {
         return None;
     }
@@ -73,6 +77,8 @@ fn volume_of_moved_folder(mountpoint: &Path) -> Option<PathBuf> {
     })
 }
 
+/// Returns the error for a remembered path that now leads to another volume. `change` says how that
+/// volume differs.
 fn replaced_volume_error(mountpoint: &Path, volume: &Path, change: &str) -> Error {
     usage(format!(
         "{} is not the volume that {} remembers: {change}",
@@ -115,13 +121,13 @@ pub(crate) fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<Pat
 pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
     let id = Identity::load(volume).ok().map(|identity| identity.id.to_string());
     let volume = named_path(volume);
-    let known = link_of(mountpoint).and_then(fs::read_link).ok();
+    let known = link_path(mountpoint).and_then(fs::read_link).ok();
     if known.as_ref() == Some(&volume) && remembered_id(mountpoint)? == id {
         return Ok(());
     }
 
     let link_directory = link_directory()?;
-    let link = link_of(mountpoint)?;
+    let link = link_path(mountpoint)?;
     let with_directory = |error: io::Error| {
         io::Error::new(
             error.kind(),
@@ -143,11 +149,12 @@ pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes the record of the volume of `mountpoint`, if there is one.
 pub(crate) fn forget(mountpoint: &Path) -> io::Result<()> {
     if remembered(mountpoint).is_none() {
         return Ok(());
     }
-    let link = link_of(mountpoint)?;
+    let link = link_path(mountpoint)?;
     if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
     if_exists(fs::remove_file(link)).map(drop)
 }

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use crate::runtime::Mount;
 use crate::types::named_path;
 
-/// Returns where a volume that was mounted at `mountpoint` is now. A directory above a mountpoint
-/// can be renamed, but the mountpoint itself cannot.
+/// Returns the present mountpoint of a volume that was mounted at `mountpoint`. The two differ if a
+/// directory above the mountpoint was renamed. The mountpoint itself cannot be renamed.
 pub(crate) fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
     let source = named_path(volume);
+    // Find the mounts of the whole volume whose mountpoint has the same name.
     let mut mounts = Mount::all().unwrap_or_default();
     mounts.retain(|mount| {
         mount.is_cairn()

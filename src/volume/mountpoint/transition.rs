@@ -19,7 +19,7 @@ use crate::types::{Suggestion, printable};
 pub(crate) const LEDGER_FILE: &str = "move.db";
 
 /// The marker of a finished leave gets this name when its folder is adopted again.
-const FORMER_LEAVE: &str = "left-before";
+const FORMER_LEAVE_MARKER: &str = "left-before";
 
 /// A state in which a volume must not be mounted for writing. Each state has a marker file in the
 /// volume directory, which holds the path of the folder.
@@ -32,7 +32,7 @@ pub(crate) enum Transition {
 }
 
 impl Transition {
-    fn marker(self, volume: &Path) -> PathBuf {
+    fn marker_path(self, volume: &Path) -> PathBuf {
         volume.join(match self {
             Self::Adopting => "adopting",
             Self::Left => "left",
@@ -41,28 +41,28 @@ impl Transition {
 
     /// Returns the folder, if the volume is in this state.
     pub fn folder(self, volume: &Path) -> Result<Option<PathBuf>> {
-        match fs::read(self.marker(volume)) {
+        match fs::read(self.marker_path(volume)) {
             Ok(path) => Ok(Some(OsString::from_vec(path).into())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(self.failure(volume, &error)),
+            Err(error) => Err(self.marker_error(volume, &error)),
         }
     }
 
     /// Puts the volume into this state, by writing the marker for `folder`.
     pub fn begin(self, volume: &Path, folder: &Path) -> Result<()> {
-        replace_file(&self.marker(volume), folder.as_os_str().as_bytes(), 0o644)
-            .map_err(|error| self.failure(volume, &error))
+        replace_file(&self.marker_path(volume), folder.as_os_str().as_bytes(), 0o644)
+            .map_err(|error| self.marker_error(volume, &error))
     }
 
     /// Takes the volume out of this state, by durably removing the marker.
     pub fn end(self, volume: &Path) -> Result<()> {
-        fs::remove_file(self.marker(volume))
+        fs::remove_file(self.marker_path(volume))
             .and_then(|()| fs::File::open(volume)?.sync_all())
-            .map_err(|error| self.failure(volume, &error))
+            .map_err(|error| self.marker_error(volume, &error))
     }
 
-    fn failure(self, volume: &Path, error: &std::io::Error) -> Error {
-        failed(format!("{}: {error}", self.marker(volume).display()))
+    fn marker_error(self, volume: &Path, error: &std::io::Error) -> Error {
+        failed(format!("{}: {error}", self.marker_path(volume).display()))
     }
 
     /// Describes the state, in a clause.
@@ -99,7 +99,7 @@ impl Transition {
 
     /// Returns whether `cairn leave` has finished.
     pub fn has_left(volume: &Path) -> bool {
-        Self::Left.marker(volume).exists() && !volume.join(LEDGER_FILE).exists()
+        Self::Left.marker_path(volume).exists() && !volume.join(LEDGER_FILE).exists()
     }
 
     /// Turns a finished leave of `folder` into an unfinished adoption. The volume cannot be mounted
@@ -107,31 +107,32 @@ impl Transition {
     pub fn begin_return(volume: &Path, folder: &Path) -> Result<()> {
         debug_assert!(Self::has_left(volume), "the ledger would be taken for an adoption's");
         Self::Adopting.begin(volume, folder)?;
-        fs::rename(Self::Left.marker(volume), volume.join(FORMER_LEAVE))
+        fs::rename(Self::Left.marker_path(volume), volume.join(FORMER_LEAVE_MARKER))
             .and_then(|()| fs::File::open(volume)?.sync_all())
-            .map_err(|error| Self::Left.failure(volume, &error))
+            .map_err(|error| Self::Left.marker_error(volume, &error))
     }
 
     /// Returns when the last finished `cairn leave` began, even if the folder is being adopted
     /// again. Returns `None` if there was none, or after [`Self::forget_leave`].
     pub fn time_of_leave(volume: &Path) -> Option<SystemTime> {
         let marker = if Self::has_left(volume) {
-            Self::Left.marker(volume)
+            Self::Left.marker_path(volume)
         } else {
-            volume.join(FORMER_LEAVE)
+            volume.join(FORMER_LEAVE_MARKER)
         };
         marker.metadata().and_then(|metadata| metadata.modified()).ok()
     }
 
     /// Removes the marker of the earlier leave, which [`Self::begin_return`] has kept.
     pub fn forget_leave(volume: &Path) -> Result<()> {
-        let removed = if_exists(fs::remove_file(volume.join(FORMER_LEAVE)));
-        removed.map(drop).map_err(|error| Self::Left.failure(volume, &error))
+        let removed = if_exists(fs::remove_file(volume.join(FORMER_LEAVE_MARKER)));
+        removed.map(drop).map_err(|error| Self::Left.marker_error(volume, &error))
     }
 
     /// Fails if the volume is in either state.
     pub fn refuse_any(volume: &Path) -> Result<()> {
-        Self::Adopting.refuse(volume).and_then(|()| Self::Left.refuse(volume))
+        Self::Adopting.refuse(volume)?;
+        Self::Left.refuse(volume)
     }
 
     /// Fails if the volume is in this state.

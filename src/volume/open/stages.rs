@@ -5,7 +5,8 @@
 //! apply the changes that were made to the settings while the volume was closed.
 //!
 //! The local store has one of two *roles*. As a replica it holds every file and counts as a copy.
-//! As a cache it may evict data, and does not count.
+//! As a cache it may evict data, and does not count. This is unrelated to the session's [`Role`],
+//! which says whether it writes the volume or follows another machine.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -92,7 +93,7 @@ impl Stages<'_> {
     }
 
     /// Returns whether this session may turn a replica into a cache, or back.
-    fn sets_store_role(&self) -> bool {
+    fn may_change_store_role(&self) -> bool {
         !self.mode.read_only || self.role.follower().is_some()
     }
 
@@ -100,9 +101,10 @@ impl Stages<'_> {
     fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>> {
         let config = &self.settings.config;
         let is_cache = config.store.role == LocalRole::Cache;
-        // Do not evict while replica records may still claim a complete local copy.
+        // Do not evict while replica records may still claim a complete local copy. They are gone
+        // if the store is already recorded as a cache, or if this session changes its role.
         let evicts = is_cache
-            && (self.sets_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
+            && (self.may_change_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
         let options = StoreOptions {
             pack_bytes: config.store.pack_bytes.into(),
             cache_bytes: self.memory.node_cache,
@@ -119,6 +121,7 @@ impl Stages<'_> {
             }
         };
         if self.mode.is_served && !self.mode.read_only {
+            // Set disk space aside, so that files can still be deleted on a full disk.
             space_reserve(store.root()).claim();
         }
         Ok(store)
@@ -139,8 +142,8 @@ impl Stages<'_> {
         settings::apply_to_machine(&runtime_settings, &mut machine).map_err(usage)?;
 
         self.restore_backend_table(is_cache)?;
-        let has_new_role =
-            self.sets_store_role() && apply_store_role(self.namespace, is_cache, self.events)?;
+        let has_store_role_changed = self.may_change_store_role()
+            && apply_store_role(self.namespace, is_cache, self.events)?;
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
         for Attached { spec, record, opened } in backends {
             self.registry.add(spec, record, opened);
@@ -150,6 +153,7 @@ impl Stages<'_> {
         crate::runtime::buffers::set_limit(self.memory.pooled());
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
+        // Restore what the previous sessions have spent on each backend.
         spending::resume(self.namespace, self.registry);
 
         let replicator = Replicator::new(
@@ -174,8 +178,8 @@ impl Stages<'_> {
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
         replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
 
-        if has_new_role {
-            self.complete_role_change(&replicator, store, is_cache)?;
+        if has_store_role_changed {
+            self.complete_store_role_change(&replicator, store, is_cache)?;
         }
         self.apply_changed_policies(policy_fingerprint(&policy, &definitions))?;
         Ok(replicator)
@@ -189,6 +193,8 @@ impl Stages<'_> {
         table.write().set_local_cache(is_cache);
         table.write().set_newest_proofs(self.namespace.stats().newest);
         if !self.registry.is_passive() {
+            // Check a backend as a whole when it returns after the grace period. A passive session
+            // leaves the backends to the leader.
             table.write().enable_return_checks();
         }
         Ok(())
@@ -196,7 +202,7 @@ impl Stages<'_> {
 
     /// Completes what [`apply_store_role`] has begun. The new role is recorded last, so that the
     /// next open repeats the change after a crash.
-    fn complete_role_change(
+    fn complete_store_role_change(
         &self,
         replicator: &Replicator,
         store: &LocalStore,
@@ -212,8 +218,8 @@ impl Stages<'_> {
         self.namespace.note_cache(is_cache).map_err(failed)
     }
 
-    /// Requests a walk that applies the policies to all files, unless the stored fingerprint shows
-    /// that they are unchanged.
+    /// Requests a background walk of the tree that applies the policies to all files, unless the
+    /// stored fingerprint shows that they are unchanged.
     fn apply_changed_policies(&self, fingerprint: u64) -> Result<()> {
         if !self.mode.read_only
             && self.namespace.noted_policies().map_err(failed)? != Some(fingerprint)
@@ -227,6 +233,7 @@ impl Stages<'_> {
 
     fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>> {
         let config = &self.settings.config;
+        // An elected leader already has the id of its session. Any other session draws a new one.
         let writer = match self.registry.term().get() {
             Some(term) => term.session,
             None => WriterId::random(),
@@ -291,7 +298,11 @@ impl Stages<'_> {
         })
         .map_err(failed)?;
 
+        // A frozen filesystem refuses changes.
         vfs.set_frozen(self.role.is_standby());
+
+        // Only an elected leader serves the mounts of other nodes. They cannot resume their calls
+        // after the changes of any other writer, so delete what was kept for them.
         let is_elected = replicator.registry().term().get().is_some();
         if self.role.is_writer() && !is_elected && !self.mode.read_only {
             vfs.forget_clients().map_err(failed)?;
@@ -358,6 +369,7 @@ fn record_cached_replicas(namespace: &Namespace, store: &LocalStore, at: Timesta
         if record.refs > 0 && !has_local_record && store.contains(root).unwrap_or(true) {
             let backend = BackendId::local();
             let method = VerifyMethod::None;
+            // As `Lost`, the copy does not count until it has been verified.
             record.copies.push(CopyRecord { backend, state: CopyState::Lost, at, method });
         }
     });

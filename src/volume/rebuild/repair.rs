@@ -4,13 +4,19 @@
 //! store. For any other damage, the newest intact local checkpoint is loaded into a *stage*, which
 //! is new metadata beside the old, and the intact part of the write-ahead log is applied to it. The
 //! damaged files are kept.
+//!
+//! Both repairs are safe against crashes. The stage is built in `rebuild/`, and committed by
+//! writing a marker file there. [`finish`] then moves a stage with that marker into place, and
+//! discards one without it. So each repair calls it first, to settle a stage that an interrupted
+//! run has left, and last, to install its own.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{
-    ENGINE_CACHE, READY, READY_MODE, SAME_TREE, STAGE, Stage, finish, index_of, sync_filesystem,
+    DISCARD_OLD, ENGINE_CACHE_BYTES, READY_MARKER, READY_MARKER_MODE, SAME_TREE_MARKER, STAGE_DIR,
+    Stage, block_index_of, finish, sync_filesystem,
 };
 use crate::content::{Profile, inline_block};
 use crate::metadata::checkpoint::Manifest;
@@ -26,6 +32,8 @@ use crate::volume::identity::{Identity, Lock};
 
 /// The result of [`check_tables`].
 pub(crate) enum Tables {
+    /// No damage was found. This includes metadata that is missing or does not open, which is left
+    /// for `Volume::open` to report.
     Intact,
     /// Only the block index was damaged. The text describes how it was rebuilt.
     Repaired(String),
@@ -44,38 +52,51 @@ pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
     finish(dir)?;
 
     let meta = dir.join("meta");
-    // Opening the volume reports metadata that is missing or does not open.
+    // Metadata that is missing or does not open is left for `Volume::open` to report.
     if !meta.is_dir() {
         return Ok(Tables::Intact);
     }
-    let Ok(old) = EmbeddedEngine::open(&meta, ENGINE_CACHE) else { return Ok(Tables::Intact) };
+    let Ok(old) = EmbeddedEngine::open(&meta, ENGINE_CACHE_BYTES) else {
+        return Ok(Tables::Intact);
+    };
 
     if !old.are_rows_intact().map_err(failed)? {
         return Ok(Tables::Damaged);
     }
     if old.is_block_index_intact().map_err(failed)? {
+        // Everything is intact, so the engine's note about earlier damage no longer applies.
         old.forget_damage().map_err(failed)?;
         return Ok(Tables::Intact);
     }
 
-    // Only the block index is damaged. Copy the other tables, and index the store again.
-    let stage = dir.join(STAGE);
-    fs::create_dir(&stage).and_then(|()| fs::write(stage.join(SAME_TREE), "")).map_err(failed)?;
-    let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE).map_err(failed)?;
-    old.copy_rows(&new).map_err(failed)?;
-    let index = EngineIndex { engine: Arc::new(new) };
-    reindex(&dir.join("store"), u64::from(profile.chunk_size), &index).map_err(failed)?;
-    index.engine.persist().map_err(failed)?;
-    drop((old, index));
-
-    File::open(&stage).and_then(sync_filesystem).map_err(failed)?;
-    replace_file(&stage.join(READY), b"", READY_MODE).map_err(failed)?;
+    stage_new_block_index(dir, &profile, old)?;
     finish(dir)?;
     Ok(Tables::Repaired("rebuilt the damaged index of local blocks; no change is lost".into()))
 }
 
+/// Builds and commits a stage that has the tables of `old`, with a new index of the block store.
+fn stage_new_block_index(dir: &Path, profile: &Profile, old: EmbeddedEngine) -> Result<()> {
+    let stage = dir.join(STAGE_DIR);
+    fs::create_dir(&stage)
+        .and_then(|()| fs::write(stage.join(SAME_TREE_MARKER), ""))
+        .map_err(failed)?;
+    let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE_BYTES).map_err(failed)?;
+    old.copy_rows(&new).map_err(failed)?;
+    let index = EngineIndex { engine: Arc::new(new) };
+    reindex(&dir.join("store"), u64::from(profile.chunk_size), &index).map_err(failed)?;
+    index.engine.persist().map_err(failed)?;
+
+    // Close both engines, because their files are about to be moved.
+    drop((old, index));
+
+    File::open(&stage).and_then(sync_filesystem).map_err(failed)?;
+    replace_file(&stage.join(READY_MARKER), DISCARD_OLD.as_bytes(), READY_MARKER_MODE)
+        .map_err(failed)
+}
+
 /// The result of [`repair_metadata`].
 pub(crate) struct Rebuilt {
+    /// Tells the user what the metadata was rebuilt from, and what may be lost.
     pub description: String,
     /// The local store may hold the data of files that the new tree lacks.
     pub may_lack_files: bool,
@@ -94,10 +115,13 @@ struct Replayed {
 }
 
 /// Loads a checkpoint of the volume in `dir`, and applies the log of the damaged metadata to it.
-fn load(dir: &Path, stage: Stage, head: &Head) -> Result<Replayed, ReplicationError> {
+fn load_and_replay(dir: &Path, stage: Stage, head: &Head) -> Result<Replayed, ReplicationError> {
     let checkpoints = dir.join("checkpoints");
-    let is_own_head = true;
-    load_head(head, &stage.namespace, &checkpoints, is_own_head)?;
+    // This folder wrote the checkpoint, so its records of local replicas apply.
+    let is_own_checkpoint = true;
+    load_head(head, &stage.namespace, &checkpoints, is_own_checkpoint)?;
+
+    // Load all events that the checkpoint has.
     let first_event = 0;
     load_checkpoint_events(&head.manifest, &checkpoints, first_event, &stage.namespace)?;
 
@@ -111,7 +135,7 @@ fn load(dir: &Path, stage: Stage, head: &Head) -> Result<Replayed, ReplicationEr
 
 /// Indexes the local blocks, and marks the local copies that are not among them as lost.
 fn index_blocks(dir: &Path, profile: &Profile, new: &Namespace) -> Result<(), ReplicationError> {
-    let index = index_of(new);
+    let index = block_index_of(new);
     reindex(&dir.join("store"), u64::from(profile.chunk_size), &index)?;
 
     let mut failure = None;
@@ -133,11 +157,11 @@ fn index_blocks(dir: &Path, profile: &Profile, new: &Namespace) -> Result<(), Re
 
 /// Empties the manifests that could not be loaded, so that the next checkpoint is a full one,
 /// and not a delta on them.
-fn invalidate(manifests: &[PathBuf]) -> Result<()> {
+fn invalidate_manifests(manifests: &[PathBuf]) -> Result<()> {
     manifests.iter().try_for_each(|path| replace_file(path, b"", 0o644)).map_err(failed)
 }
 
-fn describe(manifest: &Manifest, redone: Redone, damaged_folder: &Path) -> String {
+fn describe_rebuild(manifest: &Manifest, redone: Redone, damaged_folder: &Path) -> String {
     let outcome = match redone {
         Redone::All => " and the log after it; files that were open may lack their last writes",
         Redone::UpToDamage => {
@@ -164,24 +188,27 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
     finish(dir)?;
 
     let newest = newest_loadable(&dir.join("checkpoints")).map_err(unrepairable)?;
-    let (manifest, skipped) =
+    let (manifest, unloadable_manifests) =
         newest.ok_or_else(|| unrepairable("the folder has no intact checkpoint"))?;
     let head = Head::decode(manifest.into()).map_err(unrepairable)?;
 
-    let loaded = load(dir, Stage::create(dir)?, &head).and_then(|replayed| {
+    let loaded = load_and_replay(dir, Stage::create(dir)?, &head).and_then(|replayed| {
         index_blocks(dir, &profile, &replayed.stage.namespace)?;
         Ok(replayed)
     });
     let Replayed { stage, redone } = match loaded {
         Ok(loaded) => loaded,
-        // Without its commit marker, the stage is discarded.
-        Err(error) => return finish(dir).and(Err(unrepairable(error))),
+        Err(error) => {
+            // The stage has no commit marker, so this discards it.
+            finish(dir)?;
+            return Err(unrepairable(error));
+        }
     };
 
     let now_ms = SystemClock.now().as_nanos() / 1_000_000;
     let damaged_folder = format!("damaged-{now_ms}");
-    let description = describe(&head.manifest, redone, &dir.join(&damaged_folder));
-    invalidate(&skipped)?;
+    let description = describe_rebuild(&head.manifest, redone, &dir.join(&damaged_folder));
+    invalidate_manifests(&unloadable_manifests)?;
     stage.commit(&description, &damaged_folder)?;
     finish(dir)?;
     Ok(Rebuilt { description, may_lack_files: redone != Redone::All })

@@ -21,13 +21,15 @@ use crate::volume::backend::connect::open_reader;
 use crate::volume::backend::keys::key_files;
 use crate::volume::settings::saved::SavedSettings;
 
-/// Limits of the search in a bucket, where each folder costs a request.
+/// The number of levels that are searched in a bucket, where each folder costs a request.
 const MAX_DEPTH: usize = 2;
+/// The most folders that are examined in a bucket.
 const MAX_FOLDERS: usize = 100;
+/// The limit on the listing of one folder.
 const MAX_ENTRIES: usize = 1000;
 const SEARCH_DEADLINE: Duration = Duration::from_mins(2);
 
-/// A folder that can be recovered from the backend at `url`.
+/// A user's folder, that is, a volume, which can be recovered from the backend at `url`.
 pub(crate) struct HeldFolder {
     pub url: String,
     /// The volume's id, if the backend holds several volumes.
@@ -70,6 +72,7 @@ fn urls_below(source: &BackendSpec, bridge: &Bridge) -> Result<Vec<Url>> {
         return Ok(urls);
     }
 
+    // The source is no local directory. Search it only if it can list its objects as folders.
     let (_, Some(folder)) = open_with_folder(&source.read_only().unencoded()) else {
         return Ok(Vec::new());
     };

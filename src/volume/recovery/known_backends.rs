@@ -26,12 +26,14 @@ pub(in crate::volume) struct KnownBackends {
     /// The backend whose address differs from the one in the checkpoint.
     moved: Option<BackendId>,
     /// Backends that the checkpoint lists at that new address, which are therefore aliases.
-    dropped: Vec<BackendId>,
+    dropped_aliases: Vec<BackendId>,
 }
 
 impl KnownBackends {
     /// Finds the backend that the user named among the checkpoint's `specs`: by the id in the URL,
     /// by its address, or by its marker. Otherwise it is added.
+    ///
+    /// `named` is the parsed `url`. `by_marker` compares a backend's marker with that of `named`.
     pub(super) fn with_source(
         url: &str,
         named: &BackendSpec,
@@ -39,9 +41,9 @@ impl KnownBackends {
         by_marker: &dyn Fn(&BackendSpec) -> MarkerMatch,
     ) -> Result<Self> {
         let mut moved = None;
-        let mut dropped = Vec::new();
-        let given = BackendSpec::given_id(url).map_err(usage)?;
-        let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
+        let mut dropped_aliases = Vec::new();
+        let given_id = BackendSpec::given_id(url).map_err(usage)?;
+        let by_id = specs.iter().position(|known| Some(&known.id) == given_id.as_ref());
         let by_address = || specs.iter().position(|known| known.is_same_place(named));
         let relocated =
             || specs.iter().position(|known| by_marker(known) == MarkerMatch::Relocated);
@@ -50,12 +52,13 @@ impl KnownBackends {
             if known.is_same_place(named) {
                 *known = known.with_auth_of(named);
             } else {
+                // The backend has moved. Any other entry for its new address is an alias of it.
                 let id = known.id.clone();
                 *known = known.moved_to(named);
                 let aliases =
                     specs.iter().filter(|alias| alias.is_same_place(named) && alias.id != id);
-                dropped.extend(aliases.map(|alias| alias.id.clone()));
-                specs.retain(|spec| !dropped.contains(&spec.id));
+                dropped_aliases.extend(aliases.map(|alias| alias.id.clone()));
+                specs.retain(|spec| !dropped_aliases.contains(&spec.id));
                 moved = Some(id);
             }
         } else if specs.iter().all(|known| by_marker(known) == MarkerMatch::OtherBackend) {
@@ -71,17 +74,17 @@ impl KnownBackends {
         }
 
         // The backend may have been encrypted after the checkpoint was written.
-        for spec in
-            specs.iter_mut().filter(|spec| named.is_encrypted() && spec.is_same_place(named))
-        {
-            *spec = spec.encrypted();
+        for spec in &mut specs {
+            if named.is_encrypted() && spec.is_same_place(named) {
+                *spec = spec.encrypted();
+            }
         }
-        Ok(Self { specs, moved, dropped })
+        Ok(Self { specs, moved, dropped_aliases })
     }
 
     /// Deletes the replica records of the backends that turned out to be aliases.
-    pub(super) fn forget_dropped(&self, namespace: &Namespace) -> Result<(), MetadataError> {
-        self.dropped.iter().try_for_each(|id| namespace.forget_backend(id).map(drop))
+    pub(super) fn forget_aliases(&self, namespace: &Namespace) -> Result<(), MetadataError> {
+        self.dropped_aliases.iter().try_for_each(|id| namespace.forget_backend(id).map(drop))
     }
 
     /// Marks the replicas on a backend at a new address as suspect, so that they are verified. It

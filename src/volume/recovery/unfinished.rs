@@ -47,15 +47,16 @@ pub(super) fn end(dir: &Path) -> Result<()> {
     if_exists(fs::remove_file(dir.join(RECOVERY_MARKER))).map(drop).map_err(failed)
 }
 
-/// Like [`empty_on_failure`], but keeps the folder if a part of a checkpoint was downloaded.
-pub(super) fn resumable<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Result<T> {
+/// Runs `load` on a new folder. If it fails after downloading a large file of a checkpoint, the
+/// folder is kept for the next attempt. Otherwise this is like [`empty_on_failure`].
+pub(super) fn run_resumably<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Result<T> {
     let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
     let error = match load() {
         Err(failure) => failure,
         loaded => return loaded,
     };
 
-    let downloads = downloads(&dir.join("checkpoints")).map_err(failed)?;
+    let downloads = downloaded_tables(&dir.join("checkpoints")).map_err(failed)?;
     let has_data =
         |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= MIN_RESUMABLE_BYTES);
     if error.code == ErrorCode::Usage || !downloads.iter().any(has_data) {
@@ -106,27 +107,28 @@ fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns whether `path` is one of a checkpoint's tables, which are Parquet files.
-fn is_download(path: &Path) -> bool {
+fn is_checkpoint_table(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "parquet")
 }
 
-fn downloads(checkpoints: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(files_below(checkpoints)?.into_iter().filter(|path| is_download(path)).collect())
+fn downloaded_tables(checkpoints: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(files_below(checkpoints)?.into_iter().filter(|path| is_checkpoint_table(path)).collect())
 }
 
+/// Removes what an earlier recovery has built from its downloads.
 fn keep_only_downloads(dir: &Path) -> io::Result<()> {
     remove_all(&dir.join("meta"))?;
     remove_all(&dir.join("events"))?;
     if_exists(fs::remove_file(LossList::path_in(dir)))?;
     let files = files_below(&dir.join("checkpoints"))?;
-    files.iter().filter(|path| !is_download(path)).try_for_each(fs::remove_file)
+    files.iter().filter(|path| !is_checkpoint_table(path)).try_for_each(fs::remove_file)
 }
 
 /// Removes the downloads that belong to another checkpoint than `manifest`.
 pub(super) fn remove_other_downloads(checkpoints: &Path, manifest: &Manifest) -> Result<()> {
     let own: Vec<PathBuf> =
         manifest.files().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
-    let downloaded = downloads(checkpoints).map_err(failed)?;
+    let downloaded = downloaded_tables(checkpoints).map_err(failed)?;
     downloaded
         .iter()
         .filter(|path| !own.contains(path))

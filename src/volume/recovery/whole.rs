@@ -54,12 +54,12 @@ pub(crate) struct Wholeness {
     pub has_gaps: bool,
     /// The newest state lacks an acknowledged change, and may have later ones.
     pub is_mixed: bool,
-    /// The state to go back to, unless the newest one is whole or there is none.
+    /// The state to go back to. `None` if the newest one is whole, or no restore point qualifies.
     pub whole: Option<WholeState>,
 }
 
 /// Returns the newest point that one of the `reachable` backends is known to have had in full.
-fn last_marked<'p>(
+fn last_marked_point<'p>(
     points: &'p Points,
     reachable: &BTreeSet<BackendId>,
 ) -> Option<&'p RestorePoint> {
@@ -68,22 +68,27 @@ fn last_marked<'p>(
     points.finished().filter(is_marked).max_by_key(|point| point.number)
 }
 
+/// Returns the number of files of `point` that cannot be read.
+fn unreadable_in(point: &RestorePoint, unreadable: &FileCounts) -> u64 {
+    unreadable.get(&point.number).copied().unwrap_or(0)
+}
+
 /// Returns the point with the fewest unreadable files, and the newest among equals.
 ///
 /// Damage to old files must not make a much older point win, so none before the `marked` one is
 /// taken. Without a marked point, only one that has files and can read them all qualifies.
-fn choose<'p>(
+fn choose_point<'p>(
     points: &'p Points,
     marked: Option<&RestorePoint>,
     unreadable: &FileCounts,
 ) -> Option<&'p RestorePoint> {
-    let unreadable_in = |point: &RestorePoint| unreadable.get(&point.number).copied().unwrap_or(0);
     let is_candidate = |point: &&RestorePoint| match marked {
         Some(marked) => point.number >= marked.number,
-        None => point.files > 0 && unreadable_in(point) == 0,
+        None => point.files > 0 && unreadable_in(point, unreadable) == 0,
     };
     let candidates = points.finished().filter(is_candidate);
-    candidates.min_by_key(|point| (unreadable_in(point), std::cmp::Reverse(point.number)))
+    candidates
+        .min_by_key(|point| (unreadable_in(point, unreadable), std::cmp::Reverse(point.number)))
 }
 
 /// Determines whether a loaded tree has gaps, and finds the last whole state if so. That state is
@@ -96,10 +101,11 @@ pub(super) fn examine(
     wanted: Wanted,
 ) -> Result<Wholeness, MetadataError> {
     if gaps.has_undone_changes {
+        // The rollbacks must not raise the alarm about a mass change of files.
         excuse_losses(namespace)?;
     }
     let points = namespace.points.list();
-    let marked = last_marked(&points, reachable);
+    let marked = last_marked_point(&points, reachable);
     let has_gaps = gaps.has_undone_changes || gaps.has_unreadable_files;
 
     // A write to an open file that no backend has received leaves no gap that could be seen.
@@ -118,13 +124,13 @@ pub(super) fn examine(
         lacks_acknowledged = lacks_acknowledged || may_be_acknowledged(namespace, inode)?;
         Ok(())
     })?;
-    let point = choose(&points, marked, &unreadable);
-    let unreadable_in = |point: &RestorePoint| unreadable.get(&point.number).copied().unwrap_or(0);
+    let point = choose_point(&points, marked, &unreadable);
 
     // Unreadable files show that the backends lagged only if they once had everything. A backend
     // that holds only a share of the files was never expected to have the others.
-    let is_behind = marked.is_some() && point.is_some_and(|point| unreadable_in(point) == 0);
-    let is_mixed = gaps.has_undone_acknowledged || (lacks_acknowledged && is_behind);
+    let have_backends_lagged =
+        marked.is_some() && point.is_some_and(|point| unreadable_in(point, &unreadable) == 0);
+    let is_mixed = gaps.has_undone_acknowledged || (lacks_acknowledged && have_backends_lagged);
     if let Some(point) = point {
         let should_hold = point.held || (is_mixed && wanted == Wanted::Newest);
         namespace.points.hold(point.number, should_hold)?;
@@ -135,13 +141,13 @@ pub(super) fn examine(
         time: point.created,
         files: point.files,
         bytes: point.bytes,
-        unreadable_files: unreadable_in(point),
+        unreadable_files: unreadable_in(point, &unreadable),
     });
     Ok(Wholeness { has_gaps, is_mixed, whole })
 }
 
-/// Does for a fast-forward or a promotion what [`examine`] does for a recovery, and reports a mixed
-/// tree.
+/// Runs [`examine`] on a tree that was taken over from another machine, by a fast-forward or by the
+/// promotion of a follower. If the tree mixes moments, an event names the restore point to use.
 pub(in crate::volume) fn hold_if_mixed(
     namespace: &Namespace,
     survey: &Survey,

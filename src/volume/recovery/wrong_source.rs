@@ -12,9 +12,11 @@ use crate::backends::{BackendSpec, MARKER};
 use crate::types::error::{Error, failed};
 use crate::types::{Suggestion, printable};
 
-/// Limits of the search below the named directory, which may be the root of a full disk.
+/// The number of levels that are searched above and below the named directory.
 const MAX_DEPTH: usize = 2;
+/// The most entries that are examined below the named directory, which may be the root of a disk.
 const MAX_ENTRIES: usize = 2000;
+/// The most directories that are suggested, or named in one hint.
 const MAX_SUGGESTIONS: usize = 5;
 
 /// Returns the error for a source that holds backups.
@@ -25,8 +27,8 @@ pub(super) fn explain_backups(source: &str) -> Option<Error> {
     Some(failed(problem).with_hint(format!("run {restore}")))
 }
 
-/// Returns the error for a readable directory without a marker. `volume` is the folder to recover
-/// into.
+/// Returns the error for a readable directory that lacks the marker file of a backend, and `None`
+/// for any other source. `volume` is the folder to recover into.
 pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<Error> {
     let path = source.path().filter(|path| path.read_dir().is_ok() && !has_marker(path))?;
     if let Some(error) = path.to_str().and_then(explain_backups) {

@@ -3,11 +3,13 @@
 //! An alarm is identified by a kind and a subject. There are few kinds, because hooks select alarms
 //! by them, so the subject carries the detail: the name of a condition, a backend's id, or a name
 //! with a prefix such as `schedule:`. The title and the advice are both derived from that pair.
+//!
+//! A *notice* is a problem that a backend reports about itself. Only urgent ones raise an alarm.
 
 use std::time::Duration;
 
 use super::facts::SafetyFacts;
-use super::verdict::{awaits_disks, conditions};
+use super::verdict::{conditions, is_due_to_unplugged_disks};
 use crate::backends::Topic;
 use crate::protocol::operations::status::safety::ConditionKind;
 use crate::replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
@@ -173,6 +175,8 @@ fn with_backend_id(advice: &str, id: &str) -> String {
     advice.replace(" ID", &format!(" {id}"))
 }
 
+/// Returns the advice for a capacity alarm, whose subject is `cache`, `volume`, `local` or a
+/// backend's id.
 fn capacity_advice(subject: &str) -> String {
     let gc = Suggestion::cairn("gc --run");
     let raise = match subject {
@@ -218,16 +222,22 @@ impl NoticeAlarm {
 /// Raises and clears the alarms of the conditions.
 ///
 /// `delay` is how long a delayed condition must last before its alarm is raised.
-pub(super) fn observe(facts: &SafetyFacts, registry: &Registry, events: &Events, delay: Duration) {
+pub(super) fn update_alarms(
+    facts: &SafetyFacts,
+    registry: &Registry,
+    events: &Events,
+    delay: Duration,
+) {
     let conditions = conditions(facts);
     for ConditionAlarm { condition, kind, is_delayed, .. } in ALARMS {
         let cause = match conditions.iter().find(|active| active.kind == condition) {
-            Some(active) if !awaits_disks(facts, condition) => {
+            Some(active) if !is_due_to_unplugged_disks(facts, condition) => {
                 Some(active.detail.trim_end_matches('.'))
             }
             _ => None,
         };
         let delay = if is_delayed { delay } else { Duration::ZERO };
+        // This raises the alarm once a cause has lasted for `delay`, and clears it without a cause.
         events.observe(kind, condition.as_str(), cause, delay);
     }
 
@@ -238,11 +248,11 @@ pub(super) fn observe(facts: &SafetyFacts, registry: &Registry, events: &Events,
     events.observe(AlarmKind::BelowMin, NO_LEADER, leader_problem.as_deref(), delay);
     events.observe(AlarmKind::BelowMin, NO_SUCCESSOR, successor_problem.as_deref(), delay);
 
-    observe_notices(registry, events);
+    update_notice_alarms(registry, events);
 }
 
 /// Raises an alarm for each urgent notice, and clears those whose notice is gone.
-fn observe_notices(registry: &Registry, events: &Events) {
+fn update_notice_alarms(registry: &Registry, events: &Events) {
     let notices = registry.notices();
     for (id, notice) in notices.iter().filter(|(_, notice)| Topic::URGENT.contains(&notice.topic)) {
         let alarm = NoticeAlarm { id: id.clone(), topic: notice.topic };

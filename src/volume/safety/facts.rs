@@ -4,6 +4,11 @@
 //! A backend has the metadata as a *checkpoint*, and the changes since then in its *journal*. In a
 //! cluster, a *voter* is a node's own disk, and the *in-sync set* are the voters that have every
 //! acknowledged write.
+//!
+//! A copy of a file is *good* unless it is known to be corrupt or lost. A good copy is *trusted*
+//! unless its backend has become suspect since the copy was last verified. The *grace period* is
+//! the time for which the copies on an unreachable backend still count. A removable disk counts as
+//! *unplugged* only while it has been absent for no longer than its option `max_away=` allows.
 
 use crate::protocol::operations::status::safety::Following;
 use crate::types::{BackendId, Timestamp};
@@ -14,31 +19,44 @@ use crate::types::{BackendId, Timestamp};
 pub(super) struct SafetyFacts {
     /// The facts about each backend. The local store is not among them.
     pub backends: Vec<BackendFacts>,
+    /// A description of the damage to the local metadata, if any was found.
     pub metadata_damage: Option<String>,
+
+    // The files.
+    /// The volume has a file, or a directory besides its root.
     pub has_content: bool,
     /// The number of files, including those that only snapshots keep.
     pub total_files: u64,
     /// Whether snapshots make `total_files` larger than the number of files in the present tree.
-    pub counts_versions: bool,
-    /// Files without a good copy in a reachable location.
+    pub includes_snapshot_files: bool,
+    /// Files without a good copy in a reachable location, or whose latest changes in the journal
+    /// have not been found yet.
     pub unreadable_files: u64,
-    /// Unreadable files that no unplugged disk has either.
+    /// Files with a good copy neither in a reachable location nor on an unplugged disk.
     pub lost_files: u64,
     /// Files with damaged data that only the journal of a backend can repair.
     pub damaged_files: u64,
-    /// Files without a trusted copy on a backend that protects them.
+    /// Files that would be lost with the volume's disk: they have no trusted copy on a backend that
+    /// is on another device and is not past the grace period.
     pub local_only_files: u64,
-    /// Open files whose changes should have been committed long ago.
+    /// Open files that need copies, and whose changes are still uncommitted after twice the sum of
+    /// the commit and replication intervals.
     pub overdue_files: u64,
-    /// Files with newer changes in a backend's journal.
+    /// Files with changes in a backend's journal that this mount has not applied.
     pub unreplayed_files: u64,
     /// The error that prevented counting `unreplayed_files`.
     pub journal_error: Option<String>,
+
+    // Replication and recovery.
     /// Some syncs were acknowledged from the local disk alone, and no checkpoint has them yet.
     pub has_local_syncs: bool,
-    /// Some removable disk is unplugged, and not overdue.
-    pub awaits_a_disk: bool,
+    /// Some removable disk is unplugged.
+    pub has_unplugged_disk: bool,
+    /// After a recovery, the search for each file's blocks on the backends has not ended.
     pub is_block_check_pending: bool,
+
+    // Other machines.
+    /// The number of unresolved conflicts: histories of this volume that have diverged from ours.
     pub conflicts: u64,
     /// Why this mount may no longer acknowledge writes, if another writer has replaced it.
     pub fence_reason: Option<String>,
@@ -46,11 +64,13 @@ pub(super) struct SafetyFacts {
     pub following: Option<Following>,
     /// This node of a cluster is neither the leader nor a follower.
     pub is_standby: bool,
+    /// Why no node of the cluster is known to accept writes.
     pub leader_problem: Option<String>,
     /// A backend that has changes which this mount lacks.
-    pub ahead: Option<BackendId>,
-    /// A backend that has not been compared with the volume yet.
-    pub unchecked: Option<BackendId>,
+    pub backend_with_newer_changes: Option<BackendId>,
+    /// A backend whose checkpoint has not been compared with the local history yet, or for which
+    /// [`BackendFacts::is_being_checked`] is set.
+    pub unchecked_backend: Option<BackendId>,
 }
 
 /// The state of one backend at one moment.
@@ -61,24 +81,27 @@ pub(super) struct BackendFacts {
     /// The backend holds replicas on another device than the volume folder.
     pub is_remote: bool,
     /// The backend has been unreachable for longer than the grace period.
-    pub is_given_up: bool,
+    pub is_past_grace_period: bool,
+    /// The backend is a removable disk that is unplugged.
     pub is_unplugged: bool,
     /// The backend's checkpoint and journal have every acknowledged change.
     pub has_every_change: bool,
+    /// The backend has no checkpoint yet, and this mount can store one there.
     pub lacks_first_checkpoint: bool,
-    /// The records of the backend's copies may be wrong, because its check has not ended or has
-    /// found damage that is not recorded yet.
+    /// The records of the backend's copies may be wrong. Either it has returned after the grace
+    /// period and its contents are not verified yet, or damage was found and is not recorded yet.
     pub is_being_checked: bool,
     /// The backend is a voter whose store has been replaced by an empty one.
     pub is_wiped: bool,
     /// The backend is a voter outside the in-sync set.
     pub is_out_of_sync: bool,
     /// The number of files of which the backend has no trusted copy.
-    pub lacking_files: u64,
-    /// When a check last found that a recovery could start from the backend.
+    pub missing_files: u64,
+    /// When the *recovery check* last passed. It tests whether a recovery could start from the
+    /// backend without this machine.
     pub recovery_checked: Option<Timestamp>,
     /// Why the last recovery check failed.
     pub recovery_problem: Option<String>,
-    /// The time of the backend's whole point: the last restore point of which it has all data.
-    pub whole_as_of: Option<Timestamp>,
+    /// The time of the newest restore point of which the backend has all data.
+    pub last_complete_restore_point: Option<Timestamp>,
 }

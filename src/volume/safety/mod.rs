@@ -5,8 +5,8 @@
 //! of *conditions*, which the status shows and from which `alarms` raises alarms.
 //!
 //! A *location* is a backend or the local store. The *holders* of a file are the locations with a
-//! copy of it, and the *coverage* counts the files for each set of holders. A backend's *whole
-//! point* is the newest restore point for which it has all data.
+//! copy of it, and the *coverage* counts the files for each set of holders. A backend's *last
+//! complete restore point* is the newest one of which it has all data. [`WholePoints`] tracks it.
 
 mod alarms;
 mod facts;
@@ -47,7 +47,8 @@ const BACKLOG_SAMPLE: usize = 512;
 /// The permission of a directory's group and of other users to enter it.
 const GROUP_AND_OTHER_SEARCH: u32 = 0o011;
 
-/// Measures the head of the replication queue, and adds the files in it to the lag.
+/// Sets the backlog of `safety` from the first entries of the replication queue. Raises its lag to
+/// the age of the oldest of them that is on no backend.
 pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
     let namespace = &volume.namespace;
     let queued = namespace.stats().queued;
@@ -55,6 +56,7 @@ pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), Me
         return Ok(());
     }
 
+    // Both the entries that are returned and those that are examined are limited.
     let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
     let page = namespace.pins_page(&PinOrder::Waiting, None, limits, &mut |_, _| true)?;
     let mut backlog = Backlog { bytes: 0, oldest_s: 0, partial: queued > BACKLOG_SAMPLE as u64 };
@@ -74,7 +76,7 @@ pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), Me
     Ok(())
 }
 
-/// A snapshot of the locations and of their checks.
+/// The locations at one moment, and the backends whose contents were being checked then.
 struct CheckStatus {
     locations: Arc<Locations>,
     /// The backends whose copies the coverage may count wrongly: their check has not ended, or it
@@ -138,7 +140,7 @@ impl Assessor {
 
     /// Returns the verdict on the volume's present state.
     pub fn assess(&self) -> Safety {
-        let facts = self.gather();
+        let facts = self.gather_facts();
         let uncommitted = self.vfs.uncommitted();
         let lag = if verdict::has_remote_backend(&facts) && !self.vfs.is_read_only() {
             self.vfs.journal().lag().max(uncommitted.oldest_closed)
@@ -178,7 +180,7 @@ impl Assessor {
 
     /// Collects the problems that the status shows, but that do not affect its verdict.
     fn warnings(&self, facts: &SafetyFacts) -> Warnings {
-        let mut texts = warnings(&self.registry.locations());
+        let mut texts = same_disk_warnings(&self.registry.locations());
         let mut public_backends = Vec::new();
         for spec in self.registry.specs() {
             if let Some(warning) = public_warning(&spec) {
@@ -200,11 +202,12 @@ impl Assessor {
 
     /// Raises and clears the alarms of the conditions.
     pub fn observe(&self, events: &Events, delay: Duration) {
-        alarms::observe(&self.gather(), &self.registry, events, delay);
+        alarms::update_alarms(&self.gather_facts(), &self.registry, events, delay);
     }
 
-    fn gather(&self) -> SafetyFacts {
-        // Read these before the coverage, so that a check that ends meanwhile shows in one of them.
+    fn gather_facts(&self) -> SafetyFacts {
+        // Read the state of the checks before the coverage. A check that ends in between is then
+        // still reported as running, and its result cannot be missed.
         let CheckStatus { locations, being_checked } = self.check_status();
         let stats = self.namespace.stats();
         let coverage = self.namespace.holdings.coverage();
@@ -221,8 +224,8 @@ impl Assessor {
                 BackendFacts {
                     has_every_change,
                     is_being_checked: being_checked.contains(id),
-                    lacking_files: coverage.files(|holders| !holders.has_trusted(id)),
-                    ..self.backend_facts(backend, &locations)
+                    missing_files: coverage.files(|holders| !holders.has_trusted(id)),
+                    ..self.base_backend_facts(backend, &locations)
                 }
             });
 
@@ -231,11 +234,11 @@ impl Assessor {
         let is_on_unplugged_disk = |holders: &Holders| {
             holders.copies.iter().any(|copy| self.registry.is_unplugged(&copy.id))
         };
-        let protects = |id: &BackendId| {
+        let is_protecting = |id: &BackendId| {
             locations.get(id).is_some_and(|location| protects(location, &locations))
         };
         let is_protected = |holders: &Holders| {
-            holders.copies.iter().any(|copy| copy.trusted && protects(&copy.id))
+            holders.copies.iter().any(|copy| copy.trusted && is_protecting(&copy.id))
         };
         let unreplayed = match following {
             Some(_) => Ok(0),
@@ -247,7 +250,7 @@ impl Assessor {
             metadata_damage: self.namespace.engine().damage(),
             has_content: stats.files > 0 || stats.directories > 1,
             total_files: stats.files.max(coverage.files(|_| true)),
-            counts_versions: coverage.files(|_| true) > stats.files,
+            includes_snapshot_files: coverage.files(|_| true) > stats.files,
             unreadable_files: coverage
                 .files(|holders| !is_pending(holders) && is_unreadable(holders, &locations))
                 + self.vfs.files_awaiting_patches().len() as u64,
@@ -262,20 +265,21 @@ impl Assessor {
             has_local_syncs: metadata.local_syncs
                 || uncommitted.acknowledged
                 || self.has_stranded_bytes(),
-            awaits_a_disk: !locations.unplugged.is_empty(),
+            has_unplugged_disk: !locations.unplugged.is_empty(),
             is_block_check_pending: BlockCheck::is_pending(&self.namespace).unwrap_or(true),
             conflicts: self.checkpointer.conflicts().len() as u64,
             fence_reason: self.registry.fence_reason(),
             is_standby: self.vfs.is_frozen(),
             leader_problem: self.registry.peers().and_then(|peers| peers.leader_problem()),
-            ahead: metadata.ahead.first().cloned(),
-            unchecked: metadata.unchecked.first().or(being_checked.first()).cloned(),
+            backend_with_newer_changes: metadata.ahead.first().cloned(),
+            unchecked_backend: metadata.unchecked.first().or(being_checked.first()).cloned(),
             following,
         }
     }
 
-    /// Returns the facts that do not depend on the files, and the worst values of the others.
-    fn backend_facts(&self, backend: &Candidate, locations: &Locations) -> BackendFacts {
+    /// Returns the facts about a backend that do not depend on the files. `has_every_change`,
+    /// `is_being_checked` and `missing_files` get their worst values, which the caller replaces.
+    fn base_backend_facts(&self, backend: &Candidate, locations: &Locations) -> BackendFacts {
         let id = &backend.id;
         let check = CheckRecord::load(&self.namespace, id);
         let check = check.unwrap_or_else(|error| CheckRecord::unreadable(&error));
@@ -289,27 +293,32 @@ impl Assessor {
             _ => false,
         };
 
-        // If a backend does not get every file, the next garbage collection ends its whole point.
+        // If a backend does not get every file, its last complete restore point lasts only until
+        // the next garbage collection.
         let gets_every_file = locations.gets_every_file(id, &self.replicator.policies().base());
 
         BackendFacts {
             id: id.clone(),
             is_remote: is_remote(backend, locations),
-            is_given_up: backend.given_up,
+            is_past_grace_period: backend.given_up,
             is_unplugged: self.registry.is_unplugged(id),
             has_every_change: false,
             lacks_first_checkpoint: self.checkpointer.lacks_first_checkpoint(id),
             is_being_checked: true,
             is_wiped,
             is_out_of_sync: voter.is_some_and(|store| !set.members.contains(store)),
-            lacking_files: u64::MAX,
+            missing_files: u64::MAX,
             recovery_checked: check.passed,
             recovery_problem: check.problem,
-            whole_as_of: if gets_every_file { self.whole_as_of(id) } else { None },
+            last_complete_restore_point: if gets_every_file {
+                self.last_complete_restore_point(id)
+            } else {
+                None
+            },
         }
     }
 
-    fn whole_as_of(&self, id: &BackendId) -> Option<Timestamp> {
+    fn last_complete_restore_point(&self, id: &BackendId) -> Option<Timestamp> {
         match self.whole_points.restorable_from(id) {
             Ok(point) => point.map(|point| point.created),
             Err(error) => {
@@ -323,7 +332,7 @@ impl Assessor {
     fn check_status(&self) -> CheckStatus {
         let backends = self.registry.backend_table().read();
         let locations = backends.locations();
-        let mut unchecked = backends.returned();
+        let mut being_checked = backends.returned();
         drop(backends);
 
         let records = self.namespace.backend_records().unwrap_or_else(|error| {
@@ -336,14 +345,14 @@ impl Assessor {
             let record = records.iter().find(|(id, _)| *id == backend.id);
             let recorded = record.map(|(_, record)| record.trusted_since).unwrap_or_default();
             if backend.trusted_since > recorded {
-                unchecked.push(backend.id.clone());
+                being_checked.push(backend.id.clone());
             }
         }
-        CheckStatus { locations, being_checked: unchecked }
+        CheckStatus { locations, being_checked }
     }
 
-    /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some
-    /// time to receive those that nobody has synced, but this one will not receive them.
+    /// Returns whether `id` is an unplugged disk that lacks any change, synced or not. An attached
+    /// backend may lack unsynced changes for a while, but an unplugged one will not receive them.
     fn is_outdated_disk(&self, id: &BackendId) -> bool {
         let has_every_change = || {
             self.checkpointer.has_every_change(id).unwrap_or_else(|error| {
@@ -364,6 +373,8 @@ impl Assessor {
             .collect()
     }
 
+    /// Returns whether a crash has left written data that this mount could not return to its file.
+    /// Assumes so if that cannot be determined.
     fn has_stranded_bytes(&self) -> bool {
         self.vfs.has_stranded_bytes().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the staged files");
@@ -382,6 +393,7 @@ pub(crate) fn following(follower: &Follower) -> Following {
 /// Returns whether a backend holds replicas on a different device than the volume folder.
 fn is_remote(backend: &Candidate, locations: &Locations) -> bool {
     let local = locations.get(&BackendId::local());
+    // The first failure domain is the device.
     backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
 }
 
@@ -410,7 +422,7 @@ pub(crate) fn same_disk_backends(locations: &Locations) -> impl Iterator<Item = 
 }
 
 /// Returns a warning for each backend that shares a disk with the volume folder.
-pub(crate) fn warnings(locations: &Locations) -> Vec<String> {
+pub(crate) fn same_disk_warnings(locations: &Locations) -> Vec<String> {
     let warn = |backend: &Candidate| {
         format!(
             "backend \"{}\" is on the same disk as the volume folder, so it does not protect \
@@ -434,6 +446,7 @@ pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
     })
 }
 
+/// Describes the other side of a conflict for the status.
 pub(crate) fn summary(conflict: &Conflict) -> ConflictSummary {
     let manifest = &conflict.head.manifest;
     ConflictSummary {

@@ -1,7 +1,7 @@
 //! Tables of facts, and the verdicts that they must get.
 
 use super::facts::{BackendFacts, SafetyFacts};
-use super::verdict::{awaits_disks, conditions, coverage};
+use super::verdict::{conditions, coverage, is_due_to_unplugged_disks};
 use crate::protocol::operations::status::safety::{ConditionKind, Following};
 use crate::types::Timestamp;
 
@@ -12,17 +12,17 @@ fn facts_with(change: Change) -> SafetyFacts {
     let backend = BackendFacts {
         id: "usb".parse().unwrap(),
         is_remote: true,
-        is_given_up: false,
+        is_past_grace_period: false,
         is_unplugged: false,
         has_every_change: true,
         lacks_first_checkpoint: false,
         is_being_checked: false,
         is_wiped: false,
         is_out_of_sync: false,
-        lacking_files: 0,
+        missing_files: 0,
         recovery_checked: None,
         recovery_problem: None,
-        whole_as_of: Some(Timestamp::default()),
+        last_complete_restore_point: Some(Timestamp::default()),
     };
 
     let mut facts = SafetyFacts {
@@ -41,7 +41,7 @@ fn follow(facts: &mut SafetyFacts, lag_ms: u64, problem: Option<&str>) {
 }
 
 fn unplug_with_changes(facts: &mut SafetyFacts) {
-    facts.awaits_a_disk = true;
+    facts.has_unplugged_disk = true;
     facts.backends[0].is_unplugged = true;
     facts.backends[0].has_every_change = false;
 }
@@ -54,19 +54,27 @@ fn each_fact_that_denies_ok_has_its_condition() {
         (|facts| facts.unreadable_files = 1, "unreadable_files", "no reachable copy"),
         (|facts| facts.damaged_files = 1, "unreadable_files", "journal"),
         (|facts| facts.backends[0].has_every_change = false, "checkpoint_not_replicated", "yet"),
-        (|facts| facts.backends[0].is_given_up = true, "checkpoint_not_replicated", "unreachable"),
+        (
+            |facts| facts.backends[0].is_past_grace_period = true,
+            "checkpoint_not_replicated",
+            "unreachable",
+        ),
         (unplug_with_changes, "checkpoint_not_replicated", "only on this machine"),
         (|facts| facts.local_only_files = 3, "local_only_files", "3 files"),
         (|facts| facts.backends[0].is_remote = false, "local_only_files", "no backend"),
         (|facts| facts.backends.clear(), "local_only_files", "no backend"),
         (|facts| facts.has_local_syncs = true, "local_syncs", "synced"),
         (|facts| facts.overdue_files = 1, "open_files_overdue", "overdue"),
-        (|facts| facts.ahead = "usb".parse().ok(), "behind", "newer changes"),
+        (|facts| facts.backend_with_newer_changes = "usb".parse().ok(), "behind", "newer changes"),
         (|facts| follow(facts, 15_000, Some("no route")), "behind", "no route"),
         (|facts| facts.is_standby = true, "behind", "leader"),
         (|facts| facts.unreplayed_files = 1, "behind", "journal"),
         (|facts| facts.journal_error = Some("EIO".into()), "behind", "EIO"),
-        (|facts| facts.unchecked = "usb".parse().ok(), "backend_unchecked", "being checked"),
+        (
+            |facts| facts.unchecked_backend = "usb".parse().ok(),
+            "backend_unchecked",
+            "being checked",
+        ),
         (
             |facts| facts.backends[0].lacks_first_checkpoint = true,
             "backend_unchecked",
@@ -114,18 +122,18 @@ fn harmless_facts_have_no_condition() {
 fn backend_is_complete_or_whole_only_if_a_recovery_would_work() {
     // Each row has the files that count, and the files that wait if it is whole.
     let table: [(Change, u64, Option<u64>); 9] = [
-        (|facts| facts.backends[0].lacking_files = 4, 6, Some(4)),
+        (|facts| facts.backends[0].missing_files = 4, 6, Some(4)),
         (|facts| facts.backends[0].has_every_change = false, 10, Some(0)),
         (|facts| facts.has_local_syncs = true, 10, Some(0)),
         (|facts| facts.backends[0].is_being_checked = true, 10, Some(0)),
         (|facts| facts.backends[0].is_out_of_sync = true, 10, Some(0)),
-        (|facts| facts.backends[0].is_given_up = true, 0, Some(0)),
+        (|facts| facts.backends[0].is_past_grace_period = true, 0, Some(0)),
         (|facts| facts.backends[0].is_wiped = true, 0, None),
         (|facts| facts.backends[0].recovery_problem = Some("rot".into()), 10, None),
         (
             |facts| {
-                facts.backends[0].lacking_files = 10;
-                facts.backends[0].whole_as_of = None;
+                facts.backends[0].missing_files = 10;
+                facts.backends[0].last_complete_restore_point = None;
             },
             0,
             None,
@@ -146,13 +154,13 @@ fn backend_is_complete_or_whole_only_if_a_recovery_would_work() {
 #[test]
 fn only_what_an_unplugged_disk_explains_waits_for_it() {
     let mut facts = facts_with(unplug_with_changes);
-    assert!(awaits_disks(&facts, ConditionKind::CheckpointNotReplicated));
-    assert!(awaits_disks(&facts, ConditionKind::UnreadableFiles));
-    assert!(!awaits_disks(&facts, ConditionKind::Conflict));
+    assert!(is_due_to_unplugged_disks(&facts, ConditionKind::CheckpointNotReplicated));
+    assert!(is_due_to_unplugged_disks(&facts, ConditionKind::UnreadableFiles));
+    assert!(!is_due_to_unplugged_disks(&facts, ConditionKind::Conflict));
 
     facts.lost_files = 1;
-    assert!(!awaits_disks(&facts, ConditionKind::UnreadableFiles));
+    assert!(!is_due_to_unplugged_disks(&facts, ConditionKind::UnreadableFiles));
 
-    facts.awaits_a_disk = false;
-    assert!(!awaits_disks(&facts, ConditionKind::CheckpointNotReplicated));
+    facts.has_unplugged_disk = false;
+    assert!(!is_due_to_unplugged_disks(&facts, ConditionKind::CheckpointNotReplicated));
 }

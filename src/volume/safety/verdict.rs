@@ -50,35 +50,39 @@ pub(super) fn conditions(facts: &SafetyFacts) -> Vec<Condition> {
 
 /// Returns what one backend could restore by itself.
 pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCoverage {
-    let is_lost = backend.is_given_up || backend.is_wiped;
-    let can_start = backend.recovery_problem.is_none();
+    let is_lost = backend.is_past_grace_period || backend.is_wiped;
+    let can_start_recovery = backend.recovery_problem.is_none();
     let has_changes = backend.has_every_change && !facts.has_local_syncs;
-    let checkpoint = can_start && (has_changes || !facts.has_content);
+    let has_usable_checkpoint = can_start_recovery && (has_changes || !facts.has_content);
     let is_trusted = !is_lost && !backend.is_out_of_sync && !backend.is_being_checked;
 
-    // The *whole point* is the newest restore point for which the backend has all data. An
-    // unplugged disk keeps it, even after its copies have stopped counting.
-    let whole_as_of = if can_start && !backend.is_wiped { backend.whole_as_of } else { None };
+    // An unplugged disk keeps its last complete restore point, even after its copies have stopped
+    // counting.
+    let last_complete_restore_point = if can_start_recovery && !backend.is_wiped {
+        backend.last_complete_restore_point
+    } else {
+        None
+    };
     BackendCoverage {
         id: backend.id.to_string(),
-        complete: backend.lacking_files == 0 && checkpoint && is_trusted,
-        files: if is_lost { 0 } else { facts.total_files.saturating_sub(backend.lacking_files) },
+        complete: backend.missing_files == 0 && has_usable_checkpoint && is_trusted,
+        files: if is_lost { 0 } else { facts.total_files.saturating_sub(backend.missing_files) },
         total_files: facts.total_files,
-        counts_versions: facts.counts_versions,
-        checkpoint,
+        counts_versions: facts.includes_snapshot_files,
+        checkpoint: has_usable_checkpoint,
         recovery_checked: backend.recovery_checked.map(rfc3339),
-        whole: whole_as_of.map(|time| WholeCoverage {
+        whole: last_complete_restore_point.map(|time| WholeCoverage {
             time: rfc3339(time),
-            waiting_files: backend.lacking_files,
+            waiting_files: backend.missing_files,
         }),
     }
 }
 
-/// Returns whether a condition is only due to removable disks that are unplugged and not overdue,
-/// so that it ends when they return.
-pub(super) fn awaits_disks(facts: &SafetyFacts, condition: ConditionKind) -> bool {
+/// Returns whether a condition is only due to removable disks that are unplugged for no longer than
+/// they are allowed to be, so that it ends when they return.
+pub(super) fn is_due_to_unplugged_disks(facts: &SafetyFacts, condition: ConditionKind) -> bool {
     match condition {
-        _ if !facts.awaits_a_disk => false,
+        _ if !facts.has_unplugged_disk => false,
         ConditionKind::CheckpointNotReplicated => is_every_backend_unplugged(facts),
         ConditionKind::UnreadableFiles => facts.damaged_files == 0 && facts.lost_files == 0,
         _ => false,
@@ -142,7 +146,7 @@ fn unreadable_files(facts: &SafetyFacts) -> Option<String> {
 
 fn changes_not_replicated(facts: &SafetyFacts) -> Option<String> {
     let up_to_date = || remote_backends(facts).filter(|backend| backend.has_every_change);
-    let is_replicated = up_to_date().any(|backend| !backend.is_given_up);
+    let is_replicated = up_to_date().any(|backend| !backend.is_past_grace_period);
     if is_replicated || !has_remote_backend(facts) || !facts.has_content || !is_writer(facts) {
         return None;
     }
@@ -182,7 +186,7 @@ fn open_files_overdue(facts: &SafetyFacts) -> Option<String> {
 }
 
 fn behind_a_backend(facts: &SafetyFacts) -> Option<String> {
-    let id = facts.ahead.as_ref()?;
+    let id = facts.backend_with_newer_changes.as_ref()?;
     Some(format!("Backend \"{id}\" has newer changes; the next mount loads them."))
 }
 
@@ -211,7 +215,7 @@ fn behind_the_journal(facts: &SafetyFacts) -> Option<String> {
 }
 
 fn backend_unchecked(facts: &SafetyFacts) -> Option<String> {
-    if let Some(id) = &facts.unchecked {
+    if let Some(id) = &facts.unchecked_backend {
         return Some(format!("Backend \"{id}\" is being checked."));
     }
     let new_backend = facts

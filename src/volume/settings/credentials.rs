@@ -30,7 +30,7 @@ pub(crate) fn open_backends(volume: &Volume) -> Vec<BackendSpec> {
     specs
 }
 
-/// Returns the backends for which this node may lack credentials.
+/// Returns the backends that take credentials and are not open, so this node may lack them.
 pub(crate) fn closed_backends(volume: &Volume) -> Vec<BackendSpec> {
     let mut specs = volume.registry.specs();
     specs.retain(|spec| may_need_credentials(spec) && !is_open(volume, spec));
@@ -42,7 +42,8 @@ pub(crate) fn is_counterpart(own: &BackendSpec, other: &BackendSpec) -> bool {
     own.id == other.id && own.is_same_backend(other) && own.has_servers_of(other)
 }
 
-fn failure_to_open(volume: &Volume, spec: &BackendSpec) -> Result<Option<BackendError>> {
+/// Tries to open an existing backend for reading, and returns the error if that fails.
+fn open_error(volume: &Volume, spec: &BackendSpec) -> Result<Option<BackendError>> {
     let mountpoint = None;
     let create = false;
     Ok(open_backend(&spec.read_only(), &volume.dir, mountpoint, create)?.err())
@@ -58,7 +59,7 @@ pub(crate) fn refusal(
 ) -> Result<Option<BackendError>> {
     let has_sources = |spec: &BackendSpec| !spec.local_sources().is_empty();
     let lacks_sources = !has_sources(own) && others.iter().any(has_sources);
-    Ok(failure_to_open(volume, own)?.filter(|error| match error.kind {
+    Ok(open_error(volume, own)?.filter(|error| match error.kind {
         // Missing encryption keys are fetched separately.
         _ if Condition::MissingKey.is_cause_of(error) => false,
         // These may be an outage. They point to credentials only if this node has none, and others
@@ -73,9 +74,9 @@ pub(crate) fn refusal(
 pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec]) -> Result<bool> {
     for other in allowed.iter().filter(|other| is_counterpart(own, other)) {
         let changed = own.with_auth_of(other);
-        if let Some(error) = failure_to_open(volume, &changed)? {
+        if let Some(error) = open_error(volume, &changed)? {
             tracing::debug!(%error, backend = %own.id, "another node's credentials do not work here");
-        } else if replace(volume, own, changed)? {
+        } else if replace_spec(volume, own, changed)? {
             let detail = "uses the source of credentials of another node";
             record_event(volume, EventKind::SettingChanged, own.id.as_str(), detail);
             volume.replicator.probe_now(&own.id);
@@ -86,7 +87,7 @@ pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec])
     Ok(false)
 }
 
-/// Tries the sources that the owner has confirmed on the backends that are closed.
+/// Tries the sources that the owner has confirmed, for each backend that is not open.
 pub(crate) fn adopt_confirmed(volume: &Volume) -> Result<()> {
     let confirmed = Unconfirmed::load(&volume.dir)?.confirmed_credentials;
     for own in closed_backends(volume) {
@@ -97,7 +98,7 @@ pub(crate) fn adopt_confirmed(volume: &Volume) -> Result<()> {
 
 /// Replaces the settings of a backend, in `cairn.toml` and in the running volume. Returns `false`
 /// if the backend was changed, or the session replaced, in the meantime.
-fn replace(volume: &Volume, old: &BackendSpec, new: BackendSpec) -> Result<bool> {
+fn replace_spec(volume: &Volume, old: &BackendSpec, new: BackendSpec) -> Result<bool> {
     let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();
     let Some(spec) = specs.iter_mut().find(|spec| *spec == old) else { return Ok(false) };

@@ -62,8 +62,8 @@ pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String,
     hash.iter().take(8).fold(0, |fingerprint, byte| fingerprint << 8 | u64::from(*byte))
 }
 
-/// Returns the mount's policy options that control replica count and placement, omitting those that
-/// control waiting.
+/// Returns the policy rule for a mount's comma-separated `options`. It keeps those that control
+/// replica count and placement, and omits those that control what a write waits for.
 pub(crate) fn mount_rule(options: &str) -> String {
     let waiting_keys = ["level", "wait_on", "on_degraded"];
     let options = canonical_rule(options);

@@ -39,6 +39,7 @@ fn describe_hook(hook: &HookConfig) -> String {
 
 /// Returns whether a hook has text that may be a secret, and not only a reference to one.
 fn may_hold_secret(hook: &HookConfig) -> bool {
+    // `env:NAME` and `file:/PATH` only refer to a secret.
     let is_literal = |text: &String| !text.starts_with("env:") && !text.starts_with("file:/");
     // A URL with only a scheme, a host and a port has no place for a token.
     let is_bare = |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
@@ -52,7 +53,7 @@ fn may_hold_secret(hook: &HookConfig) -> bool {
         || hook.headers.values().any(is_literal)
 }
 
-/// Returns why `spec` cannot be added to the `existing` schedules, if it cannot.
+/// Fails with the reason if `spec` cannot be added to the `existing` schedules.
 fn check_new_schedule(spec: &ScheduleSpec, existing: &[ScheduleSpec]) -> Result<(), String> {
     if existing.iter().any(|other| other.name == spec.name) {
         return Err("the name is in use".to_owned());
@@ -180,7 +181,8 @@ impl Protections {
     }
 
     /// Adds these protections to the volume's settings, and keeps existing ones of the same name.
-    /// Returns the set that was added, whose `omitted` describes the others and gives the reason.
+    ///
+    /// Returns the set that was added. Its `omitted` describes each one that could not be, and why.
     pub fn enable(self, dir: &Path) -> Result<Self> {
         let mut settings = Settings::load(dir).map_err(failed)?;
         let mut added = Self { omitted: self.omitted, ..Self::default() };
