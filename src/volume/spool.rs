@@ -21,7 +21,10 @@ use crate::vfs::VfsError;
 
 /// The newest format of `place.json`.
 const FORMAT: u32 = 1;
+/// The file in a spool directory that records where the import builds its tree.
+const TARGET_FILE: &str = "place.json";
 
+/// The number of directory entries that a removal reads at a time.
 const PAGE_ENTRIES: usize = 1024;
 
 /// The location of an import's temporary tree, stored in `place.json`.
@@ -29,7 +32,9 @@ const PAGE_ENTRIES: usize = 1024;
 #[serde(deny_unknown_fields)]
 struct ImportTarget {
     format: u32,
+    /// The inode number of the directory that contains the tree.
     parent: u64,
+    /// The hidden name of the tree.
     name: String,
 }
 
@@ -43,7 +48,8 @@ struct PendingRemoval {
 /// A spool directory, removed on drop.
 pub(crate) struct Spool(TempDir);
 
-fn spool_dir(volume: &Path) -> PathBuf {
+/// Returns the folder that contains all spool directories of a volume.
+fn spool_root(volume: &Path) -> PathBuf {
     volume.join("spool")
 }
 
@@ -53,7 +59,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 
 impl Spool {
     pub fn new(volume: &Path) -> io::Result<Self> {
-        let folder = spool_dir(volume);
+        let folder = spool_root(volume);
         match fs::create_dir(&folder) {
             Ok(()) => sync_dir(volume)?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -69,7 +75,7 @@ impl Spool {
     /// Durably records the import's location. Call this before creating `name` in `parent`.
     pub fn record(&self, parent: Ino, name: &str) -> io::Result<()> {
         let target = ImportTarget { format: FORMAT, parent: parent.0, name: name.to_owned() };
-        let mut file = File::create_new(self.path().join("place.json"))?;
+        let mut file = File::create_new(self.path().join(TARGET_FILE))?;
         file.write_all(&serde_json::to_vec(&target)?)?;
         file.sync_all()?;
         sync_dir(self.path())?;
@@ -92,7 +98,7 @@ impl Spool {
 impl Volume {
     /// Removes the leftovers of interrupted exports and imports.
     pub(crate) fn clear_spool(&self) -> Result<()> {
-        let Some(entries) = if_exists(fs::read_dir(spool_dir(&self.dir))).map_err(failed)? else {
+        let Some(entries) = if_exists(fs::read_dir(spool_root(&self.dir))).map_err(failed)? else {
             return Ok(());
         };
         for entry in entries {
@@ -115,6 +121,7 @@ impl Volume {
     /// failure.
     pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<()> {
         overriding_flags(|| self.remove_tree(parent, name))?;
+        // The removal has bypassed the kernel, so its cached listing of `parent` is stale.
         self.vfs.names_changed_behind(parent);
         self.namespace.engine().persist().map_err(failed)
     }
@@ -156,7 +163,7 @@ impl Volume {
 /// Reads `place.json`, or returns `None` if the import created nothing. The file is synced before
 /// the tree is created, so a truncated file also means `None`.
 fn read_target(folder: &Path) -> Result<Option<ImportTarget>> {
-    let path = folder.join("place.json");
+    let path = folder.join(TARGET_FILE);
     let text = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         // A stray file in the spool folder does not belong to an import.

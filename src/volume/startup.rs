@@ -4,13 +4,17 @@
 //! The backends may have changed while this folder was closed. A session therefore *surveys* them
 //! first, reading their ownership records and newest checkpoints. A writer then takes ownership, so
 //! that no other machine can go on writing. If the backends are ahead of this folder, its metadata
-//! is rebuilt from their checkpoint. A follower's folder takes a separate path, on which a writing
-//! session *promotes* it.
+//! is rebuilt from their checkpoint.
+//!
+//! A *session* lasts from opening the volume to closing it, or until a cluster's node changes its
+//! role. A *follower* only replicates the tree (the files and directories) of another machine. Its
+//! folder takes a separate path, on which a writing session *promotes* it to the volume's writer.
 //!
 //! To *fence* another writer is to stop it from acknowledging further writes. A *head* is the
 //! newest checkpoint on a backend. A *patch* is a change to a file that is stored in the backends'
 //! journal, and to *seal* a file is to turn its patches into blocks. In a cluster, the *voters* are
-//! the nodes' own disks, of which a leader needs a majority.
+//! the nodes' own disks, of which a leader needs a majority. The *in-sync set* is those voters that
+//! have every acknowledged write.
 
 mod alias_search;
 
@@ -82,7 +86,7 @@ pub(crate) struct Handover {
     pub namespace: Arc<Namespace>,
     pub store: Arc<LocalStore>,
     pub lock: Arc<Lock>,
-    /// A run may outlast the session that has started it.
+    /// The log of scheduled tasks. A task may outlast the session that has started it.
     pub schedule_log: Arc<ScheduleLog>,
     pub bridge: Bridge,
     /// Whether the old session uses the spare folder of pack indexes. Both sessions are open for a
@@ -134,6 +138,7 @@ impl StartOptions {
         Self { intent, switch_to: None, recovered: None, notify, node: None }
     }
 
+    /// Returns whether the new session uses the spare folder. See [`Handover::uses_spare_indexes`].
     pub fn uses_spare_indexes(&self) -> bool {
         self.handover().is_some_and(|old| !old.uses_spare_indexes)
     }
@@ -159,15 +164,15 @@ pub(crate) struct Started {
     pub namespace: Arc<Namespace>,
     pub backends: Vec<Attached>,
     pub session: Session,
-    /// Some backend did not answer the survey, or has held up the takeover, so the session does not
-    /// wait until it is reconciled.
+    /// Whether some backend did not respond to the survey, or has delayed the takeover. The caller
+    /// then does not wait a second time for the backends to be compared with this folder.
     pub slow: bool,
-    /// The tree's follower. In a session that writes, it has just ended.
+    /// Present if the folder was a follower's. If this session writes, following has just ended.
     pub follower: Option<Arc<Follower>>,
 }
 
 /// Returns the backends that were opened, by id.
-fn reachable(backends: &[Attached]) -> Vec<(BackendId, Arc<dyn Backend>)> {
+fn opened_backends(backends: &[Attached]) -> Vec<(BackendId, Arc<dyn Backend>)> {
     let opened = |attached: &Attached| {
         Some((attached.spec.id.clone(), attached.opened.as_ref().ok()?.clone()))
     };
@@ -193,15 +198,15 @@ impl Startup<'_> {
             None => self.open_namespace()?,
         };
         if Follower::is_following(&namespace).map_err(|error| metadata_failure(self.dir, &error))? {
-            return self.run_follower(config, namespace);
+            return self.start_from_follower(config, namespace);
         }
 
         let checkpoints = self.dir.join("checkpoints");
         let history = self.load_history(&namespace, &checkpoints)?;
 
         let mut backends = self.attach_backends(&namespace)?;
-        let mut session = self.session(config, &namespace)?;
-        let reachable = reachable(&backends);
+        let mut session = self.new_session(config, &namespace)?;
+        let reachable = opened_backends(&backends);
         if self.options.intent == Intent::Inspect {
             // Even a session that only inspects seals the files that a crash left open, so it needs
             // their patches.
@@ -216,14 +221,16 @@ impl Startup<'_> {
             && let Some(election) =
                 self.take_ownership(&mut survey, &mut session, &namespace, &backends)?
         {
+            // Only the voters in the in-sync set are known to have every acknowledged write.
             survey = survey.only(&election.sources());
         }
 
         let slow = survey.backends.len() < reachable.len();
         let conflicts =
             Conflicts::open(&Conflicts::folder(&checkpoints), &history).map_err(failed)?;
-        let rebuilt = self.stage_rebuild(&namespace, &history, &conflicts, &mut survey)?;
-        if rebuilt {
+        let is_staged = self.stage_rebuild(&namespace, &history, &conflicts, &mut survey)?;
+        if is_staged {
+            // Close the old metadata, install the staged one in its place, and open that.
             drop((namespace, backends, reachable, survey));
             rebuild::finish(self.dir)?;
             namespace = self.open_namespace()?;
@@ -238,8 +245,8 @@ impl Startup<'_> {
         Ok(Started { namespace, backends, session, slow, follower: None })
     }
 
-    /// Stages new metadata if the session switches sides in a conflict, or the backends are ahead.
-    /// Returns whether it did.
+    /// Builds new metadata beside the current one, if the session switches sides in a conflict or
+    /// the backends are ahead. Returns whether it did. The caller installs the result.
     fn stage_rebuild(
         &self,
         namespace: &Namespace,
@@ -265,7 +272,7 @@ impl Startup<'_> {
             return Ok(false);
         }
 
-        self.fast_forward(namespace, history, conflicts, survey)
+        self.stage_fast_forward(namespace, history, conflicts, survey)
     }
 
     /// Loads this folder's history. Metadata that is older than its own checkpoints is damaged.
@@ -301,7 +308,7 @@ impl Startup<'_> {
     }
 
     /// Starts a session on a follower's tree. One that writes makes it a writer's tree.
-    fn run_follower(&self, config: &Config, namespace: Arc<Namespace>) -> Result<Started> {
+    fn start_from_follower(&self, config: &Config, namespace: Arc<Namespace>) -> Result<Started> {
         let writes = self.options.intent.writes();
         if writes && self.mode.mountpoint.is_none() {
             let problem = format!(
@@ -321,7 +328,7 @@ impl Startup<'_> {
             Arc::new(opened.map_err(failed)?)
         };
 
-        let mut session = self.session(config, &namespace)?;
+        let mut session = self.new_session(config, &namespace)?;
         let mut backends = self.attach_backends(&namespace)?;
         let start = Instant::now();
         if writes {
@@ -338,8 +345,10 @@ impl Startup<'_> {
         Ok(Started { namespace, backends, session, slow, follower: Some(follower) })
     }
 
-    /// Fences the previous writer, applies all that it left, and ends following. Returns `false`
-    /// without the last step if the volume's backends have changed.
+    /// Fences the previous writer, applies all that it left, and ends following.
+    ///
+    /// Returns `false`, still following, if those changes have added or removed a backend. The
+    /// caller must then open the backends anew and try again.
     fn promote(
         &self,
         follower: &Follower,
@@ -350,7 +359,7 @@ impl Startup<'_> {
     ) -> Result<bool> {
         debug_assert!(self.options.intent.writes(), "only a session that writes is promoted");
         let bridge = self.bridge;
-        let mut survey = self.first_survey(&reachable(backends));
+        let mut survey = self.first_survey(&opened_backends(backends));
         let election = self.take_ownership(&mut survey, session, namespace, backends)?;
         let (sources, scope) = match &election {
             Some(election) => (survey.only(&election.sources()).opened(), Scope::InSync),
@@ -378,17 +387,21 @@ impl Startup<'_> {
         // Blocks that this folder marked for deletion in an earlier term get a new grace period.
         rebuild::remove_all(&self.dir.join("collect")).map_err(failed)?;
 
-        let absent = match election {
+        // If the previous writer waited for the in-sync set, it has never acknowledged data that
+        // only the absent voters have, so that data may be rolled back.
+        let absent_voters = match election {
             Some(election) if self.registry.voting.covers(head.manifest.writer) => {
                 Some(election.absent())
             }
             _ => None,
         };
-        let rolled_back = follower
-            .promote(&survey, ids.len() == specs.len(), absent.as_deref())
-            .map_err(failed)?;
+        let surveyed_all = ids.len() == specs.len();
+        let rolled_back =
+            follower.promote(&survey, surveyed_all, absent_voters.as_deref()).map_err(failed)?;
+
         let unsent = rolled_back.unsent;
         if rolled_back.has_undone_acknowledged {
+            // The tree may now mix older and newer files. If so, keep the last consistent state.
             super::recovery::whole::hold_if_mixed(
                 namespace,
                 &survey,
@@ -423,7 +436,7 @@ impl Startup<'_> {
         Ok(Arc::new(namespace.map_err(|error| metadata_failure(self.dir, &error))?))
     }
 
-    fn session(&self, config: &Config, namespace: &Namespace) -> Result<Session> {
+    fn new_session(&self, config: &Config, namespace: &Namespace) -> Result<Session> {
         let description = Description {
             host: Host::current(),
             folder: crate::types::named_path(self.dir).display().to_string(),
@@ -445,9 +458,10 @@ impl Startup<'_> {
         })
     }
 
-    /// Returns the folder that has this session's pack indexes. The session that it replaces still
-    /// uses its own, so it gets a copy. Otherwise a failover would have to read every pack.
-    fn index_folder(&self) -> PathBuf {
+    /// Returns the folder for this session's indexes of the backends' packs (objects of many
+    /// blocks). A session that is being replaced still uses its own, so those are copied. Otherwise
+    /// a failover would have to read every pack.
+    fn prepare_index_folder(&self) -> PathBuf {
         let main = self.dir.to_owned();
         let spare = self.dir.join(PACK_INDEX_DIR).join(".spare");
         let (own, other) =
@@ -461,15 +475,15 @@ impl Startup<'_> {
         own
     }
 
-    /// Opens the configured backends and merges aliases.
+    /// Opens the configured backends, and merges those that are the same storage under two URLs.
     fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>> {
         let config = Settings::load(self.dir).map_err(usage)?;
-        let records = || -> Result<BTreeMap<BackendId, BackendRecord>> {
+        let load_records = || -> Result<BTreeMap<BackendId, BackendRecord>> {
             Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
         };
-        let stored_records = records()?;
+        let stored_records = load_records()?;
         let deadline = Duration::from_secs(config.replication.call_deadline_s);
-        let indexes = self.index_folder();
+        let indexes = self.prepare_index_folder();
         let keys = KeyStore::of_volume(self.dir);
 
         // Without voters, an election fails if any backend times out, so each gets more time.
@@ -484,11 +498,11 @@ impl Startup<'_> {
             }
 
             let writes = self.options.intent.writes() && !record.read_only;
-            let as_opened = if writes { spec.clone() } else { spec.read_only() };
+            let spec_to_open = if writes { spec.clone() } else { spec.read_only() };
             let mountpoint = self.mode.mountpoint.as_deref();
             let create = false;
             let opened = open_backend_within(
-                &as_opened,
+                &spec_to_open,
                 &indexes,
                 keys.clone(),
                 mountpoint,
@@ -511,7 +525,7 @@ impl Startup<'_> {
         let mut kept = self.merge_aliases(namespace, attached)?;
 
         // A merge changes the record of the backend that it keeps.
-        let mut records = records()?;
+        let mut records = load_records()?;
         for attached in &mut kept {
             attached.record = records.remove(&attached.spec.id).unwrap_or_default();
         }
@@ -597,7 +611,7 @@ impl Startup<'_> {
                 SURVEY_DEADLINE,
             )?;
 
-            session.floor = floor_after(survey);
+            session.floor = sequence_floor(survey);
             return Ok(quorum.into_election());
         }
 
@@ -621,7 +635,7 @@ impl Startup<'_> {
         match survey.take_ownership(&session.ownership, &own_sessions, &on_wait, SURVEY_DEADLINE) {
             Ok(Takeover::Unowned) => Ok(None),
             Ok(Takeover::Taken) => {
-                session.floor = floor_after(survey);
+                session.floor = sequence_floor(survey);
                 Ok(None)
             }
             Ok(Takeover::Refused(owner)) => Err(in_use_error(survey, &owner)),
@@ -647,6 +661,7 @@ impl Startup<'_> {
 
         let journal = survey.read_journal();
         journal.copy.save_patches(&history.vector, &checkpoints)?;
+        // If every journal was read, the patches that are still missing are lost for good.
         if journal.failures.is_empty() && survey.backends.len() == configured_backends {
             let lost = SavedPatches::open(&checkpoints)?.settle_incomplete(&namespace.chains)?;
             if lost > 0 {
@@ -657,8 +672,10 @@ impl Startup<'_> {
         Ok(())
     }
 
-    /// Downloads the patches of the staging files that a crash left, so that a damaged one does not
-    /// replace them. Returns false if one of the `configured_backends` may have further patches.
+    /// Downloads the patches of the files that were open at a crash. Their uncommitted data is in
+    /// local *staging files*, and a damaged one must not replace what the patches have.
+    ///
+    /// Returns `false` if one of the `configured_backends` may have further patches.
     fn fetch_staged_patches(
         &self,
         namespace: &Namespace,
@@ -695,7 +712,7 @@ impl Startup<'_> {
     }
 
     /// Stages a fast-forward to the best head that is ahead; returns whether there is one.
-    fn fast_forward(
+    fn stage_fast_forward(
         &self,
         namespace: &Namespace,
         history: &LocalHistory,
@@ -748,7 +765,7 @@ fn in_use_error(survey: &Survey, owner: &OwnerRecord) -> Error {
 }
 
 /// Returns the sequence number above which a session continues after it has fenced another.
-fn floor_after(survey: &Survey) -> u64 {
+fn sequence_floor(survey: &Survey) -> u64 {
     let records = survey.backends.iter().flat_map(|surveyed| &surveyed.last_record);
     let checkpoints = survey.backends.iter().map(|surveyed| surveyed.heads.highest());
     checkpoints.chain(records.map(|record| record.sequence)).max().unwrap_or(0) + TAKEOVER_GAP

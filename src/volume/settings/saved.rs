@@ -1,5 +1,5 @@
-//! The settings that a writer session publishes in its ownership record, so that a recovery can
-//! restore them.
+//! The copy of a volume's settings that is stored on its backends, so that a recovery can restore
+//! them. It is part of the *ownership record*, in which a writer announces that it owns the volume.
 //!
 //! On a backend without encryption, anyone with write access can change them, and anyone with read
 //! access can see them. The settings that only the owner may set belong to the machine, so they are
@@ -39,10 +39,11 @@ pub(crate) struct SavedSettings {
     omitted: Vec<String>,
     /// The size of the local store, if it is a cache.
     cache_bytes: Option<u64>,
-    /// The adopted folder, starting with `~` if it is in the home directory. It is only a proposal.
+    /// The existing folder that was turned into the volume's mountpoint, if any. It starts with `~`
+    /// if it is in the home directory. A recovery only proposes this path.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
-    /// Marker ids, which identify a backend at a new address.
+    /// The random id that is stored on each backend. It identifies the backend at a new address.
     pub markers: BTreeMap<BackendId, Uuid>,
     #[serde(deserialize_with = "or_omitted")]
     protections: Protections,
@@ -50,12 +51,13 @@ pub(crate) struct SavedSettings {
     /// them.
     #[serde(deserialize_with = "or_omitted")]
     disabled: Protections,
-    /// Only a holder of the volume's keys can have written these settings.
+    /// Whether only a holder of the volume's keys can have written `protections`.
     #[serde(skip)]
     is_authentic: bool,
 }
 
-/// The size limit of the saved protections. The whole ownership record must fit one block of 2 MiB.
+/// The size limit of the saved protections, of which the enabled and the disabled ones get half
+/// each. The whole ownership record must fit one block of 2 MiB.
 const MAX_PROTECTION_BYTES: usize = 1 << 20;
 
 /// Deserializes protections. If a later release has saved them in an unknown form, they are listed
@@ -94,26 +96,28 @@ impl SavedSettings {
     /// Returns a function that reads the current settings. While `cairn.toml` is invalid, it keeps
     /// returning the last valid ones.
     pub fn reader(dir: PathBuf, registry: Weak<Registry>) -> Box<dyn Fn() -> Value + Send + Sync> {
-        let last = Mutex::new(Self::default());
+        let last_valid = Mutex::new(Self::default());
         Box::new(move || {
-            let mut last = last.lock();
+            let mut last_valid = last_valid.lock();
             match Self::collect(&dir) {
-                Ok(read) => *last = Self { markers: std::mem::take(&mut last.markers), ..read },
+                Ok(read) => {
+                    *last_valid = Self { markers: std::mem::take(&mut last_valid.markers), ..read }
+                }
                 Err(error) => tracing::debug!(%error, "cannot read the settings"),
             }
 
             let registry = Weak::upgrade(&registry);
             if let Some(registry) = &registry {
-                last.markers = registry.markers();
+                last_valid.markers = registry.markers();
             }
 
             let are_all_encrypted = registry
                 .is_some_and(|registry| registry.specs().iter().all(BackendSpec::is_encrypted));
             if !are_all_encrypted {
-                last.protections.omit_secrets();
-                last.disabled.omit_secrets();
+                last_valid.protections.omit_secrets();
+                last_valid.disabled.omit_secrets();
             }
-            serde_json::to_value(&*last).unwrap_or_default()
+            serde_json::to_value(&*last_valid).unwrap_or_default()
         })
     }
 
@@ -165,8 +169,8 @@ impl SavedSettings {
         Ok(saved)
     }
 
-    /// Returns the settings of the latest owner that published any. They are authentic if they
-    /// equal the latest of `authentic_owners`.
+    /// Returns the settings of the latest owner that published any. Both lists of owners are newest
+    /// first. The protections are authentic if they equal the latest ones in `authentic_owners`.
     pub fn latest(
         owners: Vec<OwnerRecord>,
         authentic_owners: impl FnOnce() -> Vec<OwnerRecord>,
@@ -237,7 +241,8 @@ impl SavedSettings {
         local
     }
 
-    /// Writes the values of `cairn.toml` alone, which is all that a follower takes.
+    /// Restores only the values of `cairn.toml`, without the protections. That is all that a
+    /// follower, which replicates another machine's volume, needs.
     pub fn restore_values(&self, dir: &Path) -> RestoredSettings {
         let mut report = RestoredSettings::default();
         let mut values = self.values.clone();

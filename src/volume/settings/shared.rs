@@ -1,7 +1,12 @@
 //! The settings, schedules, hooks and API tokens that the nodes of a cluster share.
 //!
-//! Each is a last-writer-wins register. A node finds its own changes by comparing its files with
-//! their last known state, so a command and an edit by hand are alike, and neither needs a leader.
+//! Each is a last-writer-wins *register*: a value with a version, of which the highest wins. A node
+//! synchronizes them in three steps:
+//!
+//! 1. [`SharedSettings::scan`] finds the node's own changes by comparing its files with their last
+//!    known state. A command and an edit by hand are therefore alike, and neither needs a leader.
+//! 2. [`SharedSettings::merge`] takes the newer registers of the other nodes.
+//! 3. [`SharedSettings::apply`] writes their values into the node's files.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,8 +26,8 @@ use crate::types::{Timestamp, cid};
 
 const FILE: &str = "cluster/settings.json";
 const FILE_MODE: u32 = 0o600;
-/// The sections of `cairn.toml` that are shared. The others describe the machine, or travel in the
-/// manifest.
+/// The sections of `cairn.toml` that are shared. The others describe the machine, or are stored
+/// with the volume's checkpoints.
 const SECTIONS: [&str; 6] =
     ["commit", "restore_points", "checkpoint", "replication", "events", "capacity"];
 /// The one key in those sections that describes the machine, and is not shared.
@@ -69,7 +74,7 @@ fn hook_digest(hook: &HookConfig) -> String {
 }
 
 /// Returns the values of the shared keys of `cairn.toml`.
-fn values_of(settings: &Settings) -> BTreeMap<String, Value> {
+fn shared_config_values(settings: &Settings) -> BTreeMap<String, Value> {
     let sections = json!(settings);
     let mut values = BTreeMap::new();
     for section in SECTIONS {
@@ -88,9 +93,10 @@ fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
         return Err(failed("cairn.toml lists no backend"));
     }
 
-    let defaults = values_of(&Settings::default());
-    let changed =
-        values_of(&settings).into_iter().filter(|(key, value)| defaults.get(key) != Some(value));
+    let defaults = shared_config_values(&Settings::default());
+    let changed = shared_config_values(&settings)
+        .into_iter()
+        .filter(|(key, value)| defaults.get(key) != Some(value));
     let mut values: BTreeMap<_, _> =
         changed.map(|(key, value)| (format!("setting/{key}"), value)).collect();
 
@@ -106,6 +112,7 @@ fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
     Ok(values)
 }
 
+/// Parses the value of a register. Null gives `None`.
 fn parse<T: DeserializeOwned>(value: &Value) -> Result<Option<T>> {
     Option::deserialize(value).map_err(failed)
 }
@@ -114,12 +121,13 @@ fn parse<T: DeserializeOwned>(value: &Value) -> Result<Option<T>> {
 pub(crate) type SetValue<'s> = &'s dyn Fn(&str, String) -> Result<()>;
 
 /// Writes the value of one register into the file that it belongs in.
-fn write_file(dir: &Path, key: &str, value: &Value, set: SetValue<'_>) -> Result<()> {
+fn write_register(dir: &Path, key: &str, value: &Value, set: SetValue<'_>) -> Result<()> {
     let settings = Settings::load_file(dir).map_err(failed)?;
 
     match key.split_once('/').ok_or_else(unknown_key)? {
         ("setting", name) => {
-            let default = values_of(&Settings::default()).remove(name).ok_or_else(unknown_key)?;
+            let default =
+                shared_config_values(&Settings::default()).remove(name).ok_or_else(unknown_key)?;
             let value = if value.is_null() { &default } else { value };
             set(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned))
         }
@@ -184,8 +192,10 @@ impl SharedSettings {
         self.registers
     }
 
-    /// Records the changes to this node's files. The values with which it joins rank below every
-    /// change, and a master's above a worker's.
+    /// Updates the registers whose values in this node's files have changed since the last scan.
+    ///
+    /// The first scan finds the values with which the node joins the cluster. Those lose against
+    /// every later change. Among them, a node with the role `master` wins against a `worker`.
     pub fn scan(&mut self, dir: &Path, node: &str, is_master: bool, now: Timestamp) -> Result<()> {
         let files = read_files(dir)?;
         let newest = self.registers.values().map(|register| register.version).max().unwrap_or(0);
@@ -241,7 +251,7 @@ impl SharedSettings {
             if local.get(key).unwrap_or(&Value::Null) == value {
                 continue;
             }
-            match write_file(dir, key, value, set) {
+            match write_register(dir, key, value, set) {
                 Ok(()) if value.is_null() => {
                     local.remove(key);
                 }

@@ -26,7 +26,7 @@ const MAX_TOKENS: usize = 100;
 /// Maximum length of a token name, in bytes.
 const MAX_NAME_BYTES: usize = 64;
 
-/// Orders the changes of different [`TokenFile`] values to one file.
+/// Serializes all access to token files, because several [`TokenFile`]s may refer to the same one.
 static EDIT_LOCK: Mutex<()> = Mutex::new(());
 
 /// The stored record of a token. It does not include the secret.

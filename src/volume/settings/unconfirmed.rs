@@ -49,7 +49,7 @@ pub(crate) struct Unconfirmed {
 
 /// Adds the hook, token or schedule of a register to `protections`. Returns `false` if the register
 /// holds none of them, or its value cannot be parsed.
-fn add_to(protections: &mut Protections, key: &str, value: &Value) -> bool {
+fn add_protection(protections: &mut Protections, key: &str, value: &Value) -> bool {
     fn push_parsed<T: DeserializeOwned>(list: &mut Vec<T>, value: &Value) -> bool {
         let Ok(item) = T::deserialize(value) else { return false };
         list.push(item);
@@ -104,9 +104,11 @@ impl Unconfirmed {
         unconfirmed.store(dir)
     }
 
-    /// Returns the backends whose sources of credentials this node may try: those that the owner
-    /// has confirmed and, if the other nodes are trusted, those `offered`. Otherwise it holds
-    /// these, and passes each that is new to `on_held`.
+    /// Returns the backends whose sources of credentials this node may try.
+    ///
+    /// Those that the owner has confirmed are always included. A backend in `offered` that was not
+    /// seen before is included if the other nodes are trusted. Otherwise it is held for review, and
+    /// passed to `on_held`.
     pub fn admit_credentials(
         dir: &Path,
         offered: &[BackendSpec],
@@ -135,8 +137,8 @@ impl Unconfirmed {
         Ok(allowed)
     }
 
-    /// Merges the offers of other nodes into `shared`, except for what must be held. Returns what
-    /// is held newly. The caller has the lock of [`SharedSettings::lock`].
+    /// Merges the offers of other nodes into `shared`, except for what must be held. Returns the
+    /// items that this call has added to the held ones. The caller holds [`SharedSettings::lock`].
     pub fn merge(
         dir: &Path,
         shared: &mut SharedSettings,
@@ -149,13 +151,14 @@ impl Unconfirmed {
         for offer in offers {
             let mut admitted = Registers::new();
             for (key, register) in offer {
-                if unconfirmed.admits(shared, &key, &register, is_trusted, &mut newly_held) {
+                if unconfirmed.admit_or_hold(shared, &key, &register, is_trusted, &mut newly_held) {
                     admitted.insert(key, register);
                 }
             }
             shared.merge(admitted);
         }
 
+        // Forget the registers that no longer matter, because merging them would change nothing.
         unconfirmed.held.retain(|key, register| shared.would_change(key, register));
         unconfirmed.discarded.retain(|key, register| shared.would_change(key, register));
         if unconfirmed.held != before.held || unconfirmed.discarded != before.discarded {
@@ -164,8 +167,9 @@ impl Unconfirmed {
         Ok(newly_held)
     }
 
-    /// Returns whether a register may be merged. One that is held newly is added to `newly_held`.
-    fn admits(
+    /// Returns whether a register may be merged now. If it needs a review instead, holds it and
+    /// adds it to `newly_held`.
+    fn admit_or_hold(
         &mut self,
         shared: &SharedSettings,
         key: &str,
@@ -188,7 +192,7 @@ impl Unconfirmed {
         }
 
         let fits = self.held.len() < MAX_ITEMS && fits_size_limit(&(key, register));
-        if fits && add_to(newly_held, key, &register.value) {
+        if fits && add_protection(newly_held, key, &register.value) {
             self.held.insert(key.to_owned(), register.clone());
         }
         false
@@ -198,7 +202,7 @@ impl Unconfirmed {
     pub fn protections(&self) -> Protections {
         let mut protections = Protections::default();
         for (key, register) in &self.held {
-            let added = add_to(&mut protections, key, &register.value);
+            let added = add_protection(&mut protections, key, &register.value);
             debug_assert!(added, "only readable registers are held");
         }
         protections
@@ -228,7 +232,7 @@ impl Unconfirmed {
         cid::of_raw(self.details().join("\n").as_bytes()).to_string()
     }
 
-    /// Returns the status's warning, if anything is held.
+    /// Returns the warning that `cairn status` shows if anything is held.
     pub fn warning(dir: &Path) -> Option<String> {
         let unconfirmed = match Self::load(dir) {
             Ok(unconfirmed) => unconfirmed,
@@ -255,8 +259,10 @@ impl Unconfirmed {
     }
 
     /// Enables everything that is held, or with `discard` discards it, and returns those items.
-    /// Fails if they do not have the digest `reviewed`. The caller applies the changes of backends
-    /// and tries the credentials.
+    /// The caller applies the changes of backends and tries the credentials.
+    ///
+    /// `reviewed` is the [`Self::digest`] of the items that the owner has seen. If the held items
+    /// differ from those, this fails and changes nothing.
     pub fn settle(
         dir: &Path,
         discard: bool,
@@ -288,6 +294,7 @@ impl Unconfirmed {
             &mut remaining.confirmed_credentials
         };
         decided.extend_from_slice(&unconfirmed.credentials);
+        // Only the newest decisions are remembered.
         decided.drain(..decided.len().saturating_sub(MAX_ITEMS));
 
         let mut applied = Ok(());
@@ -304,7 +311,7 @@ impl Unconfirmed {
         }
         remaining.store(dir)?;
 
-        // The node keeps trying, and its status has the cause.
+        // This is no failure of the confirmation: the node retries, and its status shows the cause.
         if let Err(error) = applied {
             tracing::warn!(%error, "cannot apply a confirmed setting yet");
         }

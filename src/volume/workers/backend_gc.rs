@@ -40,7 +40,7 @@ pub(crate) fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration
 
 struct BackendGcWorker {
     collector: Arc<BackendCollector>,
-    check: RecoveryCheck,
+    recovery_check: RecoveryCheck,
     registry: Arc<Registry>,
     events: Events,
     clock: Arc<dyn Clock>,
@@ -54,7 +54,7 @@ struct BackendGcWorker {
 pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let worker = BackendGcWorker {
         collector: Arc::clone(&volume.collector),
-        check: RecoveryCheck::new(volume),
+        recovery_check: RecoveryCheck::new(volume),
         registry: Arc::clone(&volume.registry),
         events: volume.events.clone(),
         clock: Arc::clone(&volume.clock),
@@ -106,7 +106,7 @@ impl BackendGcWorker {
                         RETRY_DELAY.min(interval)
                     }
                 };
-                self.check.run(&id);
+                self.recovery_check.run(&id);
                 next_passes.insert(id, Instant::now() + delay);
             }
 
@@ -131,7 +131,7 @@ impl BackendGcWorker {
     }
 
     /// Returns the delay before the first pass: the rest of `interval` since the last pass, but at
-    /// least the follow-up delay, unless no recent mount has lasted that long.
+    /// least [`FOLLOW_UP_DELAY`]. A pass that is long overdue starts sooner; see [`overdue`].
     fn first_delay(&self, id: &BackendId, interval: Duration) -> Duration {
         let last_s = self.collector.last_pass_s(id);
         let since_last_pass =
@@ -150,7 +150,8 @@ impl BackendGcWorker {
     }
 }
 
-/// Returns how soon a pass should be repeated, apart from the regular interval.
+/// Returns how soon a pass should be repeated because it has left work undone, or `Duration::MAX`
+/// if it has left none. The caller limits this to the regular interval.
 fn delay_after(report: &Collected, now_s: i64) -> Duration {
     if report.waiting_copies > 0 || (report.more && report.deleted_blocks > 0) {
         return FOLLOW_UP_DELAY;

@@ -33,6 +33,7 @@ const CERTIFICATE_HINT: &str =
     "check the host name, or set `ca` to the PEM file of the server or of its authority";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The time to wait for the server's response to `QUIT`.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sends `alert` to every recipient, retrying transient failures until the deadline.
@@ -211,7 +212,7 @@ impl Submission {
         }
 
         let sender = &self.config.from.email;
-        self.step(&mut connection, &format!("cannot send from {sender}"), |connection| {
+        self.exchange(&mut connection, &format!("cannot send from {sender}"), |connection| {
             connection.command(Mail::new(Some(sender.clone()), Vec::new()))
         })?;
 
@@ -220,8 +221,8 @@ impl Submission {
             self.add_recipients(&mut connection, &sent);
         if !accepted.is_empty() {
             let action = "cannot send the message";
-            self.step(&mut connection, action, |connection| connection.command(Data))?;
-            self.step(&mut connection, action, |connection| connection.message(&self.message))?;
+            self.exchange(&mut connection, action, |connection| connection.command(Data))?;
+            self.exchange(&mut connection, action, |connection| connection.message(&self.message))?;
             sent.append(&mut accepted);
             self.sent.lock().clone_from(&sent);
         }
@@ -243,8 +244,13 @@ impl Submission {
         is_deferred: bool,
     ) -> Result<Attempt, Attempt> {
         let names: Vec<String> = sent.iter().map(ToString::to_string).collect();
-        let success = (!sent.is_empty()).then(|| format!("sent to {}", names.join(", ")));
-        let response = success.iter().chain(rejections).cloned().collect::<Vec<_>>().join("; ");
+        let mut parts = Vec::new();
+        if !sent.is_empty() {
+            parts.push(format!("sent to {}", names.join(", ")));
+        }
+        parts.extend_from_slice(rejections);
+        let response = parts.join("; ");
+
         if rejections.is_empty() {
             return Ok(Attempt::Delivered(response));
         } else if is_deferred {
@@ -261,7 +267,7 @@ impl Submission {
         let Some(login) = &self.config.login else { return Ok(()) };
         let credentials = Credentials::new(login.user.clone(), password.expose().to_owned());
         let action = format!("cannot log in as {}", login.user);
-        self.step(connection, &action, |connection| {
+        self.exchange(connection, &action, |connection| {
             connection.auth(&[Mechanism::Plain, Mechanism::Login], &credentials)
         })
         .map(drop)
@@ -274,7 +280,7 @@ impl Submission {
         let mut recipients = Recipients::default();
         let addresses = self.config.to.iter().map(|mailbox| &mailbox.email);
         for to in addresses.filter(|to| !sent.contains(to)) {
-            let added = self.step(connection, &format!("cannot send to {to}"), |connection| {
+            let added = self.exchange(connection, &format!("cannot send to {to}"), |connection| {
                 connection.command(Rcpt::new(to.clone(), Vec::new()))
             });
             match added {
@@ -312,12 +318,14 @@ impl Submission {
         let local_address = None;
         let mut connection = SmtpConnection::connect(
             (config.host.as_str(), config.port),
-            Some(self.remaining()?.min(CONNECT_TIMEOUT)),
+            Some(self.time_left()?.min(CONNECT_TIMEOUT)),
             &hello,
             implicit_tls,
             local_address,
         )
-        .map_err(|error| failure(&format!("cannot connect to {}", config.server()), &error))?;
+        .map_err(|error| {
+            classify_error(&format!("cannot connect to {}", config.server()), &error)
+        })?;
 
         let action = format!("cannot start TLS with {}", config.server());
         if config.tls == SmtpTls::StartTls
@@ -330,11 +338,14 @@ impl Submission {
                     config.server()
                 )));
             }
-            self.step(&mut connection, &action, |connection| connection.starttls(&tls, &hello))?;
+            self.exchange(&mut connection, &action, |connection| {
+                connection.starttls(&tls, &hello)
+            })?;
         }
 
         if let Some(ca) = ca {
-            let chain = connection.certificate_chain().map_err(|error| failure(&action, &error))?;
+            let chain =
+                connection.certificate_chain().map_err(|error| classify_error(&action, &error))?;
             let verified = ca.verify_chain(&config.host, chain);
             verified.map_err(|error| {
                 Attempt::Rejected(format!("{action}: {error}; {CERTIFICATE_HINT}"))
@@ -377,30 +388,33 @@ impl Submission {
                 .certificate_store(CertificateStore::None)
                 .dangerous_accept_invalid_certs(true);
         }
-        builder.build().map_err(|error| usage(format!("cannot set up TLS: {}", cause(&error))))
+        builder
+            .build()
+            .map_err(|error| usage(format!("cannot set up TLS: {}", describe_error(&error))))
     }
 
-    /// Runs one exchange with the server in the time that is left.
-    fn step<T>(
+    /// Runs one exchange with the server in the time that is left. `action` is the start of the
+    /// error message.
+    fn exchange<T>(
         &self,
         connection: &mut SmtpConnection,
         action: &str,
-        exchange: impl FnOnce(&mut SmtpConnection) -> Result<T, SmtpError>,
+        request: impl FnOnce(&mut SmtpConnection) -> Result<T, SmtpError>,
     ) -> Result<T, Attempt> {
         connection
-            .set_timeout(Some(self.remaining()?))
+            .set_timeout(Some(self.time_left()?))
             .map_err(|error| Attempt::Transient(format!("{action}: {error}")))?;
-        exchange(connection).map_err(|error| failure(action, &error))
+        request(connection).map_err(|error| classify_error(action, &error))
     }
 
-    fn remaining(&self) -> Result<Duration, Attempt> {
+    fn time_left(&self) -> Result<Duration, Attempt> {
         let left = self.end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
         left.ok_or_else(|| Attempt::Transient("the deadline has passed".into()))
     }
 }
 
 /// Returns the server's response or the underlying error, without the client's own prefix.
-fn cause(error: &SmtpError) -> String {
+fn describe_error(error: &SmtpError) -> String {
     let text = std::error::Error::source(error).map_or(error.to_string(), ToString::to_string);
     match error.status() {
         Some(code) => format!("{code} {text}"),
@@ -409,8 +423,8 @@ fn cause(error: &SmtpError) -> String {
 }
 
 /// Classifies an error. Network errors and 4xx responses are transient.
-fn failure(action: &str, error: &SmtpError) -> Attempt {
-    let cause = cause(error);
+fn classify_error(action: &str, error: &SmtpError) -> Attempt {
+    let cause = describe_error(error);
     let is_reply = error.status().is_some();
     // The client reports the failures of a handshake as network errors, so only their text differs.
     if !is_reply && cause.contains("invalid peer certificate") {

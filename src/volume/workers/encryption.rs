@@ -1,5 +1,5 @@
-//! Keeps the encrypted backends up to date: it stores new keys, repairs key files and heads, and
-//! finishes conversions and rotations.
+//! Keeps the encrypted backends up to date: it stores new keys, repairs key files and other
+//! records that a recovery needs, and finishes conversions and rotations.
 //!
 //! A conversion encrypts a backend that was written in plaintext, and a rotation re-encrypts one
 //! with a new key. Both can take long, so they proceed in passes while the volume is in use.
@@ -38,8 +38,8 @@ pub(crate) fn needs_pass(state: &StateFile) -> bool {
 /// Stores the current keys on backend `id`, and re-encrypts as much as is possible now. Calls
 /// `on_step` after each step.
 ///
-/// The journal is never rewritten. If work remains, the journal is deleted once a checkpoint covers
-/// it, and re-encryption runs once more.
+/// The backend's journal of recent changes is never rewritten. If work remains, the journal is
+/// deleted once a checkpoint covers it, and re-encryption runs once more.
 pub(crate) fn pass(
     collector: &BackendCollector,
     id: &BackendId,

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// pause is short because readers may be waiting for space.
 const MIN_PASS_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PASS_PAUSE: Duration = Duration::from_millis(50);
-/// Bounds of the exponential backoff after a pass that found nothing to evict.
+/// Bounds of the exponential backoff after a pass that failed or found nothing to evict.
 const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// After a pass that evicted nothing, the pause is at least this multiple of its duration.
 const STALL_PAUSE_FACTOR: u32 = 4;
@@ -28,9 +28,9 @@ const REFRESH_PAUSE_FACTOR: u32 = 5;
 const WRITER_POLL: Duration = Duration::from_millis(200);
 /// Minimum interval between refreshes of the cache statistics. It grows so that refreshing takes at
 /// most a fifth of the time.
-const STATE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A refresh of the cache statistics.
+/// The timing of the last refresh of the cache statistics.
 struct Refresh {
     ended: Instant,
     duration: Duration,
@@ -113,7 +113,7 @@ impl EvictionWorker {
 
     fn refresh_statistics_if_due(&self, last: &mut Option<Refresh>) {
         if let Some(last) = last {
-            let interval = STATE_REFRESH_INTERVAL.max(last.duration * REFRESH_PAUSE_FACTOR);
+            let interval = MIN_REFRESH_INTERVAL.max(last.duration * REFRESH_PAUSE_FACTOR);
             if last.ended.elapsed() < interval || self.activity.is_idle() {
                 return;
             }
@@ -165,12 +165,12 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
 
 /// Updates the cache metrics.
 pub(crate) fn update_gauges(volume: &Volume) {
-    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let to_gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let Some(budget) = volume.store.budget() else { return };
     let state = volume.evictor.state();
-    metrics().store_cache_budget_bytes.set(number(budget));
-    metrics().cache_dirty("copies", number(state.waits_for_copies_bytes));
-    metrics().cache_dirty("proof", number(state.waits_for_proof_bytes));
+    metrics().store_cache_budget_bytes.set(to_gauge(budget));
+    metrics().cache_dirty("copies", to_gauge(state.waits_for_copies_bytes));
+    metrics().cache_dirty("proof", to_gauge(state.waits_for_proof_bytes));
 }
 
 /// Runs one eviction pass for `cairn gc --backend local --run`. Returns the bytes evicted.

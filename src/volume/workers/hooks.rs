@@ -48,6 +48,7 @@ fn build_payload(
     notice: &Notice,
     finder: &PathFinder,
 ) -> Payload {
+    // This also rewrites the copy of the alarm, so that it refers to files by their paths.
     let mut alarms = [notice.fire.alarm.clone()];
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
@@ -78,7 +79,7 @@ pub fn hook_name(hook: &HookConfig) -> String {
 }
 
 /// Runs a hook once and records the outcome in the metrics.
-async fn run(hook: &HookConfig, payload: &Payload) -> HookResult {
+async fn run_hook(hook: &HookConfig, payload: &Payload) -> HookResult {
     let deadline = Duration::from_secs(hook.deadline_s);
     let (transport, result) = match (hook.email(), serde_json::to_value(payload)) {
         (Some(Ok(config)), _) => ("email", email::send(config, payload, deadline).await),
@@ -98,7 +99,7 @@ async fn run(hook: &HookConfig, payload: &Payload) -> HookResult {
 }
 
 /// Returns the first `MAX_OUTPUT_BYTES` of a stream, and reads and discards the rest.
-async fn output_of(stream: Option<impl AsyncRead + Unpin>) -> String {
+async fn capture_output(stream: Option<impl AsyncRead + Unpin>) -> String {
     let Some(mut stream) = stream else { return String::new() };
     let mut kept = Vec::new();
     let mut buffer = [0u8; 1024];
@@ -186,7 +187,8 @@ async fn run_command(
         }
     });
 
-    let output = tokio::spawn(async move { tokio::join!(output_of(stdout), output_of(stderr)) });
+    let output =
+        tokio::spawn(async move { tokio::join!(capture_output(stdout), capture_output(stderr)) });
     let output_task = output.abort_handle();
 
     let result = match tokio::time::timeout(deadline, child.wait()).await {
@@ -229,7 +231,7 @@ fn append_output(response: &mut String, stream: &str, text: &str) {
 /// The result of delivering one alarm change to one hook.
 struct Delivery {
     /// The hook's index in [`Hooks::targets`].
-    hook: usize,
+    target_index: usize,
     fire: Fire,
     result: HookResult,
 }
@@ -249,6 +251,7 @@ impl Target {
 
 /// Dispatches the alarms of a mounted volume to its hooks.
 pub(crate) struct Hooks {
+    /// The hooks that are configured now.
     active: Arc<ActiveHooks>,
     /// Every hook since the start, with its rate limit.
     targets: Vec<Target>,
@@ -342,8 +345,8 @@ impl Hooks {
 
     /// Records the results of the deliveries that have finished.
     fn record_deliveries(&mut self) {
-        for Delivery { hook, fire, result } in self.deliveries.try_iter() {
-            let Some(Target { hook: config, limit }) = self.targets.get_mut(hook) else { continue };
+        for Delivery { target_index, fire, result } in self.deliveries.try_iter() {
+            let Some(Target { hook, limit }) = self.targets.get_mut(target_index) else { continue };
             let alarm = &fire.alarm;
             if result.outcome == HookOutcome::Ok {
                 self.events.mark_told(alarm.kind, &alarm.subject);
@@ -353,7 +356,7 @@ impl Hooks {
             limit.failed(&fire);
             let outcome = result.outcome.as_str();
             let detail = format!("{}: {outcome}: {}", alarm.kind.as_str(), result.response);
-            self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);
+            self.events.emit(EventKind::HookFailed, &hook_name(hook), &detail);
         }
     }
 
@@ -361,7 +364,8 @@ impl Hooks {
         self.offer(fires, 0);
     }
 
-    /// Offers alarm changes to the hooks from the one at `first` on.
+    /// Passes alarm changes through the rate limit of each target from index `first` on. Sends
+    /// those that it allows, and the deferred ones that have become due.
     fn offer(&mut self, fires: &[Fire], first: usize) {
         let now = self.clock.now();
         let mut notices: Vec<(usize, Notice)> = Vec::new();
@@ -389,7 +393,7 @@ impl Hooks {
             let Ok(_permit) = delivery_permits.acquire().await else { return };
             let start = Instant::now();
             let name = hook_name(&hook);
-            let result = run(&hook, &payload).await;
+            let result = run_hook(&hook, &payload).await;
             let took_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             let alarm = notice.fire.alarm.kind.as_str();
             let answer = &result.response;
@@ -400,7 +404,7 @@ impl Hooks {
             }
 
             // The volume may be closed already.
-            drop(sender.send(Delivery { hook: index, fire: notice.fire, result }));
+            drop(sender.send(Delivery { target_index: index, fire: notice.fire, result }));
         });
     }
 }
@@ -425,19 +429,17 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
         &volume.paths,
     );
 
-    let hooks = configured
-        .iter()
-        .map(|hook| {
-            let start = Instant::now();
-            let result = volume.bridge.block_on(run(hook, &payload));
-            HookTest {
-                hook: hook_name(hook),
-                on: hook.on.clone(),
-                outcome: result.outcome.as_str().to_owned(),
-                answer: result.response,
-                took_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
-            }
-        })
-        .collect();
+    let mut hooks = Vec::new();
+    for hook in &configured {
+        let start = Instant::now();
+        let result = volume.bridge.block_on(run_hook(hook, &payload));
+        hooks.push(HookTest {
+            hook: hook_name(hook),
+            on: hook.on.clone(),
+            outcome: result.outcome.as_str().to_owned(),
+            answer: result.response,
+            took_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
+        });
+    }
     Ok(HookTests { hooks, needs_remount: configured != volume.hooks.list() })
 }

@@ -55,13 +55,15 @@ impl IdleDetector {
         let commits = self.namespace.commits();
         let has_committed = commits != self.commits;
         self.commits = commits;
-        if has_committed
-            || !self.replicator.machine().is_swept()
-            || self.replicator.machine().proofs_waiting() > 0
-        {
+        if has_committed || self.has_replication_work() {
             activity.nudge();
         }
         self.timer.tick(self.clock.now());
+    }
+
+    /// Returns whether a requested replication sweep is unfinished, or replicas await verification.
+    fn has_replication_work(&self) -> bool {
+        !self.replicator.machine().is_swept() || self.replicator.machine().proofs_waiting() > 0
     }
 }
 

@@ -19,6 +19,9 @@ const SAVE_INTERVAL: Duration = Duration::from_mins(10);
 /// The save interval while the volume is idle, long enough for its disk to spin down.
 const IDLE_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 
+/// The backend label of the samples that describe the whole volume.
+const NO_BACKEND: &str = "";
+
 /// Records a sample of the metrics once a minute.
 pub(crate) struct MetricsSampler {
     history: Arc<History>,
@@ -35,21 +38,20 @@ fn to_f64(value: u64) -> f64 {
 }
 
 /// Returns the samples that describe the whole volume, in the form that [`History::add`] takes.
-/// Their backend label is empty.
 fn volume_samples(namespace: &Namespace, registry: &Registry) -> Vec<(Metric, &'static str, f64)> {
     let stats = namespace.stats();
     let [below_min, below_target, ..] = stats.pins_by_state;
     let mut samples = vec![
-        (Metric::Files, "", to_f64(stats.files)),
-        (Metric::FileBytes, "", to_f64(stats.bytes)),
-        (Metric::BelowMin, "", to_f64(below_min)),
-        (Metric::BelowTarget, "", to_f64(below_target)),
-        (Metric::Queue, "", to_f64(stats.queued)),
+        (Metric::Files, NO_BACKEND, to_f64(stats.files)),
+        (Metric::FileBytes, NO_BACKEND, to_f64(stats.bytes)),
+        (Metric::BelowMin, NO_BACKEND, to_f64(below_min)),
+        (Metric::BelowTarget, NO_BACKEND, to_f64(below_target)),
+        (Metric::Queue, NO_BACKEND, to_f64(stats.queued)),
     ];
 
     let (Micros(cost_micros), _) = registry.backend_table().read().costs();
     if cost_micros > 0 {
-        samples.push((Metric::Cost, "", to_f64(cost_micros) / 1e6));
+        samples.push((Metric::Cost, NO_BACKEND, to_f64(cost_micros) / 1e6));
     }
     samples
 }
@@ -65,13 +67,13 @@ impl MetricsSampler {
         }
     }
 
-    /// Records a sample if one is due. `local` returns the space usage of the local store.
+    /// Records a sample if one is due. `local_usage` returns the space usage of the local store.
     pub fn sample_if_due(
         &mut self,
         namespace: &Namespace,
         registry: &Registry,
         statuses: &[BackendStatus],
-        local: impl FnOnce() -> Option<Usage>,
+        local_usage: impl FnOnce() -> Option<Usage>,
     ) {
         let since_last_sample = self.last_sample.map(|last| last.elapsed());
         if since_last_sample.is_some_and(|since_last_sample| since_last_sample < SAMPLE_INTERVAL) {
@@ -80,7 +82,7 @@ impl MetricsSampler {
 
         self.last_sample = Some(Instant::now());
         let mut samples = volume_samples(namespace, registry);
-        if let Some(space) = local() {
+        if let Some(space) = local_usage() {
             if let Some(used) = space.used_bytes {
                 samples.push((Metric::BackendBytes, "local", to_f64(used)));
             }

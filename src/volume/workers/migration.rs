@@ -5,8 +5,9 @@
 //! journaled writes, and the earlier versions of files have been copied off it. If it is lost,
 //! those versions are abandoned.
 //!
-//! To *evacuate* a backend is to copy those earlier versions off it. A backend has a *whole state*
-//! if it has all data of some restore point.
+//! A *draining* backend is one whose copies are being moved elsewhere. To *evacuate* it is to copy
+//! those earlier versions off it. A backend has a *whole state* if it has all data of some restore
+//! point, so that a recovery from it could show the volume exactly as it was at one moment.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -101,8 +102,9 @@ impl MigrationWorker {
         let locations = self.replicator.machine().locations();
         let mut drained: Vec<_> = locations.all.iter().filter(|backend| backend.draining).collect();
         if !drained.is_empty() {
-            let held = self.membership.namespace.stats().backends;
-            drained.retain(|backend| held.get(&backend.id).is_none_or(|(copies, _)| *copies == 0));
+            let totals = self.membership.namespace.stats().backends;
+            drained
+                .retain(|backend| totals.get(&backend.id).is_none_or(|(copies, _)| *copies == 0));
         }
 
         self.evacuations.lock().retain(|id, _| drained.iter().any(|backend| backend.id == *id));
@@ -114,6 +116,9 @@ impl MigrationWorker {
 
     /// Returns whether a new backend has the checkpoint and the journaled writes, which may be on
     /// no other backend than the one that it replaces.
+    ///
+    /// If it lacks journaled writes, this asks for them to be turned into blocks and writes a
+    /// checkpoint, so that a later call can succeed.
     fn has_every_write(&self, id: &BackendId) -> Result<bool> {
         if !self.checkpointer.is_complete_at(id) {
             return Ok(false);
@@ -127,8 +132,9 @@ impl MigrationWorker {
         Ok(false)
     }
 
-    /// Returns whether a backend has a whole state, and its successor is still on the way to one.
-    fn is_last_whole(&self, from: &BackendId, to: &BackendId) -> Result<bool> {
+    /// Returns whether `from` must stay because it has a whole state, while its successor `to` has
+    /// none yet, still lacks data, and can be expected to catch up.
+    fn awaits_whole_successor(&self, from: &BackendId, to: &BackendId) -> Result<bool> {
         let namespace = &self.membership.namespace;
         let locations = self.replicator.machine().locations();
         let points = namespace.points.list();
@@ -141,7 +147,13 @@ impl MigrationWorker {
             && locations.get(from).is_some_and(|backend| backend.readable)
             && locations.gets_every_file(to, &self.replicator.policies().base())
             && may_catch_up;
-        Ok(is_waiting && namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none())
+        if !is_waiting {
+            return Ok(false);
+        }
+
+        // With a limit of 0, the result is `None` if the backend lacks any content.
+        let lacks_data = namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none();
+        Ok(lacks_data)
     }
 
     /// Returns whether the replaced backend `from` is no longer needed. `remaining` counts the
@@ -157,7 +169,7 @@ impl MigrationWorker {
         if remaining.versions > 0 && !is_lost {
             return Ok(false);
         }
-        Ok(!self.is_last_whole(from, to)? && self.has_every_write(to)?)
+        Ok(!self.awaits_whole_successor(from, to)? && self.has_every_write(to)?)
     }
 
     /// Advances every job by one step and finalizes the completed ones.

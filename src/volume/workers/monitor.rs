@@ -47,7 +47,7 @@ const SPENDING_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The save interval while the volume is idle, long enough for its disk to spin down.
 const IDLE_SPENDING_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 /// Hysteresis of the disk-full alarm, in percentage points below its threshold.
-const FULL_MARGIN: u64 = 5;
+const FULL_MARGIN_PERCENT: u64 = 5;
 
 /// Hysteresis of the other thresholds: the limit divided by this number, which is 5%.
 const HYSTERESIS_DIVISOR: u64 = 20;
@@ -62,22 +62,27 @@ pub(crate) struct Monitor {
     evictor: Arc<Evictor>,
     config: EventsConfig,
     runtime_settings: Arc<RwLock<RuntimeSettings>>,
+    /// The state of each backend at the last check.
     states: HashMap<BackendId, BackendState>,
-    /// The pins below their minimum at the last check, while an unplugged disk is or was the cause.
-    awaiting_disk: Option<u64>,
+    /// The number of pins with too few copies at the last check, if an unplugged disk is the cause
+    /// or is still catching up.
+    pins_awaiting_disk: Option<u64>,
     last_slow_check: Option<Instant>,
-    spent: Spending,
-    spending_saved: Instant,
+    /// The backends' monthly usage, as it was last saved.
+    saved_spending: Spending,
+    spending_saved_at: Instant,
     sampler: MetricsSampler,
+    /// Judges how safe the volume's data is.
     assessor: Assessor,
     disks: DiskWatcher,
     policies: Arc<PolicyBook>,
-    /// `None` on a read-only mount.
+    /// The disk space that is set aside so that files can be deleted on a full disk. `None` on a
+    /// read-only mount.
     reserve: Option<SpaceReserve>,
 }
 
 /// Returns the event for a backend's state transition. A healthy initial state produces none.
-fn event_of(before: Option<BackendState>, state: BackendState) -> Option<EventKind> {
+fn transition_event(before: Option<BackendState>, state: BackendState) -> Option<EventKind> {
     use BackendState::{Degraded, Down, Full, ReadOnly, Up};
 
     if before == Some(state) {
@@ -118,9 +123,11 @@ fn local_space(store: &LocalStore) -> Option<Usage> {
 /// The state of the condition behind an alarm.
 #[derive(Debug, PartialEq, Eq)]
 enum AlarmCondition {
+    /// The alarm is raised, with this detail.
     Present(String),
     /// Just below the threshold. The alarm keeps its current state to avoid flapping.
     NearLimit,
+    /// The alarm is cleared.
     Absent,
 }
 
@@ -157,7 +164,7 @@ fn capacity_condition(
         Some(percent) if percent >= max_percent => {
             AlarmCondition::Present(format!("{percent} % of its space is used"))
         }
-        Some(percent) if percent + FULL_MARGIN >= max_percent => AlarmCondition::NearLimit,
+        Some(percent) if percent + FULL_MARGIN_PERCENT >= max_percent => AlarmCondition::NearLimit,
         _ => AlarmCondition::Absent,
     };
 
@@ -167,8 +174,8 @@ fn capacity_condition(
     present.unwrap_or(if near_limit { AlarmCondition::NearLimit } else { AlarmCondition::Absent })
 }
 
-/// Frees idle buffers. Near the budget, also releases the heap's free pages, which cost a fault
-/// when they are used again.
+/// Frees idle buffers. Above three quarters of the memory `budget`, also releases the heap's free
+/// pages, which cost a page fault when they are used again.
 fn release_memory(budget: u64) {
     buffers::trim();
     let (resident, _) = resident_bytes();
@@ -189,10 +196,10 @@ impl Monitor {
             config: volume.config.events.clone(),
             runtime_settings: Arc::clone(&volume.runtime_settings),
             states: HashMap::new(),
-            awaiting_disk: None,
+            pins_awaiting_disk: None,
             last_slow_check: None,
-            spent: Spending::new(),
-            spending_saved: Instant::now(),
+            saved_spending: Spending::new(),
+            spending_saved_at: Instant::now(),
             sampler: MetricsSampler::new(volume),
             assessor: Assessor::new(volume),
             disks: DiskWatcher::new(&volume.dir, &volume.registry),
@@ -220,15 +227,16 @@ impl Monitor {
     }
 
     fn check(&mut self) {
+        // Add the latest requests and downloads to this month's usage, and save that at intervals.
         self.registry.settle_spending();
         let save_interval = if self.registry.activity().is_idle() {
             IDLE_SPENDING_SAVE_INTERVAL
         } else {
             SPENDING_SAVE_INTERVAL
         };
-        if self.spending_saved.elapsed() >= save_interval {
-            self.spending_saved = Instant::now();
-            spending::save_if_changed(&self.namespace, &self.registry, &mut self.spent);
+        if self.spending_saved_at.elapsed() >= save_interval {
+            self.spending_saved_at = Instant::now();
+            spending::save_if_changed(&self.namespace, &self.registry, &mut self.saved_spending);
         }
 
         let statuses = self.registry.statuses();
@@ -259,7 +267,7 @@ impl Monitor {
         let alarms = self.events.alarms();
         for status in statuses {
             let before = self.states.insert(status.id.clone(), status.state);
-            if let Some(kind) = event_of(before, status.state) {
+            if let Some(kind) = transition_event(before, status.state) {
                 self.events.emit_at(kind, &status.id, status.id.as_str(), &status.last_error);
             }
 
@@ -309,16 +317,18 @@ impl Monitor {
 
         // After the disk has returned, the count stays tracked until it reaches 0. The disk counts
         // as catching up for as long as that count falls.
-        let before = self.awaiting_disk;
-        self.awaiting_disk = (is_unplugged || (before.is_some() && count > 0)).then_some(count);
+        let before = self.pins_awaiting_disk;
+        self.pins_awaiting_disk =
+            (is_unplugged || (before.is_some() && count > 0)).then_some(count);
         is_unplugged || before.is_some_and(|before| count < before)
     }
 
     fn check_below_min(&mut self) {
+        // The first state is "below the minimum".
         let [count, ..] = self.namespace.stats().pins_by_state;
-        let is_short = !self.awaits_disk(count) && count > 0 && !self.registry.is_following();
+        let is_below_min = !self.awaits_disk(count) && count > 0 && !self.registry.is_following();
         let files = counted(count, "file has", "files have");
-        let cause = is_short.then(|| format!("{files} fewer copies than the policy's minimum"));
+        let cause = is_below_min.then(|| format!("{files} fewer copies than the policy's minimum"));
         let delay = Duration::from_secs(self.config.alarm_after_s);
         self.events.observe(AlarmKind::BelowMin, "volume", cause.as_deref(), delay);
     }
@@ -443,7 +453,7 @@ mod tests {
             (Some(Down), Full, Some(EventKind::BackendFull)),
             (Some(Up), ReadOnly, Some(EventKind::BackendReadOnly)),
         ] {
-            assert_eq!(event_of(before, now), wanted, "{before:?} {now:?}");
+            assert_eq!(transition_event(before, now), wanted, "{before:?} {now:?}");
         }
     }
 

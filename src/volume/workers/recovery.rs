@@ -2,9 +2,12 @@
 //!
 //! - Repairing files from the journal of a backend that was unreachable. The journal has the recent
 //!   changes to files as *patches*.
-//! - The *rollback*, which returns each file whose data reached no backend to an earlier version. It
-//!   waits until every backend has responded or has been removed.
+//! - The *rollback*, which returns each file whose data reached no backend to an earlier version.
+//!   It waits until every backend has responded or has been removed.
 //! - Checking that the backends have every block of the large files.
+//!
+//! The first two begin with a *survey*, which reads the newest state of each reachable backend. The
+//! *tree* is this machine's metadata, with its files and directories.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,13 +30,13 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a mount or a command waits for the backends. The background thread has no such
 /// limit.
 const FOREGROUND_DEADLINE: Duration = Duration::from_secs(30);
-/// The search for blocks alternates this much work with the pause between polls.
+/// How long the block check works in each poll.
 const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
 
 /// Removes a file that never reached a backend. Under a mount, that must go through the kernel.
 pub(crate) type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<()>;
 
-/// Completes the pending repairs, rollback and block search, as the backends become reachable.
+/// Completes the pending repairs, rollback and block check, as the backends become reachable.
 pub(crate) struct RecoveryWorker {
     volume: VolumeId,
     namespace: Arc<Namespace>,
@@ -104,6 +107,7 @@ impl RecoveryWorker {
         self.awaits_journal() || PendingRollback::exists(&self.namespace).unwrap_or(true)
     }
 
+    /// Returns whether any file is unreadable until it is repaired from a backend's journal.
     fn awaits_journal(&self) -> bool {
         !self.vfs.held_files().is_empty() || !self.vfs.files_awaiting_patches().is_empty()
     }
@@ -117,16 +121,18 @@ impl RecoveryWorker {
         Survey::run(self.volume, &backends, self.replicator.bridge(), self.survey_deadline)
     }
 
-    /// Returns false while a surveyed backend may be ahead of the tree. A file that was completed
-    /// from this tree would then be outdated, and the change would turn a fast-forward into a
-    /// conflict.
+    /// Returns whether the tree has every change that the surveyed backends have.
+    ///
+    /// Otherwise no file may be repaired from it. The result would be outdated, and the tree could
+    /// no longer simply load the newer changes, because both sides would have changed.
     fn is_tree_current(&self, survey: &Survey) -> bool {
         let mut history = self.checkpointer.history();
         // Everything that this session has written to the journal is in the tree by definition.
         let own_stream = self.checkpointer.segment_id(0).stream.to_string();
         history.merge(&[(own_stream, u64::MAX)].into());
 
-        // A backend that is ahead fences the session, and is never reconciled.
+        // A reconciled backend has been compared with the tree, and is not ahead of it. One that is
+        // ahead stops this session's writes instead.
         let is_reconciled =
             survey.backends.iter().all(|surveyed| self.checkpointer.is_reconciled(&surveyed.id));
         (is_reconciled || survey.is_within(&history)) && self.registry.write_refusal().is_none()
@@ -155,6 +161,7 @@ impl RecoveryWorker {
         let journal = survey.read_journal();
         let history = self.checkpointer.history();
         journal.copy.save_patches(&history.vector, self.checkpointer.dir()).map_err(failed)?;
+        // Once every backend's journal has been read, a patch that is still missing is lost.
         let is_final =
             journal.failures.is_empty() && survey.backends.len() == self.registry.specs().len();
         let patches = SavedPatches::open(self.checkpointer.dir()).map_err(failed)?;
@@ -179,11 +186,12 @@ impl RecoveryWorker {
                 unsent.earlier.add_path(&path);
             }
         }
-        self.report(&unsent)
+        self.report_lost_changes(&unsent)
     }
 
-    /// Emits an event for each lost change, and keeps these losses from counting as a mass change.
-    fn report(&self, unsent: &Unsent) -> Result<()> {
+    /// Emits an event for each lost change. These losses must not also trigger the warning that
+    /// many files were overwritten or deleted.
+    fn report_lost_changes(&self, unsent: &Unsent) -> Result<()> {
         for (subject, detail) in unsent.events() {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
@@ -246,6 +254,8 @@ impl RecoveryWorker {
                     unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
                 }
                 Rollback::NoFallback => {
+                    // The file has no earlier version. It is removed if its upload was never
+                    // recorded. Otherwise it stays, but cannot be read.
                     let list = if pending.was_unrecorded(&file.root) {
                         remove(&file)?;
                         &mut unsent.missing
@@ -264,7 +274,7 @@ impl RecoveryWorker {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
 
-        self.report(&unsent)?;
+        self.report_lost_changes(&unsent)?;
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
         patches.remove().map_err(failed)?;
@@ -314,8 +324,8 @@ impl RecoveryWorker {
         Ok(Some(lost))
     }
 
-    /// Records that a content's replica is lost. Without any replica record, it would pass for a
-    /// new content that only a cache holds.
+    /// Records that a content's replica is lost. Without any replica record, it would be mistaken
+    /// for a new content that only a cache holds.
     fn record_as_lost(&self, root: &Cid) -> Result<()> {
         let lost = CopyRecord {
             backend: BackendId::local(),

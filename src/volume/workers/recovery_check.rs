@@ -3,7 +3,8 @@
 //!
 //! The check opens a second handle as `cairn recover` does, without the volume's pack index. That
 //! reads the backend's marker file, its key files and its *pack head*, which records deletions.
-//! Then it reads the newest manifest, and looks for its files. Only the manifest's own pack is
+//! Then it reads the newest *manifest*, which lists the files of a metadata checkpoint, and looks
+//! for those files. A *pack* is an object that stores many blocks. Only the manifest's own pack is
 //! indexed, so the cost does not grow with the data.
 
 use std::collections::HashMap;
@@ -29,12 +30,12 @@ use crate::volume::backend::keys;
 use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const INTERVAL: Duration = Duration::from_hours(24);
+const ROUTINE_INTERVAL: Duration = Duration::from_hours(24);
 /// A routine check waits this long, to leave the bandwidth to the first work of a mount.
 const STARTUP_DELAY: Duration = Duration::from_mins(1);
 /// The number of attempts to read the manifest, which a checkpoint or a compaction can move between
 /// two requests.
-const ATTEMPTS: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 /// The number of consecutive checks without a result that count as a failure.
 const MAX_MISSES: u32 = 3;
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
@@ -48,7 +49,7 @@ pub(crate) struct CheckRecord {
     pub passed: Option<Timestamp>,
     /// The reason that the last check failed, if it did.
     pub problem: Option<String>,
-    /// The checks since the last result that ended without one, although the backend was up.
+    /// The number of consecutive checks that ended without a result, although the backend was up.
     #[serde(default)]
     misses: u32,
 }
@@ -65,7 +66,7 @@ impl CheckRecord {
 
     /// Counts a check that ended without a result. A recovery would end in the same way, so a
     /// series of them is a failure.
-    fn missed(mut self, error: &ReplicationError) -> Self {
+    fn with_miss(mut self, error: &ReplicationError) -> Self {
         self.misses = self.misses.saturating_add(1);
         if self.misses >= MAX_MISSES && self.problem.is_none() {
             self.problem = Some(format!("{MAX_MISSES} checks in a row did not finish ({error})"));
@@ -113,7 +114,8 @@ impl RecoveryCheck {
         }
     }
 
-    /// Starts the thread for the daily check, for that of a changed URL, and for retries.
+    /// Starts the thread that checks each backend daily, after its URL has changed, and again after
+    /// a check that did not pass.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
         let check = Self::new(volume);
         let activity = volume.registry.activity().clone();
@@ -137,15 +139,17 @@ impl RecoveryCheck {
     fn is_due(&self, spec: &BackendSpec, includes_routine: bool) -> bool {
         // The check replaces a record that cannot be read.
         let Ok(record) = CheckRecord::load(&self.namespace, &spec.id) else { return true };
-        let is_old = record.passed.is_none_or(|passed| apart(passed, self.clock.now()) >= INTERVAL);
+        let is_old =
+            record.passed.is_none_or(|passed| apart(passed, self.clock.now()) >= ROUTINE_INTERVAL);
         record.problem.is_some()
             || record.misses > 0
             || (record.passed.is_some() && record.url != spec.without_auth().url)
             || (is_old && includes_routine)
     }
 
-    /// Returns the volume's own handle, if this session has stored a checkpoint there. The status
-    /// reports the other backends already.
+    /// Returns the volume's own handle on a backend, if the backend is writable and this session
+    /// has stored a checkpoint there. The others are not checked: `cairn status` reports them
+    /// anyway.
     fn checkable_handle(&self, spec: &BackendSpec) -> Option<Arc<dyn Backend>> {
         let backend = self.registry.get(&spec.id)?;
         let writes = self.registry.write_refusal().is_none() && !backend.capabilities().read_only;
@@ -184,7 +188,7 @@ impl RecoveryCheck {
             Err(error) if self.indicates_damage(id, &own_handle, error) => {
                 CheckRecord { url, problem: Some(error.to_string()), misses: 0, ..previous }
             }
-            Err(error) if is_transient(error) && is_up() => previous.missed(error),
+            Err(error) if is_transient(error) && is_up() => previous.with_miss(error),
             Err(error) => {
                 tracing::debug!(backend = %id, %error, "cannot check whether a recovery could start");
                 return false;
@@ -197,8 +201,9 @@ impl RecoveryCheck {
         outcome.is_ok()
     }
 
-    /// Returns whether an error is a fault of the stored data. An outage or a slow line is none,
-    /// and is reported as the backend's state.
+    /// Returns whether an error is a fault of the stored data, rather than an outage or a slow
+    /// connection. It probes the backend to tell them apart, and reports a failed probe to the
+    /// registry, which tracks the backend's state.
     fn indicates_damage(
         &self,
         id: &BackendId,
@@ -224,19 +229,19 @@ impl RecoveryCheck {
         spec: &BackendSpec,
         own_handle: &Arc<dyn Backend>,
     ) -> Result<(), ReplicationError> {
-        for _ in 1..ATTEMPTS {
-            match self.read(spec, own_handle) {
+        for _ in 1..READ_ATTEMPTS {
+            match self.read_as_recovery(spec, own_handle) {
                 // The manifest may have been moved between two requests, so read it again.
                 Err(ReplicationError::Backend(error)) if error.kind != ErrorKind::Timeout => {}
                 result => return result,
             }
         }
-        self.read(spec, own_handle)
+        self.read_as_recovery(spec, own_handle)
     }
 
     /// Reads what a recovery would need first: the key files, the newest manifest and the pack
     /// head. `own_handle` is the volume's handle on the backend.
-    fn read(
+    fn read_as_recovery(
         &self,
         spec: &BackendSpec,
         own_handle: &Arc<dyn Backend>,
@@ -298,7 +303,7 @@ impl RecoveryCheck {
                 .map_err(std::io::Error::other)??;
         }
 
-        if self.read(spec, own_handle).is_ok() {
+        if self.read_as_recovery(spec, own_handle).is_ok() {
             return Ok(());
         }
 

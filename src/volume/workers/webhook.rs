@@ -29,7 +29,7 @@ pub(crate) fn redacted_url(webhook: &str) -> String {
 }
 
 /// Resolves a literal value, `env:NAME` or `file:PATH`. Rejects a file that other users can read.
-fn value_of(text: &str) -> Result<Secret> {
+fn resolve_secret(text: &str) -> Result<Secret> {
     match SecretSource::parse(text) {
         Some(source @ (SecretSource::Variable(_) | SecretSource::File(_))) => {
             source.read().map_err(usage)
@@ -47,7 +47,7 @@ struct Endpoint {
 
 /// Reads a hook's secrets, and builds its HTTP client.
 fn prepare(hook: &HookConfig) -> Result<Endpoint> {
-    let url = Url::parse(value_of(&hook.webhook)?.expose())
+    let url = Url::parse(resolve_secret(&hook.webhook)?.expose())
         .map_err(|error| usage(format!("invalid webhook URL: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(usage(format!("a webhook must use http or https, not {}", url.scheme())));
@@ -58,7 +58,7 @@ fn prepare(hook: &HookConfig) -> Result<Endpoint> {
         let bad = |part: &str| usage(format!("the header {name} has a bad {part}"));
         let key = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("name"))?;
         let mut value =
-            HeaderValue::from_str(value_of(value)?.expose()).map_err(|_| bad("value"))?;
+            HeaderValue::from_str(resolve_secret(value)?.expose()).map_err(|_| bad("value"))?;
         value.set_sensitive(true);
         headers.insert(key, value);
     }
@@ -89,7 +89,7 @@ fn describe_error(error: reqwest::Error) -> String {
 }
 
 /// Returns whether a response with this status is worth retrying.
-fn is_temporary(status: StatusCode) -> bool {
+fn is_transient(status: StatusCode) -> bool {
     status.is_server_error()
         || status == StatusCode::TOO_MANY_REQUESTS
         || status == StatusCode::REQUEST_TIMEOUT
@@ -114,7 +114,7 @@ pub(super) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
         async move {
             match sent.await.map(|response| response.status()) {
                 Ok(status) if status.is_success() => Attempt::Delivered(status.to_string()),
-                Ok(status) if is_temporary(status) => Attempt::Transient(status.to_string()),
+                Ok(status) if is_transient(status) => Attempt::Transient(status.to_string()),
                 Ok(status) => Attempt::Rejected(status.to_string()),
                 Err(error) => Attempt::Transient(describe_error(error)),
             }
@@ -148,16 +148,16 @@ mod tests {
         std::fs::write(&path, "Bearer x\n").unwrap();
         let text = format!("file:{}", path.display());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
-        assert!(value_of(&text).unwrap_err().to_string().contains("chmod 600"));
+        assert!(resolve_secret(&text).unwrap_err().to_string().contains("chmod 600"));
 
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        assert_eq!(value_of(&text).unwrap().expose(), "Bearer x");
+        assert_eq!(resolve_secret(&text).unwrap().expose(), "Bearer x");
         assert!(
-            value_of("env:CAIRN_TEST_NOT_SET")
+            resolve_secret("env:CAIRN_TEST_NOT_SET")
                 .unwrap_err()
                 .to_string()
                 .contains("CAIRN_TEST_NOT_SET")
         );
-        assert_eq!(value_of("plain").unwrap().expose(), "plain");
+        assert_eq!(resolve_secret("plain").unwrap().expose(), "plain");
     }
 }

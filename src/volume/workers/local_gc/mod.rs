@@ -15,8 +15,12 @@
 //! A *pin*, or *content*, is the data of a file, identified by its root CID. Its *row* in the
 //! metadata counts the files that refer to it, and lists its replicas.
 //!
-//! `versions` selects the unreferenced contents that stay for restore points. The row of a content
-//! stays for as long as any backend must keep it.
+//! A *restore point* is an earlier state of the volume. `versions` selects the unreferenced
+//! contents that stay because one needs them. A *sole copy* is such a content that no backend has.
+//! The row of a content stays for as long as any backend must keep it.
+//!
+//! The local store is either a full replica or a *cache*, which has a size limit and evicts data
+//! that the backends have.
 
 mod versions;
 
@@ -47,13 +51,14 @@ use crate::volume::handle::Volume;
 const REMOVE_BATCH: usize = 1024;
 /// Maximum number of unreferenced local pins that one pass considers while restore points exist.
 const MAX_CANDIDATES: usize = 200_000;
-/// Earlier versions may take the cache's size divided by this. Like files that wait for their
-/// upload, the versions that no backend has may exceed that share.
+/// Earlier versions of files may fill the cache's size divided by this number. Sole copies may
+/// exceed that share, as may files that wait for their upload.
 const CACHE_DIVISOR: u64 = 4;
-/// The time that a full disk waits for the upload of the versions that only it has. The wait must
-/// end even while the upload progresses, because programs cannot write meanwhile.
+/// How long a collection on a full disk waits for sole copies to be uploaded. The wait must end
+/// even while the upload progresses, because programs cannot write meanwhile.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(15);
-/// Memory limit of the set of needed rows. Beyond that, some others stay too.
+/// Memory limit of the set of rows that must not expire. If it is reached, the set also matches
+/// some other rows, which then stay too.
 const NEEDED_ROWS_BYTES: u64 = 8 << 20;
 /// The interval at which the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +69,7 @@ const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(2);
 /// The interval between collections while nothing changes. Each one reads and writes the disk.
 const IDLE_INTERVAL: Duration = Duration::from_hours(24);
 /// Minimum interval between updates of the stored time of the last pass.
-const NOTE_INTERVAL: Duration = Duration::from_hours(3 * 24);
+const RECORD_INTERVAL: Duration = Duration::from_hours(3 * 24);
 
 /// How long the rows of unneeded pins wait for a backend that is unreachable, in seconds.
 const UNREACHABLE_ALLOWANCE_S: u64 = 7 * 86_400;
@@ -73,7 +78,7 @@ const MAX_LOW_SPACE_BYTES: u64 = 1 << 30;
 
 /// Returns how long the pins that nothing needs are remembered, in seconds: two backend passes with
 /// their grace periods, plus a week for an unreachable backend.
-fn trash_retention_s(config: &ReplicationConfig) -> i64 {
+fn unneeded_row_retention_s(config: &ReplicationConfig) -> i64 {
     let passes = config.collect_interval_s.saturating_add(config.collect_grace_s) * 2;
     i64::try_from(passes.saturating_add(UNREACHABLE_ALLOWANCE_S)).unwrap_or(i64::MAX)
 }
@@ -93,6 +98,7 @@ pub(crate) struct Collector {
     events: Events,
     shutdown: Shutdown,
     clock: Arc<dyn Clock>,
+    /// When the volume folder was created. It stands in for the last pass if none is recorded.
     created: Timestamp,
     interval: Duration,
     /// The amount of new garbage that starts a pass before `interval` has passed.
@@ -107,14 +113,15 @@ struct Pacing {
     last_pass: Instant,
     /// The total of released bytes when the last pass began. Anything above it is new garbage.
     released_bytes: u64,
-    /// The last pass has left work undone.
+    /// Whether the last pass has left work undone.
     has_more_work: bool,
     /// The time until the next regular pass. The first one may come early.
     interval: Duration,
     /// The metadata's commit count when the last successful pass began.
     commits: Option<u64>,
-    /// A pass leaves content for restore points while there is space, and blocks that were used
-    /// recently. So on a full disk it is repeated without new garbage, at this growing interval.
+    /// The growing interval at which a pass is repeated on a full disk, even without new garbage.
+    /// That can free space, because a pass spares recently used blocks, and spares the contents of
+    /// restore points while there is space.
     repeat_when_full: Duration,
     /// The growing interval at which a pass is repeated while the cache's eviction is blocked.
     repeat_when_stuck: Duration,
@@ -131,29 +138,29 @@ struct Marked {
 /// The result of a pass.
 struct Pass {
     report: CollectReport,
-    /// The pass has kept versions that no backend has, although there was no space for them.
+    /// Whether the pass has kept sole copies, although there was no space for them.
     needs_second_pass: bool,
 }
 
 /// The reason that marking stopped early.
-enum Stop {
+enum MarkError {
     Shutdown,
     Failed(Error),
 }
 
-impl From<Error> for Stop {
+impl From<Error> for MarkError {
     fn from(failure: Error) -> Self {
         Self::Failed(failure)
     }
 }
 
-impl From<MetadataError> for Stop {
+impl From<MetadataError> for MarkError {
     fn from(error: MetadataError) -> Self {
         Self::Failed(failed(error))
     }
 }
 
-impl From<ContentError> for Stop {
+impl From<ContentError> for MarkError {
     fn from(error: ContentError) -> Self {
         Self::Failed(failed(error))
     }
@@ -206,6 +213,7 @@ impl Collector {
 
     /// Runs a pass if one is due, and updates the intervals for the next.
     fn collect_if_due(&self, pacing: &mut Pacing) {
+        // Garbage is content that no file references any more, and retired staging files.
         let released_bytes = self.namespace.released_bytes() + self.store.aside_bytes();
         let garbage_bytes = released_bytes - pacing.released_bytes;
         let commits = self.namespace.commits();
@@ -310,9 +318,9 @@ impl Collector {
     }
 
     /// Records the time of a pass in the metadata. That change itself causes one more pass, so it
-    /// is made only every [`NOTE_INTERVAL`].
+    /// is made only every [`RECORD_INTERVAL`].
     fn record_pass(&self) {
-        if self.since_recorded_pass() >= NOTE_INTERVAL
+        if self.since_recorded_pass() >= RECORD_INTERVAL
             && let Err(error) =
                 self.namespace.notes.write(&Note::LocalCollection, &self.clock.now())
         {
@@ -326,8 +334,8 @@ impl Collector {
         self.store.excess().is_ok_and(|excess| excess > 0)
     }
 
-    /// Returns whether eviction is blocked although no file waits for a backend. It takes only
-    /// referenced contents, so the cause may be earlier versions that were read or kept.
+    /// Returns whether eviction is blocked although no file waits for a backend. Eviction removes
+    /// only referenced contents, so the cause may be earlier versions that were read or kept.
     fn is_cache_stuck_with_garbage(&self) -> bool {
         let cache = self.evictor.state();
         cache.stuck && cache.waits_for_copies_bytes == 0 && cache.waits_for_proof_bytes == 0
@@ -343,6 +351,9 @@ impl Collector {
 
     /// Collects the garbage. Returns `None` if a long-running operation blocks collection or
     /// shutdown has begun.
+    ///
+    /// If the disk is too full to keep the sole copies, this tries to upload them, and then runs a
+    /// second pass, which may drop them.
     pub fn collect(&self) -> Result<Option<CollectReport>> {
         let Some(first) = self.run_pass(Attempt::First)? else { return Ok(None) };
         if !first.needs_second_pass {
@@ -359,35 +370,40 @@ impl Collector {
     /// Runs the four steps of a pass. Returns `None` under the same conditions as
     /// [`Self::collect`].
     fn run_pass(&self, attempt: Attempt) -> Result<Option<Pass>> {
-        // The space reserve is left for the user's deletions. A pass starts by itself when space
+        // This guard lets the pass commit metadata on a nearly full disk. The store's reserve file
+        // is not released, but left for the user's deletions: a pass starts by itself when space
         // runs low, so the program that is filling the disk would take whatever was released here.
         let _reclaiming = self.namespace.engine().reclaiming();
+        // Delete the incomplete snapshots that a crash has left.
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("daemon.collect.begun");
 
         let Marked { live: marks, droppable, versions } = match self.mark(attempt) {
             Ok(marked) => marked,
-            Err(Stop::Shutdown) => return Ok(None),
-            Err(Stop::Failed(failure)) => return Err(failure),
+            Err(MarkError::Shutdown) => return Ok(None),
+            Err(MarkError::Failed(failure)) => return Err(failure),
         };
         failpoint::reach("daemon.collect.marked");
 
         self.mark_incomplete_points(&versions.lost)?;
         self.checkpointer.write_local().map_err(failed)?;
         failpoint::reach("daemon.collect.checkpointed");
+
         self.remove_rows(droppable.as_ref())?;
+        // A file needs a fallback, the earlier content that a recovery can use instead, only while
+        // its present content is waiting to be replicated.
         let retention = self.retention();
         self.namespace.fallbacks.sweep(&|root| retention.is_waiting(root)).map_err(failed)?;
         failpoint::reach("daemon.collect.rows_removed");
 
         // During shutdown, treat every block as live so that the sweep ends quickly.
-        let live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
+        let is_live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
         let mut persist = || {
             self.namespace.engine().persist().map_err(|error| StoreError::Index(error.to_string()))
         };
-        let named_files = || staged_files(&self.namespace);
-        let report = collection.run(&live, &named_files, &mut persist).map_err(failed)?;
+        let files_in_use = || staged_files(&self.namespace);
+        let report = collection.run(&is_live, &files_in_use, &mut persist).map_err(failed)?;
 
         if versions.is_crowded && !versions.needs_second_pass {
             self.sole_copies.start().map_err(failed)?;
@@ -423,14 +439,14 @@ impl Collector {
     pub fn survey(&self) -> Result<(u64, u64)> {
         match self.mark(Attempt::First) {
             Ok(marked) => self.store.unreferenced(&|id| marked.live.contains(id)).map_err(failed),
-            Err(Stop::Shutdown) => Ok((0, 0)),
-            Err(Stop::Failed(failure)) => Err(failure),
+            Err(MarkError::Shutdown) => Ok((0, 0)),
+            Err(MarkError::Failed(failure)) => Err(failure),
         }
     }
 
     /// Marks every block reachable from a referenced pin, from the base of a staged file, or from
     /// content that a restore point needs here.
-    fn mark(&self, attempt: Attempt) -> Result<Marked, Stop> {
+    fn mark(&self, attempt: Attempt) -> Result<Marked, MarkError> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
         self.mark_staged_bases(&mut mark)?;
@@ -453,7 +469,7 @@ impl Collector {
             }
 
             if outcome.is_ok() && self.shutdown.is_triggered() {
-                outcome = Err(Stop::Shutdown);
+                outcome = Err(MarkError::Shutdown);
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
@@ -474,9 +490,9 @@ impl Collector {
         Ok(Marked { live: mark.into_marks(), droppable, versions })
     }
 
-    /// Marks the base of each staged file. It is normally its inode's content, but the two may
-    /// differ.
-    fn mark_staged_bases(&self, mark: &mut Mark) -> Result<(), Stop> {
+    /// Marks the *base* of each staged file, which is the content that its uncommitted writes
+    /// modify. That is normally its inode's content, but the two may differ.
+    fn mark_staged_bases(&self, mark: &mut Mark) -> Result<(), MarkError> {
         for (_, staged) in self.namespace.staged().map_err(failed)? {
             let Some(base) = staged.base else { continue };
             // A cache may hold only part of the base, as with any pin.
@@ -491,9 +507,11 @@ impl Collector {
         Retention::new(&self.namespace, self.replicator.machine().locations())
     }
 
-    /// Returns whether the local store has a content. A cache has no replica records, and nor has
-    /// an unsent edit of a file that is not downloaded. If the index cannot be read, the sweep
-    /// reports that.
+    /// Returns whether the local store has a content.
+    ///
+    /// The row alone cannot tell. It lists no local replica in a cache, nor for an edit that has
+    /// not been uploaded, of a file that has not been downloaded. So the store's index is consulted
+    /// too. If that cannot be read, the content counts as local, and the sweep reports the error.
     fn is_local(&self, root: &Cid, record: &ContentRecord) -> bool {
         // `locate` has no side effect, whereas `contains` would protect the block from this pass.
         record.is_here() || !matches!(self.store.locate(root), Ok(None))
@@ -524,11 +542,11 @@ impl Collector {
     }
 
     /// Marks the blocks of unreferenced content, skipping those that are absent.
-    fn mark_local_blocks(&self, mark: &mut Mark, root: &Cid) -> Result<(), Stop> {
+    fn mark_local_blocks(&self, mark: &mut Mark, root: &Cid) -> Result<(), MarkError> {
         let partial = true;
         mark.content(root, partial, &mut |id| {
             if self.shutdown.is_triggered() {
-                return Err(Stop::Shutdown);
+                return Err(MarkError::Shutdown);
             }
 
             // Nothing repairs unreferenced content, so its damage must not block every pass.
@@ -548,7 +566,7 @@ impl Collector {
         mark: &mut Mark,
         root: &Cid,
         record: Option<&ContentRecord>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), MarkError> {
         // If all good replicas are remote, the local store may hold only part of the DAG.
         let partial = record.is_some_and(|record| {
             let mut good = record.good_copies().peekable();
@@ -557,7 +575,7 @@ impl Collector {
 
         mark.content(root, partial, &mut |id| {
             if self.shutdown.is_triggered() {
-                return Err(Stop::Shutdown);
+                return Err(MarkError::Shutdown);
             }
             if partial && let Ok(block) = self.store.get(id) {
                 return Ok(block);
@@ -581,11 +599,12 @@ impl Collector {
     }
 
     /// Drops the local replicas of the unreferenced contents, and the rows that have expired.
+    /// Local contents outside `droppable`, if that is given, are left alone.
     fn remove_rows(&self, droppable: Option<&HashSet<Cid>>) -> Result<()> {
         let now_s = self.clock.now().seconds;
-        let oldest_s =
-            now_s.saturating_sub(trash_retention_s(&self.runtime_settings.read().replication));
-        // Most passes find no old row, and need not read the list.
+        let oldest_s = now_s
+            .saturating_sub(unneeded_row_retention_s(&self.runtime_settings.read().replication));
+        // This set is built on demand, because most passes find no old row.
         let mut needed_rows = None;
 
         let mut after = None;
@@ -595,7 +614,7 @@ impl Collector {
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
 
-            let mut recent = Vec::new();
+            let mut unexpired = Vec::new();
             let mut expired = Vec::new();
             for (root, record) in page.iter().filter(|(_, record)| record.refs == 0) {
                 if droppable.is_some_and(|droppable| !droppable.contains(root))
@@ -611,12 +630,12 @@ impl Collector {
                 if is_old && needed_rows.as_ref().is_some_and(|rows| !rows.contains(root)) {
                     expired.push(*root);
                 } else {
-                    recent.push(*root);
+                    unexpired.push(*root);
                 }
             }
 
             // With a cutoff of `i64::MIN`, no row counts as expired.
-            self.namespace.remove_unreferenced(&recent, (now_s, i64::MIN)).map_err(failed)?;
+            self.namespace.remove_unreferenced(&unexpired, (now_s, i64::MIN)).map_err(failed)?;
             self.namespace.remove_unreferenced(&expired, (now_s, oldest_s)).map_err(failed)?;
         }
     }

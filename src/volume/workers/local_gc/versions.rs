@@ -5,8 +5,8 @@
 //! short. If that fails and the disk is nearly full, they give way to the present files, and their
 //! points are marked as incomplete.
 //!
-//! A version is identified by its *root*, the CID of its content. A *hold* keeps a restore point
-//! from expiring for some time.
+//! A version is identified by its *root*, the CID of its content. A *held* restore point is
+//! protected from expiry. A backend's *goal* is the restore point that it is catching up to.
 
 use std::collections::HashSet;
 
@@ -18,7 +18,8 @@ use crate::types::Cid;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Space {
     Available {
-        /// Of the versions that a backend has too, or that only a goal needs, this many bytes stay.
+        /// The space for versions. Sole copies stay even beyond it. The others, which a backend has
+        /// too or only a goal needs, stay only if they fit.
         budget_bytes: u64,
         /// Sole copies are uploaded once they take more than this.
         upload_bytes: u64,
@@ -40,9 +41,9 @@ pub(super) enum Attempt {
 pub(super) struct Selection {
     /// The sole copies that are dropped.
     pub lost: HashSet<Cid>,
-    /// The sole copies that stay take so much space that they should be uploaded in the background.
+    /// Whether the remaining sole copies are so large that a background upload should start.
     pub is_crowded: bool,
-    /// Some sole copies stay only because this is the first attempt.
+    /// Whether some sole copies stay only because this is the first attempt.
     pub needs_second_pass: bool,
 }
 

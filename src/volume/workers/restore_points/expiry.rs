@@ -6,7 +6,8 @@
 //!
 //! The first of these rules that applies to a point decides:
 //!
-//! - A pinned point stays, and so does one whose own retention time has not passed.
+//! - A *pinned* point, which the user protects or a schedule has created, stays. So does one whose
+//!   own retention time has not passed.
 //! - A point that is at most an hour old stays.
 //! - A point that is older than the configured retention time expires.
 //! - Of the points before bursts, the [`KEPT_PER_HOUR`] of each hour that lasted longest stay.
@@ -21,8 +22,8 @@ use crate::metadata::RestorePoint;
 const HOUR_S: u64 = 3600;
 /// The number of points that stay of each hour, among those that precede a burst of changes.
 const KEPT_PER_HOUR: usize = 6;
-/// A state that lasted this long counts as one before a burst. At most [`KEPT_PER_HOUR`] of them
-/// begin in an hour, so all stay.
+/// A point counts as one before a burst if the next point came at least this much later. At most
+/// [`KEPT_PER_HOUR`] such points can be created in an hour, so thinning removes none of them.
 const LONG_LIVED_STATE_S: u64 = HOUR_S / KEPT_PER_HOUR as u64;
 
 /// A group of points that compete for retention.

@@ -1,10 +1,15 @@
 //! Notices that much of the volume was overwritten or deleted, however slowly.
 //!
-//! Each restore point has a count of its files that have been lost since. Ordinary work raises that
-//! count as the point ages, so the *suspect* is the point whose count exceeds that drift the most:
-//! the last one before the damage. It does not expire while it is the suspect, and is held once a
-//! quarter of its files are lost. A *held* point stays for a week. A point is *judged* once its
-//! losses have been reported or were intended, and is then no longer a candidate.
+//! A restore point is an earlier state of the volume. Each has a count of its files that have been
+//! *lost* since, that is overwritten or deleted. Ordinary work raises that count as the point ages,
+//! which is called *drift*. The *suspect* is the point whose count exceeds the drift the most, and
+//! so is the last one before the damage.
+//!
+//! A point does not expire while it is the suspect. Once a quarter of its files are lost, that is a
+//! *mass change*, and the point is *held*: it stays for a week. A point is *judged* once its losses
+//! have been reported or were intended, and can then no longer become the suspect.
+//!
+//! *Mounted time* advances only while the volume is mounted.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +19,11 @@ use crate::vfs::Vfs;
 const DAY_S: u64 = 24 * 3600;
 /// Mounted time for which the point before a mass change stays.
 pub(crate) const HOLD_S: u64 = 7 * DAY_S;
-/// A mass change overwrites or deletes one file in this many, and at least [`MIN_LOST_FILES`].
-const LOST_SHARE: u64 = 4;
+/// A mass change loses at least one file in this many, and at least [`MIN_LOST_FILES`] in all.
+const MASS_CHANGE_DIVISOR: u64 = 4;
 const MIN_LOST_FILES: u64 = 20;
 /// Ordinary work changes up to one file in this many a day.
-const DAILY_DRIFT_SHARE: u64 = 25;
+const DAILY_DRIFT_DIVISOR: u64 = 25;
 
 /// Files that are younger than this may be the output of a daily job.
 const SHORT_LIVED_S: i64 = 2 * DAY_S.cast_signed();
@@ -27,7 +32,7 @@ const SHORT_LIVED_S: i64 = 2 * DAY_S.cast_signed();
 const RECURRENCE_S: u64 = 3600;
 const MAX_HOLDS_FOR_NEW_FILES: usize = 2;
 
-/// A burst has ended after this time without a request.
+/// A burst of changes has ended after this time without a request that changes the filesystem.
 const BURST_END: Duration = Duration::from_secs(2);
 /// Counting pauses for this multiple of its own duration, up to [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 100;
@@ -50,21 +55,21 @@ struct Candidate<'p> {
 }
 
 /// Returns the suspect among the listed `points` at the mounted time `now_s`.
-fn suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Suspect> {
+fn find_suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Suspect> {
     let candidates = points.iter().filter(|point| !point.is_judged).filter_map(|point| {
         let lost_files = *lost.get(&point.number)?;
         // A point is the state of the tree until the next one.
         let age_s = now_s.saturating_sub(point.end.map_or(now_s, |end| end.mounted_s));
-        // Ordinary work explains `files * age_s / (DAILY_DRIFT_SHARE * DAY_S)` lost files. Both
+        // Ordinary work explains `files * age_s / (DAILY_DRIFT_DIVISOR * DAY_S)` lost files. Both
         // sides of the comparison are multiplied by that divisor, so that integers suffice.
         let drift = u128::from(point.files) * u128::from(age_s);
-        let loss = u128::from(lost_files) * u128::from(DAILY_DRIFT_SHARE * DAY_S);
+        let loss = u128::from(lost_files) * u128::from(DAILY_DRIFT_DIVISOR * DAY_S);
         Some(Candidate { point, lost_files, excess: loss.checked_sub(drift)? })
     });
     let Candidate { point, lost_files, .. } =
         candidates.max_by_key(|candidate| (candidate.excess, candidate.point.number))?;
 
-    let is_mass_change = lost_files >= point.files / LOST_SHARE;
+    let is_mass_change = lost_files >= point.files / MASS_CHANGE_DIVISOR;
     (lost_files >= MIN_LOST_FILES).then_some(Suspect {
         point: point.number,
         lost_files,
@@ -72,8 +77,8 @@ fn suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Sus
     })
 }
 
-/// Returns the time from which short-lived files do not count, so that a build directory that is
-/// rewritten again and again does not pile up holds.
+/// Returns the Unix time from which short-lived files do not count as lost, or `None` if all do.
+/// This keeps a build directory that is rewritten again and again from causing ever more holds.
 fn recurrence_since_s(points: &[RestorePoint], now_s: u64) -> Option<i64> {
     let is_hold = |point: &&RestorePoint| point.is_kept(now_s) && point.lost_files.is_some();
     let holds: Vec<&RestorePoint> = points.iter().filter(is_hold).collect();
@@ -107,7 +112,7 @@ fn mark_judged(namespace: &Namespace, lost: &FileCounts) -> Result<(), MetadataE
 pub(crate) fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> {
     let lost = count_lost_files(namespace)?;
     let points = namespace.points.list();
-    match suspect(&points.all, &lost, points.clock.seconds()) {
+    match find_suspect(&points.all, &lost, points.clock.seconds()) {
         Some(suspect) if suspect.is_mass_change => mark_judged(namespace, &lost),
         _ => Ok(()),
     }
@@ -116,8 +121,11 @@ pub(crate) fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> 
 /// The counters that change whenever the counts of lost files may have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TreeState {
+    /// The number of requests that have changed the filesystem.
     requests: u64,
+    /// The number of the newest finished point, or 0 if there is none.
     last_point: u64,
+    /// The number of metadata commits.
     commits: u64,
 }
 
@@ -138,9 +146,12 @@ impl TreeState {
 
 /// Keeps the counts of lost files current, at a bounded cost.
 #[derive(Default)]
-pub(super) struct LossWatch {
+pub(super) struct LossCounter {
+    /// The number of lost files, by the number of the point.
     lost: FileCounts,
+    /// The state in which `lost` was counted.
     counted_at: Option<TreeState>,
+    /// No new count starts before this time.
     paused_until: Option<Instant>,
     last_request: Option<RequestCount>,
 }
@@ -152,7 +163,7 @@ struct RequestCount {
     first_seen: Instant,
 }
 
-impl LossWatch {
+impl LossCounter {
     /// Counts the lost files again after a burst, after a new point, or if `is_needed`. Returns
     /// whether the counts are those of the present tree.
     pub fn update(&mut self, vfs: &Vfs, is_needed: bool) -> Result<bool, MetadataError> {
@@ -177,6 +188,7 @@ impl LossWatch {
 
         let lost = count_lost_files(vfs.namespace())?;
         self.paused_until = Some(now + MAX_PAUSE.min(now.elapsed() * PAUSE_FACTOR));
+        // A restore may have begun during the count. The files that it replaces are no loss.
         if vfs.bursts().are_losses_intended() {
             return Ok(false);
         }
@@ -186,14 +198,15 @@ impl LossWatch {
     }
 
     /// Returns whether a request or a new point has come since the last count.
-    pub fn is_owed(&self, vfs: &Vfs) -> bool {
+    pub fn needs_recount(&self, vfs: &Vfs) -> bool {
         let state = TreeState::of(vfs);
-        self.counted_at.is_none_or(|old| TreeState { commits: state.commits, ..old } != state)
+        self.counted_at
+            .is_none_or(|old| old.requests != state.requests || old.last_point != state.last_point)
     }
 
     pub fn suspect(&self, namespace: &Namespace) -> Option<Suspect> {
         let points = namespace.points.list();
-        suspect(&points.all, &self.lost, points.clock.seconds())
+        find_suspect(&points.all, &self.lost, points.clock.seconds())
     }
 
     /// Holds the point before a mass change, and returns it.
@@ -238,7 +251,7 @@ mod tests {
     /// Returns the suspect after `hours`, if `rate` files an hour were lost from hour `start` on.
     fn suspect_after(hours: u64, start: u64, rate: u64) -> Option<(u64, bool)> {
         let lost = (0..=hours).map(|hour| (hour, rate * hours.saturating_sub(hour.max(start))));
-        let found = suspect(&hourly_points(hours), &lost.collect(), hours * HOUR_S);
+        let found = find_suspect(&hourly_points(hours), &lost.collect(), hours * HOUR_S);
         found.map(|suspect| (suspect.point, suspect.is_mass_change))
     }
 
@@ -266,7 +279,7 @@ mod tests {
     fn judged_points_are_not_suspected_again() {
         let mut points = hourly_points(2);
         points[0].is_judged = true;
-        assert_eq!(suspect(&points, &[(0, 900)].into(), 2 * HOUR_S), None);
+        assert_eq!(find_suspect(&points, &[(0, 900)].into(), 2 * HOUR_S), None);
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Creates automatic restore points when the tree comes to rest and while it changes, and removes
 //! them as they age.
 //!
+//! A *restore point* is an earlier state of the volume's files and directories (its *tree*).
+//!
 //! A point is created when the tree has been quiet for a while, so that it precedes the next burst
 //! of changes, and periodically while changes continue. Before an expired point is removed, the
 //! worker checks whether many files have been lost since. Such a *mass change* may be an accident
-//! or an attack, so the point before it is held and the user is warned.
+//! or an attack, so the point before it is *held*, or protected from expiry, and the user is
+//! warned.
 //!
 //! The worker also advances each backend's *whole point*, the newest point for which that backend
 //! has all data. A *sweep* deletes the versions of files that only removed points needed.
@@ -18,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
-use self::mass_change::{LossWatch, Suspect};
+use self::mass_change::{LossCounter, Suspect};
 use crate::config::{RestorePointsConfig, RuntimeSettings};
 use crate::metadata::{MetadataError, Namespace, PointKind, Points, RestorePoint};
 use crate::replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
@@ -33,7 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 /// Minimum interval between sweeps, each of which reads every version.
 const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
-/// A sweep of the deltas that new points interrupt this often is left to the next one.
+/// The number of attempts to sweep the deltas, which are versions stored as differences. A new
+/// point interrupts an attempt. If all are interrupted, the work is left to the next sweep.
 const SWEEP_ATTEMPTS: u32 = 8;
 /// An overdue periodic point waits this long after the first change, which may be part of a short
 /// burst.
@@ -42,12 +46,14 @@ const BURST_GRACE: Duration = Duration::from_mins(1);
 /// The changes since the newest point, as far as polling shows them.
 #[derive(Default)]
 struct UnsavedChanges {
+    /// The filesystem's count of modifying requests at the last poll.
     changes: u64,
+    /// The metadata's count of commits at the last poll.
     commits: u64,
     /// When the first change was seen.
-    since: Option<Instant>,
+    first_change: Option<Instant>,
     /// When the latest request was seen. Other changes, such as of access times, are no burst.
-    latest: Option<Instant>,
+    latest_request: Option<Instant>,
 }
 
 impl UnsavedChanges {
@@ -56,11 +62,11 @@ impl UnsavedChanges {
         let commits = vfs.namespace().commits();
         let now = Instant::now();
         if changes != self.changes {
-            self.latest = Some(now);
+            self.latest_request = Some(now);
         }
 
         if changes != self.changes || commits != self.commits {
-            self.since.get_or_insert(now);
+            self.first_change.get_or_insert(now);
         }
         self.changes = changes;
         self.commits = commits;
@@ -68,8 +74,8 @@ impl UnsavedChanges {
 
     /// Notes that the newest point has all changes.
     fn clear(&mut self) {
-        self.since = None;
-        self.latest = None;
+        self.first_change = None;
+        self.latest_request = None;
     }
 }
 
@@ -78,9 +84,10 @@ struct WorkerState {
     mountpoint: Option<PathBuf>,
     last_sweep: Option<Instant>,
     unsaved: UnsavedChanges,
-    watch: LossWatch,
+    losses: LossCounter,
+    /// Uploads the versions of files that held points need.
     held_copies: HeldCopies,
-    /// The points as of the last invalidation of their listings.
+    /// The points as of the last time that their cached directory listings were invalidated.
     listed: Arc<Points>,
 }
 
@@ -138,7 +145,7 @@ impl RestorePointKeeper {
             mountpoint,
             last_sweep: None,
             unsaved: UnsavedChanges::default(),
-            watch: LossWatch::default(),
+            losses: LossCounter::default(),
             held_copies: HeldCopies::new(&self.replicator),
             listed: self.namespace.points.list(),
         };
@@ -164,7 +171,7 @@ impl RestorePointKeeper {
 
         // Removal frees space, so it runs even if the creation has failed.
         let advanced = self.advance_whole_points();
-        let removed = self.expire_points(&vfs, &mut state.watch, state.mountpoint.as_deref());
+        let removed = self.expire_points(&vfs, &mut state.losses, state.mountpoint.as_deref());
         let replicated = state.held_copies.step().map_err(failed);
 
         let points = self.namespace.points.list();
@@ -218,20 +225,24 @@ impl RestorePointKeeper {
     fn create_if_due(&self, vfs: &Vfs, unsaved: &mut UnsavedChanges) -> Result<()> {
         unsaved.poll(vfs);
         let Some(interval) = self.config.interval() else { return Ok(()) };
-        let Some(since) = unsaved.since else { return Ok(()) };
+        let Some(first_change) = unsaved.first_change else { return Ok(()) };
 
-        let is_quiet = match (self.config.quiet(), unsaved.latest) {
+        let is_quiet = match (self.config.quiet(), unsaved.latest_request) {
             (Some(quiet), Some(latest)) => latest.elapsed() >= quiet,
             _ => false,
         };
-        if vfs.unchanged_point_state().map_err(failed)?.is_none() {
+        let differs_from_newest_point = vfs.unchanged_point_state().map_err(failed)?.is_none();
+        if differs_from_newest_point {
+            // Points before bursts are rate-limited, so each takes a permit.
             let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
                 PointKind::BeforeBurst
-            } else if self.is_overdue(interval) && since.elapsed() >= interval.min(BURST_GRACE) {
+            } else if self.is_overdue(interval)
+                && first_change.elapsed() >= interval.min(BURST_GRACE)
+            {
                 PointKind::Periodic
             } else {
                 // An idle volume is not polled, so it stays awake until it has its point.
-                if unsaved.latest.is_some() && self.config.quiet().is_some() {
+                if unsaved.latest_request.is_some() && self.config.quiet().is_some() {
                     self.registry.activity().note();
                 }
                 return Ok(());
@@ -239,8 +250,9 @@ impl RestorePointKeeper {
             vfs.create_restore_point(kind).map_err(failed)?;
             unsaved.commits = self.namespace.commits();
             unsaved.clear();
-        } else if is_quiet || self.config.quiet().is_none() || unsaved.latest.is_none() {
-            // A request that was counted may still be running, so this waits for the quiet time.
+        } else if is_quiet || self.config.quiet().is_none() || unsaved.latest_request.is_none() {
+            // The tree still equals the newest point. A request that was counted may be about to
+            // change it, so the changes are forgotten only after the quiet time, if there is one.
             unsaved.clear();
         }
 
@@ -250,11 +262,11 @@ impl RestorePointKeeper {
     /// Holds the point before a mass change, and sends a warning with the command that undoes it.
     fn report_mass_change(
         &self,
-        watch: &LossWatch,
+        losses: &LossCounter,
         change: Suspect,
         mountpoint: Option<&Path>,
     ) -> Result<()> {
-        let point = match watch.hold(&self.namespace, change) {
+        let point = match losses.hold(&self.namespace, change) {
             // The user has just removed it.
             Err(MetadataError::NotFound) => return Ok(()),
             point => point.map_err(failed)?,
@@ -278,7 +290,7 @@ impl RestorePointKeeper {
 
     pub fn remove_expired(&self) -> Result<()> {
         let Some(vfs) = self.vfs.upgrade() else { return Ok(()) };
-        self.expire_points(&vfs, &mut LossWatch::default(), None)
+        self.expire_points(&vfs, &mut LossCounter::default(), None)
     }
 
     /// Looks for a mass change, and then removes the points that have expired and do not precede
@@ -286,7 +298,7 @@ impl RestorePointKeeper {
     fn expire_points(
         &self,
         vfs: &Vfs,
-        watch: &mut LossWatch,
+        losses: &mut LossCounter,
         mountpoint: Option<&Path>,
     ) -> Result<()> {
         let keep_s = self.runtime_settings.read().replication.collect_grace_s;
@@ -295,21 +307,21 @@ impl RestorePointKeeper {
         let mut expired = expiry::expired(&points.all, points.clock.seconds(), keep_s, is_on);
 
         if is_on {
-            let suspect_point = watch.suspect(&self.namespace).map(|suspect| suspect.point);
+            let suspect_point = losses.suspect(&self.namespace).map(|suspect| suspect.point);
             let is_expiring = expired.iter().any(|number| Some(*number) != suspect_point);
-            if !watch.update(vfs, is_expiring).map_err(failed)? {
+            if !losses.update(vfs, is_expiring).map_err(failed)? {
                 // An idle volume is not polled, so keep it awake until the losses have been
                 // counted.
-                if watch.is_owed(vfs) {
+                if losses.needs_recount(vfs) {
                     self.registry.activity().note();
                 }
                 return Ok(());
             }
 
-            if let Some(suspect) = watch.suspect(&self.namespace) {
+            if let Some(suspect) = losses.suspect(&self.namespace) {
                 expired.retain(|number| *number != suspect.point);
                 if suspect.is_mass_change {
-                    self.report_mass_change(watch, suspect, mountpoint)?;
+                    self.report_mass_change(losses, suspect, mountpoint)?;
                 }
             }
         }
@@ -317,16 +329,21 @@ impl RestorePointKeeper {
         self.namespace.points.remove(&expired).map(drop).map_err(failed)
     }
 
-    /// Ends the whole points if restore points are off, since they could never advance. Each file's
-    /// fallbacks take over, so this waits until the backend has caught up.
+    /// Ends the whole points if restore points are off, since they could never advance. A recovery
+    /// then falls back on each file's earlier content instead, so a backend keeps its whole point
+    /// until it has all present data.
     pub fn end_whole_points_if_off(&self) -> Result<()> {
-        let has_marks = self.namespace.points.list().finished().any(RestorePoint::serves_backend);
-        if self.config.interval().is_some() || !has_marks {
+        let has_backend_points =
+            self.namespace.points.list().finished().any(RestorePoint::serves_backend);
+        if self.config.interval().is_some() || !has_backend_points {
             return Ok(());
         }
 
         for (id, _) in self.registry.reachable() {
-            if self.namespace.whole.lacking_contents(&id, 0).map_err(failed)?.is_some() {
+            // With a limit of 0, the result is `Some` only if the backend lacks nothing.
+            let has_all_data =
+                self.namespace.whole.lacking_contents(&id, 0).map_err(failed)?.is_some();
+            if has_all_data {
                 self.whole_points.abandon(&id).map_err(failed)?;
             }
         }
@@ -338,8 +355,8 @@ impl RestorePointKeeper {
         self.remove_automatic(|_| true)
     }
 
-    /// Like [`Self::remove_all`], but keeps the points before mass changes, also those not yet
-    /// noticed.
+    /// Like [`Self::remove_all`], but keeps the points before mass changes. It first looks for one
+    /// that has not been noticed yet.
     pub fn remove_all_but_holds(&self) -> Result<u64> {
         self.remove_expired()?;
         let now_s = self.namespace.points.list().clock.seconds();
