@@ -9,6 +9,9 @@
 //! change can fall between a checkpoint's snapshot and its marks. (A *dirty mark* is a row that
 //! tells the next checkpoint to include a changed row. Marks are grouped into *epochs*, and each
 //! checkpoint starts a new one.)
+//!
+//! The *engine* is the key-value store that holds the rows. A *restore point* is an earlier state
+//! of the tree, for which transactions keep the previous versions of the rows that they change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,6 +49,7 @@ struct MarkedInode {
 
 /// State that is protected by the commit lock.
 pub(crate) struct CommitState {
+    /// The counts of files by the set of locations that hold their content.
     coverage: Coverage,
     stats: Stats,
     /// The epoch in the key of each new dirty mark. Incremented by each checkpoint snapshot.
@@ -112,14 +116,15 @@ fn ino_in(key: &[u8]) -> Option<u64> {
     if key.first() == Some(&keys::INODE) { keys::number_in(key) } else { None }
 }
 
-/// Adds the rows that follow from a transaction's own: their previous values for the restore
-/// points, and the receipt of a forwarded call.
+/// A hook that runs after a transaction's body, and adds rows to the same transaction: the previous
+/// versions that restore points need, and the receipt of a call that another machine forwarded.
 type AddDerivedRows = fn(&mut Tx<'_>, &Points) -> Result<()>;
 
 /// The engine, and the state that must change together with each commit.
 pub(crate) struct Database {
     engine: Arc<dyn Engine>,
     commit_state: Mutex<CommitState>,
+    /// Tracks the changes for the journal, which stores them on the backends between checkpoints.
     journal: Mutex<Tracker>,
     /// Incremented after each commit is reflected in [`Database::stats`].
     commits: AtomicU64,
@@ -131,7 +136,8 @@ pub(crate) struct Database {
     add_derived_rows: AddDerivedRows,
     /// Set by the layer that interprets policies.
     policy_pruner: RwLock<Option<KeepStrictest>>,
-    /// The voting stores of the volume's cluster.
+    /// The voting stores of the volume's cluster: the nodes' own disks, of which a majority must be
+    /// available for writes. Empty if there are none.
     voters: RwLock<Vec<BackendId>>,
 }
 
@@ -140,7 +146,9 @@ pub(crate) struct Tx<'t> {
     pub(super) db: &'t Database,
     /// The engine's transaction. Rows that are written directly to it are not marked dirty.
     pub(super) inner: &'t mut dyn Transaction,
+    /// The change to the volume's counters.
     pub(super) delta: StatsDelta,
+    /// The change to quota usage.
     pub(super) charges: Charges,
     /// The keys of the rows that the commit marks dirty.
     pub(super) marked: Vec<Vec<u8>>,
@@ -149,6 +157,7 @@ pub(crate) struct Tx<'t> {
     /// rows.
     pub(super) is_repair: bool,
     /// Cached `trusted_since` of the backends that hold replicas of the changed content records.
+    /// A replica that was last checked before its backend's time is suspect.
     pub(super) trusted_since: TrustedSince,
 }
 
@@ -330,7 +339,8 @@ impl Database {
     ) -> Result<T> {
         debug_assert!(self.commit_state.is_locked(), "the caller does not hold the commit lock");
         let Attempt { value, effects } = self.attempt(&mut transaction, &mut body)?;
-        // No commit can race with this attempt, so the directory was already missing.
+        // `stale` names a directory that the search for quotas did not find. Normally that means a
+        // retry, but no commit can race with this attempt, so the directory was already missing.
         if let Some(directory) = effects.charges.stale {
             return Err(detached_directory_error(directory));
         }
@@ -350,16 +360,17 @@ impl Database {
         })
     }
 
+    /// Begins a transaction of unlimited size, which need not see its own writes.
     pub(super) fn begin_bulk(&self) -> Result<OpenTransaction<'_>> {
-        let generation = self.quotas.generation();
+        let quota_generation = self.quotas.generation();
         let points = self.restore_points();
-        Ok(OpenTransaction { inner: self.engine.begin_bulk()?, generation, points })
+        Ok(OpenTransaction { inner: self.engine.begin_bulk()?, quota_generation, points })
     }
 
     pub(super) fn begin(&self) -> Result<OpenTransaction<'_>> {
-        let generation = self.quotas.generation();
+        let quota_generation = self.quotas.generation();
         let points = self.restore_points();
-        Ok(OpenTransaction { inner: self.engine.begin()?, generation, points })
+        Ok(OpenTransaction { inner: self.engine.begin()?, quota_generation, points })
     }
 
     /// Runs `body` once in `transaction`, without committing it.
@@ -396,12 +407,12 @@ impl Database {
         transaction: OpenTransaction<'_>,
         effects: &SideEffects,
     ) -> Result<Commit> {
-        let OpenTransaction { mut inner, generation, points } = transaction;
+        let OpenTransaction { mut inner, quota_generation, points } = transaction;
         let SideEffects { delta, charges, marked, journal } = effects;
         // The body was run against the restore points and quotas of its beginning. If those have
         // changed, it may have kept the wrong versions or charged the wrong quotas.
         let has_stale_points = !marked.is_empty() && !Arc::ptr_eq(&points, &self.points.read());
-        if has_stale_points || self.quotas.is_stale(generation, charges) {
+        if has_stale_points || self.quotas.is_stale(quota_generation, charges) {
             return Ok(Commit::Conflict);
         }
 
@@ -415,8 +426,8 @@ impl Database {
             inner.put(keys::STATS, &encode(stats));
         }
 
-        // After a change to a file, the last journal record or checkpoint no longer has every
-        // change.
+        // The `COVERED` row says that the last journal record or checkpoint has every change to a
+        // file. This commit may make that untrue.
         if self.journal.lock().is_covered() && journal.changes_files(marked) {
             inner.delete(keys::COVERED);
         }
@@ -498,14 +509,14 @@ impl Database {
         transaction.commit()?.require()
     }
 
-    /// Sets the function that prunes a pin's policy set when it grows too large. Only the first
-    /// call has an effect.
+    /// Sets the function that prunes a content record's set of policies when it grows too large.
+    /// Only the first call has an effect.
     pub fn keep_strictest_by(&self, keep: KeepStrictest) {
         // Later callers pass an equivalent function.
         self.policy_pruner.write().get_or_insert(keep);
     }
 
-    /// Undoes [`Self::keep_strictest_by`], for a new session on an open tree.
+    /// Undoes [`Self::keep_strictest_by`], so that its next call has an effect again.
     pub fn forget_strictest(&self) {
         self.policy_pruner.write().take();
     }
@@ -526,13 +537,14 @@ impl Database {
         Arc::clone(&self.points.read())
     }
 
-    /// Reads the points from rows that were just opened or loaded.
+    /// Reads the restore points into memory, from rows that were just opened or loaded.
     pub(super) fn load_points(&self) -> Result<()> {
         *self.points.write() = Arc::new(Points::load(self.engine.snapshot()?.as_ref())?);
         Ok(())
     }
 
-    /// Changes the points while no other transaction commits. Those in progress are retried.
+    /// Changes the restore points while no other transaction commits. A transaction in progress
+    /// that changes checkpointed rows then conflicts, and is retried.
     pub(super) fn edit_points<T>(
         &self,
         mut edit: impl FnMut(&mut Tx<'_>, &mut Points, &Stats) -> Result<T>,
@@ -551,7 +563,8 @@ impl Database {
 /// An engine transaction, with the quota generation and the restore points of its beginning.
 pub(crate) struct OpenTransaction<'e> {
     inner: Box<dyn Transaction + 'e>,
-    generation: u64,
+    /// Changes whenever a quota is set or removed.
+    quota_generation: u64,
     points: Arc<Points>,
 }
 

@@ -6,6 +6,9 @@
 //! A *content* is one version of a file's bytes, named by its root CID, and it is a *pin* while it
 //! has references. It is *settled* once it is replicated well enough for a recovery to rely on it.
 //! A file's last settled content is its *fallback*, which a recovery uses if a newer one is lost.
+//!
+//! A *queue row* is a content's entry in the replication queue. Only a pin can have one. In names,
+//! a *copy* is a replica.
 
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;
@@ -30,7 +33,8 @@ use crate::types::{Cid, Ino, Timestamp};
 pub struct ContentCommit {
     /// The file's inode number.
     pub ino: Ino,
-    /// Its [`InodeRecord::version`] when sealing began.
+    /// Its [`InodeRecord::version`] when the building of the new content began. The commit is
+    /// stale if the version has changed since.
     pub version: u64,
     /// Root of the new content; `None` for the empty file.
     pub root: Option<Cid>,
@@ -69,6 +73,7 @@ impl ContentCommit {
     /// file's mtime to anything.
     fn queued_since(&self) -> Timestamp {
         match self.record.created_s {
+            // The commit time is unknown.
             0 => self.mtime,
             seconds => Timestamp { seconds, nanoseconds: 0 },
         }
@@ -91,7 +96,7 @@ pub(super) fn put_content(
 }
 
 /// Replaces the queue row `before` with `after`, where `None` means no row.
-fn set_queue(
+fn set_queue_row(
     tx: &mut Tx<'_>,
     root: &Cid,
     before: Option<&QueueRecord>,
@@ -109,8 +114,10 @@ fn set_queue(
     }
 }
 
-/// Drops one reference to `root` at approximately `released_s`, and returns whether the content is
-/// settled. At zero references the record stays for garbage collection but is no longer a pin.
+/// Drops one reference to `root`, and returns whether the content is settled. At zero references
+/// the record stays for garbage collection but is no longer a pin.
+///
+/// `released_s` is the approximate time of the release, in Unix seconds.
 pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, released_s: i64) -> Result<bool> {
     let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
         return Ok(false);
@@ -125,14 +132,14 @@ pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, released_s: i64) -> R
     put_content(tx, root, Some(&before), &after)?;
     if after.refs == 0 {
         let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
-        set_queue(tx, root, row.as_ref(), None);
+        set_queue_row(tx, root, row.as_ref(), None);
         index_pin(tx, root, IndexedRows::new(&before, row.as_ref()), IndexedRows::unqueued(&after));
     }
     Ok(tx.db.is_settled(&before))
 }
 
 /// Returns the root that recovery can fall back on if the file's newest content is lost: the
-/// current root if a backend holds it, otherwise the previously recorded fallback.
+/// current root if it is settled, otherwise the previously recorded fallback.
 pub(crate) fn settled_content(tx: &Tx<'_>, inode: &InodeRecord) -> Result<Option<Cid>> {
     let Some(root) = inode.content else { return Ok(inode.former) };
     let record: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, &root))?;
@@ -166,7 +173,7 @@ pub(crate) fn share_content(
     let after = ContentRecord { refs: 1, ..record };
     let row = QueueRecord::new(now);
     put_content(tx, root, before.as_ref(), &after)?;
-    set_queue(tx, root, None, Some(&row));
+    set_queue_row(tx, root, None, Some(&row));
     tx.delta.has_requeued = true;
     let old_rows = IndexedRows { record: before.as_ref(), queue_row: None };
     index_pin(tx, root, old_rows, IndexedRows::new(&after, Some(&row)));
@@ -176,32 +183,38 @@ pub(crate) fn share_content(
 /// Adds a reference to `root` for an earlier version of a file. Returns false if the content is
 /// no longer stored.
 ///
-/// Unreferenced content is queued at `now` to have its replicas checked. Without `now`, this
-/// transaction has just released it, and its committed queue row returns.
-pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>) -> Result<bool> {
+/// `requeue_at` matters only if the content is unreferenced:
+/// - With a time, the content is queued at that time to have its replicas checked.
+/// - `None` means that this very transaction has released the content, so its replicas need no new
+///   check. It gets back the queue row that it had before the transaction, if any.
+pub(crate) fn retain_content(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    requeue_at: Option<Timestamp>,
+) -> Result<bool> {
     let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
         return Ok(false);
     };
-    if now.is_some() && before.refs == 0 && before.good_copies().next().is_none() {
+    if requeue_at.is_some() && before.refs == 0 && before.good_copies().next().is_none() {
         return Ok(false);
     }
 
     let after = ContentRecord { refs: before.refs + 1, ..before.clone() };
     put_content(tx, root, Some(&before), &after)?;
     if before.refs == 0 {
-        let row = match now {
+        let row = match requeue_at {
             Some(now) => Some(QueueRecord::new(now)),
             None => tx.db.row(&keys::of_cid(keys::QUEUE, root))?,
         };
-        set_queue(tx, root, None, row.as_ref());
-        tx.delta.has_requeued |= now.is_some();
+        set_queue_row(tx, root, None, row.as_ref());
+        tx.delta.has_requeued |= requeue_at.is_some();
         index_pin(tx, root, IndexedRows::unqueued(&before), IndexedRows::new(&after, row.as_ref()));
     }
 
     Ok(true)
 }
 
-/// Whether a file that takes a content already refers to it.
+/// Whether a file already refers to the content that is being attached to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reference {
     /// The file had different content before, so the reference count increases.
@@ -239,7 +252,7 @@ pub(crate) fn take_content(
         row.clone()
     };
 
-    set_queue(tx, root, row.as_ref(), new_row.as_ref());
+    set_queue_row(tx, root, row.as_ref(), new_row.as_ref());
     let old_rows = IndexedRows { record: before.as_ref(), queue_row: row.as_ref() };
     index_pin(tx, root, old_rows, IndexedRows::new(&after, new_row.as_ref()));
     Ok(())
@@ -260,7 +273,7 @@ fn merge_records(
 
     // Unreferenced content carries no policy requirements from other files.
     let was_unreferenced = stored.is_some_and(|record| record.refs == 0);
-    let is_raised =
+    let resets_pin_state =
         was_unreferenced || committed.target > merged.target || committed.min > merged.min;
     if was_unreferenced {
         merged.policies.clone_from(&committed.policies);
@@ -276,7 +289,7 @@ fn merge_records(
     }
 
     merged.holes = merged.holes.max(committed.holes);
-    if is_raised {
+    if resets_pin_state {
         // This state ignores backend replicas, so at worst it is too low. The replication queue
         // re-evaluates it.
         merged.pin = committed.pin;
@@ -318,13 +331,13 @@ pub(crate) fn update_content(
         put_content(tx, root, Some(before), &after)?;
     }
 
-    set_queue(tx, root, row, new_row.as_ref());
+    set_queue_row(tx, root, row, new_row.as_ref());
     index_pin(tx, root, IndexedRows::new(before, row), IndexedRows::new(&after, new_row.as_ref()));
     Ok(())
 }
 
-/// Gives a file its new content. Returns false if the commit is stale, as described at
-/// `Catalog::commit_contents`.
+/// Gives a file its new content. Returns false, and changes nothing, if the commit is stale: the
+/// file is gone or has another version, or the content to share is no longer referenced.
 pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<bool> {
     let before: InodeRecord = match tx.inode(commit.ino) {
         Ok(inode) if inode.version == commit.version => inode,
@@ -344,7 +357,8 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
         take_content(tx, root, commit, reference)?;
     }
 
-    // If the journal's patches already have every change, the commit adds nothing new to journal.
+    // A file's chain is the list of its writes that the journal holds. If the chain began after the
+    // file's last commit and has every change, this commit gives the journal nothing new to record.
     let has_every_change =
         |chain: Chain| !chain.is_sealed(&before) && chain.ends_at(commit.size, commit.mtime);
     if chain_of(tx, commit.ino)?.is_some_and(has_every_change) {

@@ -4,6 +4,9 @@
 //! synced writes survive a crash. Each file has one [`StagedRecord`]. It is followed by one row for
 //! each *leaf* (a fixed-size range of the file) with staged data, which says which of the leaf's
 //! pages are valid.
+//!
+//! Some leaf numbers, beyond the size of any file, are reserved for other values, such as the id of
+//! the staging file or the bytes of a small file. This module treats all leaf values as opaque.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +52,7 @@ impl StagedRows {
     /// writing only the bitmaps that changed.
     pub fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<()> {
         self.db.run(|tx| {
-            tx.inode(ino)?;
+            tx.inode(ino)?; // Fails if the file no longer exists.
             let header = header_key(ino);
             let mut old: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             // Most files have no staged record, and a point lookup is cheaper than a scan.
@@ -65,6 +68,8 @@ impl StagedRows {
                     tx.inner.put(&key, pages);
                 }
             }
+
+            // The leaves that are left in `old` are no longer staged.
             old.keys().for_each(|key| tx.inner.delete(key));
             Ok(())
         })
@@ -74,7 +79,7 @@ impl StagedRows {
     /// entry deletes its leaf. The cost is proportional to the change, not to the file size.
     pub fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<()> {
         self.db.run(|tx| {
-            tx.inode(ino)?;
+            tx.inode(ino)?; // Fails if the file no longer exists.
             let header = header_key(ino);
             if tx.inner.get(&header)?.is_none() {
                 return Err(damaged(&header, "the record is missing"));
@@ -109,7 +114,8 @@ impl StagedRows {
         Ok(Some(snapshot.get(&leaf_key(ino, leaf))?.unwrap_or_default()))
     }
 
-    /// Returns the value that each staged record stores for `leaf`, paired with `leaf`.
+    /// Returns the value that each staged record stores for `leaf`, paired with `leaf`. This is
+    /// meant for reserved leaf numbers, for example to find all staging files that are in use.
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>> {
         let mut found = Vec::new();
         self.db.snapshot()?.each(&[keys::STAGED], |key, value| {
@@ -125,7 +131,9 @@ impl StagedRows {
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
         self.db.snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {
             let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
-            match (keys::second_number_in(key), records.last_mut()) {
+            // A record's key has no leaf number, and sorts directly before the keys of its leaves.
+            let leaf = keys::second_number_in(key);
+            match (leaf, records.last_mut()) {
                 (Some(leaf), Some((last, record))) if *last == ino => {
                     record.pages.push((leaf, value.to_vec()));
                 }

@@ -5,6 +5,10 @@
 //!
 //! A *pin* is a content to which at least one file refers. A change to a row is counted by
 //! subtracting the old row and adding the new one.
+//!
+//! A replica is *good* if it is *verified*, or if its backend only *claims* to hold it. A good
+//! replica is *trusted* if it was checked at or after its backend's `trusted_since`. That time
+//! moves forward when the backend was offline for too long or its disk was replaced.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +18,8 @@ use crate::types::{BackendId, FileKind, Timestamp};
 
 impl Stored for Stats {
     const VERSION: u8 = 3;
-    /// Defaults for `corrupt` and `lost`, which the upgrade to format 5 counts, and for `trusted`
-    /// and `newest`, which the upgrade to format 7 counts.
+    /// The encoded defaults of the fields that older rows lack: first `corrupt` and `lost`, then
+    /// `trusted` and `newest`. The upgrades to metadata formats 5 and 7 count their real values.
     const ADDED: &'static [&'static [u8]] = &[&[0, 0], &[0, 0]];
 }
 
@@ -82,7 +86,8 @@ impl Direction {
     }
 }
 
-/// One transaction's change to the counters.
+/// One transaction's change to the counters. A field that [`Stats`] also has is the change to that
+/// field.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct StatsDelta {
     files: i64,
@@ -103,14 +108,15 @@ pub(crate) struct StatsDelta {
     /// Backends removed from the volume. Their replicas were removed first.
     pub forgotten: Vec<BackendId>,
     newest: BTreeMap<BackendId, Timestamp>,
+    /// The change to the counts of files by the set of locations that hold their content.
     pub coverage: Coverage,
     /// Whether the counters must be stored even if `files`, `directories` and `bytes` are
     /// unchanged.
     pub touched: bool,
     /// Bytes of content that lost its last reference.
     pub released: u64,
-    /// Whether an unreferenced content was queued, because a snapshot or restore, a hold or a delta
-    /// now refers to it.
+    /// Whether an unreferenced content was queued for replication because something refers to it
+    /// again, such as a snapshot or a restore point.
     pub has_requeued: bool,
 }
 
@@ -121,6 +127,7 @@ impl StatsDelta {
         self.newest.clone_from(&counted.newest);
     }
 
+    /// Returns whether the commit can skip storing the counters.
     pub fn is_empty(&self) -> bool {
         !self.touched && self.files == 0 && self.directories == 0 && self.bytes == 0
     }

@@ -3,6 +3,8 @@
 //! Each fact is stored as an extended attribute of inode 0, which no file uses, so that checkpoints
 //! and the journal include it. A key is therefore `X`, eight zero bytes for the inode number, and a
 //! short name.
+//!
+//! To *adopt* a folder is to turn it into a mount at the same path. `cairn leave` reverses that.
 
 use std::sync::Arc;
 
@@ -18,7 +20,8 @@ const DEPARTURE: [&[u8]; 3] =
     [b"X\0\0\0\0\0\0\0\0bf", b"X\0\0\0\0\0\0\0\0bc", b"X\0\0\0\0\0\0\0\0bw"];
 /// The key prefix of the rows that mark a backend as being drained. The backend's id follows it.
 const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
-/// The key of a Unix time after which no write was acknowledged without its replicas.
+/// The key of a Unix time after which no write was acknowledged without its replicas. To
+/// acknowledge a write is to report it to the application as stored.
 const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
 /// How many seconds ahead [`UNREPLICATED_UNTIL`] is set, so that most writes need not change it.
 const UNREPLICATED_MARGIN_S: u64 = 10;
@@ -60,6 +63,7 @@ impl VolumeFacts {
         })
     }
 
+    /// Returns the record of the last `cairn leave`, if one is stored.
     pub fn departure(&self) -> Result<Option<Departure>> {
         let [folder, last_change_ns, writer] = DEPARTURE.map(|key| self.db.row::<u64>(key));
         Ok(match (folder?, last_change_ns?, writer?) {
@@ -122,11 +126,10 @@ impl VolumeFacts {
         if self.has_unreplicated_acknowledgement(now.seconds)? {
             return Ok(());
         }
+
+        let until_s = now.seconds.unsigned_abs() + UNREPLICATED_MARGIN_S;
         self.db.run(|tx| {
-            tx.put(
-                UNREPLICATED_UNTIL.to_vec(),
-                &(now.seconds.unsigned_abs() + UNREPLICATED_MARGIN_S),
-            );
+            tx.put(UNREPLICATED_UNTIL.to_vec(), &until_s);
             Ok(())
         })
     }

@@ -4,6 +4,9 @@
 //! An update is one transaction, so readers and a crash see all of it or none. It maintains the
 //! rows that reads need. The rest (quota usage, the parents of hard links) is rebuilt only when the
 //! tree becomes a writer's.
+//!
+//! A checkpoint consists of a *base*, which has every row, and of *deltas*, which have the rows
+//! that changed later. Journal records have the changes that are in no checkpoint yet.
 
 use std::collections::{BTreeMap, HashSet};
 use std::iter::Peekable;
@@ -36,7 +39,8 @@ use crate::metadata::restore_points::records::OWNER;
 use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, Name};
 
-/// Larger updates use a bulk transaction, which is sorted on disk.
+/// The most rows that an update writes through the engine's write-ahead log. Larger updates use a
+/// bulk transaction, which is sorted on disk.
 const MAX_LOGGED_ROWS: usize = 32_768;
 /// Maximum number of rows deleted per transaction.
 const DELETE_PAGE: usize = 1024;
@@ -91,8 +95,9 @@ impl RowSet {
 pub(crate) struct TreeUpdate<'u> {
     /// The folder of a base checkpoint. If set, every row that is not in `rows` becomes the base's.
     pub base: Option<&'u Path>,
+    /// The rows from deltas and journal records, which are newer than those of `base`.
     pub rows: RowSet,
-    /// Notes to write in the same transaction, as JSON.
+    /// Notes (small named JSON values of this machine) to write in the same transaction.
     pub notes: Vec<(Note<'static>, Vec<u8>)>,
 }
 
@@ -102,16 +107,16 @@ pub(crate) struct PreparedUpdate<'n> {
     transaction: OpenTransaction<'n>,
     effects: SideEffects,
     /// Whether a row was written that may belong to a restore point.
-    changes_points: bool,
+    changes_restore_points: bool,
 }
 
 impl PreparedUpdate<'_> {
     /// Makes the update visible. Fails with `Contended` if one of its rows has changed since it was
     /// prepared.
     pub fn commit(self) -> Result<()> {
-        let Self { updater, transaction, effects, changes_points } = self;
+        let Self { updater, transaction, effects, changes_restore_points } = self;
         updater.db.commit(&mut updater.db.lock(), transaction, &effects)?.require()?;
-        if changes_points { updater.points.load() } else { Ok(()) }
+        if changes_restore_points { updater.points.load() } else { Ok(()) }
     }
 }
 
@@ -127,7 +132,7 @@ pub(super) fn key_of(change: &Change) -> Option<Vec<u8>> {
 }
 
 /// Returns the writer's record with this machine's local replica in place of the writer's.
-fn localized(theirs: &ContentRecord, ours: Option<&ContentRecord>) -> ContentRecord {
+fn with_own_local_replica(theirs: &ContentRecord, ours: Option<&ContentRecord>) -> ContentRecord {
     let mut record = theirs.clone();
     record.copies.retain(|copy| !copy.backend.is_local());
     let own = ours.into_iter().flat_map(|ours| &ours.copies);
@@ -175,15 +180,19 @@ impl<'b> BaseRows<'b> {
 /// bulk transaction does not see its own writes.
 struct RowWriter<'w, 't> {
     tx: &'w mut Tx<'t>,
+    /// Called for each inode whose attributes may change.
     on_change: &'w dyn Fn(Ino),
-    /// Directory positions that were written. A rename may reuse the position that it frees.
-    positions: HashSet<(Ino, u64)>,
+    /// The positions in directory listings that this update has filled, as directory and cookie.
+    /// A renamed entry may take over the position of an old one, whose removal must then keep it.
+    filled_positions: HashSet<(Ino, u64)>,
+    /// The highest inode number written in the live tree.
     highest_ino: u64,
     /// Whether the replication queue has any rows. If not, none needs to be looked up.
     has_queue: bool,
     /// Whether an inode with several hard links was written.
     changes_links: bool,
-    changes_points: bool,
+    /// Whether a row was written that may belong to a restore point.
+    changes_restore_points: bool,
 }
 
 impl RowWriter<'_, '_> {
@@ -199,6 +208,7 @@ impl RowWriter<'_, '_> {
         }
     }
 
+    /// Stores a row, or deletes it if `value` is `None`. The row is not marked dirty.
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(value) => self.tx.inner.put(key, value),
@@ -238,7 +248,7 @@ impl RowWriter<'_, '_> {
     ) -> Result<()> {
         let position = |cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
         if let Some(old) = self.tx.get::<DentryRecord>(key)?
-            && !self.positions.contains(&(parent, old.cookie))
+            && !self.filled_positions.contains(&(parent, old.cookie))
         {
             self.set(&position(old.cookie), None);
         }
@@ -246,21 +256,22 @@ impl RowWriter<'_, '_> {
         if let Some(new) = new {
             let row = OrderRecord { name: name.clone(), ino: new.ino, kind: new.kind };
             self.set(&position(new.cookie), Some(&encode(&row)));
-            self.positions.insert((parent, new.cookie));
+            self.filled_positions.insert((parent, new.cookie));
         }
         self.set(key, new.map(encode).as_deref());
         Ok(())
     }
 
     /// Writes an extended attribute. Those of inode 0 ([`OWNER`]) are Cairn's own rows, such as
-    /// patch chains and restore points, whose copies in memory must be updated too.
+    /// restore points and chains (the lists of each file's journaled writes). These are also held
+    /// in memory, where they must be updated too.
     fn write_xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<()> {
         if let Some(file) = Chain::ino_of(key) {
             let chain = new.map(|value| Chain::decode(key, value)).transpose()?;
             self.tx.journal.chains.push((file, chain));
             (self.on_change)(file);
         } else if ino == OWNER {
-            self.changes_points |= !is_client_row(key);
+            self.changes_restore_points |= !is_client_row(key);
         } else {
             (self.on_change)(ino);
         }
@@ -272,7 +283,7 @@ impl RowWriter<'_, '_> {
     /// Writes a content record. A follower does not replicate, so any queue row of it is removed.
     fn write_content(&mut self, key: &[u8], root: &Cid, new: Option<&ContentRecord>) -> Result<()> {
         let old: Option<ContentRecord> = self.tx.get(key)?;
-        let new = new.map(|new| localized(new, old.as_ref()));
+        let new = new.map(|new| with_own_local_replica(new, old.as_ref()));
         let queue_key = keys::of_cid(keys::QUEUE, root);
         let queued: Option<QueueRecord> =
             if self.has_queue { self.tx.get(&queue_key)? } else { None };
@@ -289,18 +300,19 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    /// Returns whether the stored row already equals the writer's.
+    /// Returns whether the stored row already equals the writer's. While the queue has rows, a
+    /// content record never counts as equal, so that writing it removes its queue row.
     fn is_up_to_date(&self, key: &[u8], value: &[u8], theirs: &Change) -> Result<bool> {
         Ok(match (change_of(key, Some(value))?, theirs) {
             (Some(Change::Content(_, Some(ours))), Change::Content(_, Some(theirs))) => {
-                !self.has_queue && localized(theirs, Some(&ours)) == ours
+                !self.has_queue && with_own_local_replica(theirs, Some(&ours)) == ours
             }
             (ours, theirs) => ours.as_ref() == Some(theirs),
         })
     }
 
     /// Writes the differences between the tree and a base, except for the rows in `newer`.
-    fn match_base(&mut self, base: &Path, newer: &RowSet) -> Result<()> {
+    fn reconcile_with_base(&mut self, base: &Path, newer: &RowSet) -> Result<()> {
         let engine = self.tx.db.engine().as_ref();
         for (prefix, table) in TABLES {
             let mut base_rows = BaseRows::open(base, table)?;
@@ -351,7 +363,7 @@ impl RowWriter<'_, '_> {
     /// Writes the whole update: the base, then the newer rows, then the notes.
     fn apply(&mut self, update: &TreeUpdate<'_>) -> Result<()> {
         if let Some(base) = update.base {
-            self.match_base(base, &update.rows)?;
+            self.reconcile_with_base(base, &update.rows)?;
         }
 
         for (key, LatestChange { change, source }) in &update.rows.rows {
@@ -402,25 +414,27 @@ impl TreeUpdater {
         let mut transaction = if is_large { self.db.begin_bulk()? } else { self.db.begin()? };
         let has_queue = self.db.stats().queued > 0;
         let attempt = self.db.attempt(&mut transaction, &mut |tx| {
-            // The writer's rows include the versions that its restore points keep.
+            // The writer's rows include the versions that its restore points keep. This flag stops
+            // the transaction from adding versions of its own.
             tx.is_repair = true;
             let mut writer = RowWriter {
                 tx,
                 on_change,
-                positions: HashSet::new(),
+                filled_positions: HashSet::new(),
                 highest_ino: Ino::ROOT.0,
                 has_queue,
                 changes_links: false,
-                changes_points: false,
+                changes_restore_points: false,
             };
             writer.apply(update)?;
-            Ok(writer.changes_points)
+            Ok(writer.changes_restore_points)
         })?;
-        let Attempt { value: changes_points, effects } = attempt;
-        Ok(PreparedUpdate { updater: self, transaction, effects, changes_points })
+        let Attempt { value: changes_restore_points, effects } = attempt;
+        Ok(PreparedUpdate { updater: self, transaction, effects, changes_restore_points })
     }
 
-    /// Sets the newest checkpoint that was started, which may be lower than before.
+    /// Stores `sequence` as the number of the newest checkpoint that was started, even if the
+    /// stored number is higher.
     pub fn reset_checkpoint(&self, sequence: u64) -> Result<()> {
         self.db.run(|tx| {
             tx.inner.put(keys::CHECKPOINT, &encode(&sequence));
@@ -456,6 +470,7 @@ impl TreeUpdater {
         Ok(())
     }
 
+    /// Deletes the rows that count, per parent directory, the links of each hard-linked inode.
     fn delete_parent_rows(&self) -> Result<()> {
         let mut start = vec![keys::PARENT];
         loop {

@@ -5,6 +5,7 @@
 //! epochs are cleared; later changes keep theirs.
 //!
 //! The marked rows make up a *delta*. A *base* has every row, and replaces all earlier deltas.
+//! Both also carry entries of the event log, which are selected by their numbers and have no marks.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::metadata::restore_points::records::OWNER;
 use crate::types::{Cid, Ino, Name};
 
 /// Maximum number of marks held in memory or deleted per transaction.
-const PAGE: usize = 1024;
+const MARKS_PER_PAGE: usize = 1024;
 
 /// Identifies a checkpoint's snapshot, so that the marks it covers can be cleared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +38,11 @@ pub struct MarkToken {
     pub(crate) events: u64,
     /// Number of rows visited.
     pub rows: u64,
+    /// How much of the journal the checkpoint makes obsolete.
     pub(crate) journal: JournalCover,
-    /// The number of files in the snapshot, and their total size.
+    /// The number of files in the snapshot.
     pub(crate) files: u64,
+    /// The total size of those files.
     pub(crate) bytes: u64,
 }
 
@@ -69,16 +72,17 @@ pub(in crate::metadata) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result
 }
 
 /// Returns the first epoch at or after `from` that has marks.
-fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>> {
+fn first_marked_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>> {
     let first = reader.first(&keys::number(keys::MARK, from), &[keys::MARK + 1])?;
     Ok(first.and_then(|(key, _)| keys::number_in(key.as_slice())))
 }
 
-/// Returns the epochs that have marks: normally one, plus one per failed checkpoint.
-fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>> {
+/// Returns the epochs at or after `from` that have marks: normally one, plus one per failed
+/// checkpoint.
+fn marked_epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>> {
     let mut epochs = Vec::new();
     let mut start = from;
-    while let Some(epoch) = next_epoch(reader, start)? {
+    while let Some(epoch) = first_marked_epoch(reader, start)? {
         epochs.push(epoch);
         start = epoch.saturating_add(1);
     }
@@ -88,7 +92,10 @@ fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>> {
 /// Returns the highest epoch that has marks, or else the first that is not checkpointed.
 pub(crate) fn last_epoch(engine: &dyn Engine) -> Result<u64> {
     let checkpointed = read_row(engine, keys::MARKS_TAKEN)?.unwrap_or(0);
-    Ok(epochs(engine.snapshot()?.as_ref(), checkpointed)?.last().copied().unwrap_or(checkpointed))
+    Ok(marked_epochs(engine.snapshot()?.as_ref(), checkpointed)?
+        .last()
+        .copied()
+        .unwrap_or(checkpointed))
 }
 
 /// Visits each row that is marked in `epochs` exactly once.
@@ -103,7 +110,7 @@ fn visit_marked(
         let mut start = keys::number(keys::MARK, *epoch);
         let end = keys::end_of(&start);
         loop {
-            let page = reader.key_page(&start, &end, PAGE)?;
+            let page = reader.key_page(&start, &end, MARKS_PER_PAGE)?;
             for mark in &page {
                 let key =
                     keys::rest_of(mark).ok_or_else(|| damaged(mark, "the key is too short"))?;
@@ -117,7 +124,7 @@ fn visit_marked(
             }
 
             match page.last() {
-                Some(last) if page.len() == PAGE => start = keys::successor(last),
+                Some(last) if page.len() == MARKS_PER_PAGE => start = keys::successor(last),
                 _ => break,
             }
         }
@@ -213,7 +220,7 @@ impl DirtyMarks {
     ///
     /// A delta consists of the rows changed since the marks were last cleared, read from one
     /// snapshot, and the events not yet checkpointed. A base consists of every row, each read at
-    /// some point during this call, and the events not yet sealed into a file.
+    /// some point during this call, and the events not yet moved to a file of their own.
     /// [`Self::rows_since`] makes a base consistent.
     ///
     /// All visited rows are durable in the engine on return. A checkpoint must not contain changes
@@ -276,7 +283,7 @@ impl DirtyMarks {
         };
         if selection == Selection::Marked {
             let reader = snapshot.as_ref();
-            visit_marked(reader, &epochs(reader, since.epoch)?, &mut count_and_visit)?;
+            visit_marked(reader, &marked_epochs(reader, since.epoch)?, &mut count_and_visit)?;
         } else {
             // An open snapshot keeps all later writes in memory, so a base uses many short ones.
             drop(snapshot);
@@ -315,12 +322,15 @@ impl DirtyMarks {
         })
     }
 
-    /// If no row has changed since the last checkpoint, lets the engine's log show that. A repair
-    /// can then apply the log to that checkpoint (`redo_log`). Call it before the session's first
-    /// change.
+    /// Records in the engine's write-ahead log that the tree equals the last checkpoint, if it
+    /// does. Call this before the first change after opening the volume.
+    ///
+    /// A repair of damaged metadata (`redo_log`) can replay the log onto a checkpoint only if the
+    /// log shows where that checkpoint was taken. It recognizes that place by the writes to
+    /// `keys::CHECKPOINT` and `keys::MARKS_TAKEN`.
     pub fn anchor_log(&self) -> Result<()> {
         let checkpointed = self.checkpointed.lock().epoch;
-        if next_epoch(self.db.snapshot()?.as_ref(), checkpointed)?.is_some() {
+        if first_marked_epoch(self.db.snapshot()?.as_ref(), checkpointed)?.is_some() {
             return Ok(());
         }
 
@@ -366,17 +376,19 @@ impl DirtyMarks {
         Ok(())
     }
 
+    /// Deletes the marks with keys in `start..end`, one page per transaction.
     fn delete_marks(&self, mut start: Vec<u8>, end: &[u8]) -> Result<()> {
         loop {
-            let mut page = self.db.snapshot()?.key_page(&start, end, PAGE)?;
+            let mut page = self.db.snapshot()?.key_page(&start, end, MARKS_PER_PAGE)?;
             // Marks of past epochs are never written again, so these deletions cannot conflict.
             self.db.run(|tx| {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
                 Ok(())
             })?;
 
+            let is_full_page = page.len() == MARKS_PER_PAGE;
             match page.pop() {
-                Some(last) if page.len() + 1 == PAGE => start = last,
+                Some(last) if is_full_page => start = last,
                 _ => return Ok(()),
             }
         }
@@ -391,7 +403,8 @@ impl DirtyMarks {
     /// Returns whether [`Self::rows_since`] has anything to visit.
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool> {
         let has_new_events = self.events.event_numbers().end > token.events;
-        Ok(has_new_events || next_epoch(self.db.snapshot()?.as_ref(), token.epoch)?.is_some())
+        Ok(has_new_events
+            || first_marked_epoch(self.db.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
@@ -400,7 +413,7 @@ impl DirtyMarks {
     pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool> {
         let checkpointed = self.checkpointed.lock().epoch;
         let snapshot = self.db.snapshot()?;
-        for epoch in epochs(snapshot.as_ref(), checkpointed)? {
+        for epoch in marked_epochs(snapshot.as_ref(), checkpointed)? {
             if until.is_some_and(|token| epoch >= token.epoch) {
                 break;
             }

@@ -9,13 +9,15 @@ use data_encoding::BASE64;
 use serde_json::Value;
 
 use super::change::Change;
-use super::tables::{Cell, Column, Kind, Operation, Table, change_of, copy_of, each_row};
+use super::tables::{
+    Cell, Column, Kind, Operation, Row, Table, decode_change, decode_replica, visit_encoded_rows,
+};
 use crate::metadata::error::MetadataError;
 
 /// Appends the lines of one change to `out`.
 pub(crate) fn encode_row(change: &Change, out: &mut Vec<u8>) -> Result<(), MetadataError> {
     let mut outcome = Ok(());
-    each_row(change, &mut |table, operation, cells| {
+    visit_encoded_rows(change, &mut |table, operation, cells| {
         if outcome.is_ok() {
             outcome = write_line(out, table, operation, cells);
         }
@@ -60,19 +62,17 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
         let line = line.map_err(|error| invalid(&error.to_string()))?;
         let table = line["table"].as_str().and_then(Table::from_name);
         let table = table.ok_or_else(|| invalid("unknown table"))?;
-        let columns = table.columns().iter();
-        let row = columns
-            .map(|column| cell(&line[table.name()][column.name], column.kind))
-            .collect::<Option<_>>();
-        let row = row.ok_or_else(|| invalid("a column has the wrong type"))?;
+        let row = parse_row(table, &line[table.name()])
+            .ok_or_else(|| invalid("a column has the wrong type"))?;
+
         if table != Table::Copies {
             let operation = Operation::from_name(line["op"].as_str().unwrap_or_default());
-            changes.push(change_of(table, operation, row)?);
+            changes.push(decode_change(table, operation, row)?);
             continue;
         }
 
         // The replicas of a content directly follow its own row.
-        let (root, copy) = copy_of(row)?;
+        let (root, copy) = decode_replica(row)?;
         match changes.last_mut() {
             Some(Change::Content(content_root, Some(record))) if *content_root == root => {
                 record.copies.push(copy);
@@ -84,8 +84,13 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
     Ok(changes)
 }
 
+/// Converts a JSON object to a row of `table`. Returns `None` if a column has the wrong type.
+fn parse_row(table: Table, object: &Value) -> Option<Row<'_>> {
+    table.columns().iter().map(|column| parse_cell(&object[column.name], column.kind)).collect()
+}
+
 /// Converts a JSON value to a cell of type `kind`. Returns `None` if it has another type.
-fn cell(value: &Value, kind: Kind) -> Option<Cell<'_>> {
+fn parse_cell(value: &Value, kind: Kind) -> Option<Cell<'_>> {
     Some(match kind {
         _ if value.is_null() => Cell::Null,
         Kind::U64 => Cell::U64(value.as_u64()?),

@@ -1,7 +1,8 @@
 //! The manifest, which names the files of one checkpoint and their CIDs.
 //!
-//! The manifest is published last, and a recovery starts from it. It lists a base and the deltas
-//! that follow it, and carries the volume's policies and backends.
+//! The manifest is published last, and a recovery starts from it. It lists a *base*, which has
+//! every row of the metadata, and the *deltas* that follow it, which have the rows changed since.
+//! It also carries the volume's policies and backends.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +11,15 @@ use serde::{Deserialize, Serialize};
 use crate::metadata::error::{MetadataError, Result};
 use crate::types::{Cid, Timestamp, VolumeId, WriterId};
 
-/// The newest manifest format. Format 2 adds `policies`. Format 3 marks a tree with snapshots, from
-/// whose inode numbers an older reader would continue allocating. Format 4 marks one with restore
-/// points, which an older writer would not maintain. The lowest sufficient format is written.
-const FORMAT: u32 = 4;
+// A release refuses a format that it does not know, so the lowest sufficient format is written.
 const ORIGINAL_FORMAT: u32 = 1;
+/// Adds the field `policies`.
 const FORMAT_WITH_POLICIES: u32 = 2;
+/// Marks a tree with snapshots. An older release would allocate new inode numbers after those of
+/// the snapshots, which are in a reserved range.
 const FORMAT_WITH_SNAPSHOTS: u32 = 3;
+/// Marks a tree with restore points, which an older release would not maintain.
+const NEWEST_FORMAT: u32 = 4;
 
 /// A file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,9 +86,10 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    pub(crate) const FORMAT_WITH_RESTORE_POINTS: u32 = FORMAT;
+    pub(crate) const FORMAT_WITH_RESTORE_POINTS: u32 = NEWEST_FORMAT;
 
-    /// Returns the lowest format that can represent these features.
+    /// Returns the lowest format for a volume with these named `policies`, and with or without
+    /// `snapshots`. Restore points are not considered; they need the newest format.
     #[must_use]
     pub fn format_for(policies: &BTreeMap<String, String>, snapshots: bool) -> u32 {
         if snapshots {
@@ -121,8 +125,8 @@ impl Manifest {
             MetadataError::Checkpoint(format!("cannot decode the manifest: {e}"))
         };
         let head: Head = serde_json::from_slice(bytes).map_err(undecodable)?;
-        if head.format > FORMAT {
-            return Err(MetadataError::TooNew { found: head.format, supported: FORMAT });
+        if head.format > NEWEST_FORMAT {
+            return Err(MetadataError::TooNew { found: head.format, supported: NEWEST_FORMAT });
         }
         serde_json::from_slice(bytes).map_err(undecodable)
     }

@@ -16,7 +16,9 @@ use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
 use super::change::Change;
-use super::tables::{CONTINUES_KEY, Cell, Kind, Operation, Row, Table, change_of, copy_of};
+use super::tables::{
+    CONTINUES_KEY, Cell, Kind, Operation, Row, Table, decode_change, decode_replica,
+};
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::events::record::EventRecord;
 use crate::metadata::records::ContentRecord;
@@ -49,7 +51,8 @@ fn open(
     builder.with_projection(mask).with_batch_size(batch_rows).build().map_err(|e| damaged(path, e))
 }
 
-fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
+/// Returns the value at `row` of a column, or `None` if the column's type is not `kind`.
+fn cell_at(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
     if array.is_null(row) {
         return Some(Cell::Null);
     }
@@ -77,8 +80,8 @@ fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<
     let mut cells = Vec::with_capacity(columns.len());
     for (column, array) in table.columns().iter().zip(columns) {
         cells.push(match array {
-            Some(array) => cell(array, column.kind, row)?,
-            None if table.was_added(column.name) => Cell::Null,
+            Some(array) => cell_at(array, column.kind, row)?,
+            None if table.is_absent_from_older_files(column.name) => Cell::Null,
             None => return None,
         });
     }
@@ -112,7 +115,7 @@ fn table_rows<T, F: Fn(Row<'_>) -> Result<T>>(
 /// Reads the file of one table, decoding `batch_rows` rows at a time.
 pub(crate) fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize) -> Result<Rows> {
     Ok(Box::new(table_rows(path, table, batch_rows, move |row| {
-        change_of(table, Operation::Put, row)
+        decode_change(table, Operation::Put, row)
     })?))
 }
 
@@ -123,14 +126,14 @@ pub(crate) fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize
 pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
     let path = dir.join(format!("{}.parquet", table.name()));
     let mut rows =
-        table_rows(&path, table, BATCH_ROWS, move |row| change_of(table, Operation::Put, row))?;
+        table_rows(&path, table, BATCH_ROWS, move |row| decode_change(table, Operation::Put, row))?;
     if table != Table::Contents {
         return Ok(Box::new(rows));
     }
 
     // Both files are sorted by CID, so a merge join holds only one record in memory.
     let path = dir.join("copies.parquet");
-    let mut copies = table_rows(&path, Table::Copies, BATCH_ROWS, copy_of)?.peekable();
+    let mut copies = table_rows(&path, Table::Copies, BATCH_ROWS, decode_replica)?.peekable();
     Ok(Box::new(std::iter::from_fn(move || {
         let Some(row) = rows.next() else {
             // A leftover replica row means that the two files do not match.
@@ -143,8 +146,10 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
         let joined = row.and_then(|change| {
             let Change::Content(root, Some(mut record)) = change else { return Ok(change) };
             // A row that failed to decode is taken too, so that its error is returned.
-            while let Some(row) = copies.next_if(|row| !matches!(row, Ok((cid, _)) if *cid != root))
-            {
+            while let Some(row) = copies.next_if(|row| match row {
+                Ok((cid, _)) => *cid == root,
+                Err(_) => true,
+            }) {
                 let (_, copy) = row?;
                 record.copies.push(copy);
             }
@@ -162,7 +167,11 @@ pub fn read_delta(path: &Path) -> Result<Vec<Change>> {
     read_delta_of(path, &Table::ALL)
 }
 
-/// Returns the checkpoint to which a base's own delta can be applied in place of that base.
+/// Returns the sequence number of the earlier checkpoint that the delta at `path` continues.
+///
+/// The delta that is written together with a new base may have every change since the previous
+/// checkpoint. A reader that has that checkpoint can apply the delta, and need not fetch the base.
+/// Returns `None` for any other delta.
 pub(crate) fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
     let builder = ParquetRecordBatchReaderBuilder::try_new(File::open(path)?)
         .map_err(|e| damaged(path, e))?;
@@ -174,6 +183,7 @@ pub(crate) fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
     Ok(pair.and_then(|pair| pair.value.as_ref()?.parse().ok()))
 }
 
+/// Reads a delta's rows of `tables`, in file order.
 fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
     visit_delta(path, tables, &mut |change| {
@@ -190,12 +200,16 @@ pub(super) fn visit_delta(
     visit: &mut dyn FnMut(Change) -> Result<()>,
 ) -> Result<()> {
     // Replicas are part of their content record, so they are read if the contents are.
-    let wants =
-        |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
+    let wants = |table| match table {
+        Table::Copies => tables.contains(&Table::Contents),
+        other => tables.contains(&other),
+    };
+    // The columns `table` and `op` are not named after a table, and are always read.
+    let wants_column = |column: &str| Table::from_name(column).is_none_or(wants);
 
     // A row is held back until the next begins, because a content's copies follow it.
     let mut pending = None;
-    for batch in open(path, &|column| Table::from_name(column).is_none_or(wants), BATCH_ROWS)? {
+    for batch in open(path, &wants_column, BATCH_ROWS)? {
         let batch = batch.map_err(|e| damaged(path, e))?;
         let text_column = |name: &str| {
             let column =
@@ -221,7 +235,7 @@ pub(super) fn visit_delta(
             let row = row_of(table, columns, index)
                 .ok_or_else(|| damaged(path, "a column is missing"))?;
             if table == Table::Copies {
-                let (root, copy) = copy_of(row)?;
+                let (root, copy) = decode_replica(row)?;
                 match &mut pending {
                     Some(Change::Content(cid, Some(record))) if *cid == root => {
                         record.copies.push(copy);
@@ -231,7 +245,7 @@ pub(super) fn visit_delta(
                 continue;
             }
 
-            let change = change_of(table, Operation::from_name(ops.value(index)), row)?;
+            let change = decode_change(table, Operation::from_name(ops.value(index)), row)?;
             if let Some(complete) = pending.replace(change) {
                 visit(complete)?;
             }
@@ -257,11 +271,12 @@ pub fn load_events(
         Ok(_) => None,
         Err(error) => Some(Err(error)),
     };
-    let later = deltas.into_iter().flat_map(|path| match read_delta_of(&path, &[Table::Events]) {
-        Ok(changes) => changes.into_iter().map(Ok).collect(),
-        Err(error) => vec![Err(error)],
-    });
-    Ok(read_table(base, Table::Events)?.chain(later).filter_map(event_of))
+    let delta_events =
+        deltas.into_iter().flat_map(|path| match read_delta_of(&path, &[Table::Events]) {
+            Ok(changes) => changes.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        });
+    Ok(read_table(base, Table::Events)?.chain(delta_events).filter_map(event_of))
 }
 
 /// Row key. A row in a later file replaces an earlier row with the same key.

@@ -1,7 +1,8 @@
 //! Loads the rows of a checkpoint into the engine.
 //!
-//! A recovery starts with an empty engine. A checkpoint has only the primary rows, so the derived
-//! ones, such as the order of directories and the counters, are rebuilt here.
+//! A recovery starts with an empty engine (the key-value store of the metadata). A checkpoint has
+//! only the primary rows, so the derived ones, such as the order of directories and the counters,
+//! are rebuilt here.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino};
 
 /// Directory entries processed per transaction when counting links.
-const PAGE: usize = 1024;
+const ENTRIES_PER_PAGE: usize = 1024;
 /// Inode numbers skipped after a recovery, so that none is reused. Inodes that were deleted, or
 /// created after the checkpoint, leave no row.
 const RECOVERY_INO_GAP: u64 = 1 << 32;
@@ -58,6 +59,7 @@ impl Loader {
             if let Ok(Change::Inode(ino, inode)) = change {
                 has_hard_links |=
                     inode.iter().any(|row| row.kind != FileKind::Directory && row.nlink > 1);
+                // A frozen inode belongs to a snapshot, and its number is from a reserved range.
                 if !ino.is_frozen() {
                     highest_ino = highest_ino.max(ino.0);
                 }
@@ -102,6 +104,7 @@ impl Loader {
         self.db.run_bulk(|tx| {
             for row in &mut *rows {
                 load_row(tx, &row?)?;
+                // The checkpoint already has the row, so it needs no dirty mark.
                 tx.marked.clear();
                 count += 1;
             }
@@ -110,7 +113,9 @@ impl Loader {
         Ok(count)
     }
 
-    /// Like `Catalog::update_all_contents`, for a freshly loaded tree that is not in use yet.
+    /// Applies `change` to every content record of a freshly loaded tree that is not in use yet,
+    /// and returns the number of records.
+    ///
     /// Uses a single commit that blocks all others, and marks no rows dirty. Intended for state
     /// that every recovery recomputes.
     pub fn update_loaded_contents(&self, change: &mut ContentChange<'_>) -> Result<u64> {
@@ -136,9 +141,9 @@ impl Loader {
     pub(super) fn count_links(&self) -> Result<()> {
         let mut start = vec![keys::DENTRY];
         loop {
-            let page = self.db.snapshot()?.page(&start, &[keys::DENTRY + 1], PAGE)?;
+            let page = self.db.snapshot()?.page(&start, &[keys::DENTRY + 1], ENTRIES_PER_PAGE)?;
             self.db
-                .run(|tx| page.iter().try_for_each(|(key, value)| count_entry(tx, key, value)))?;
+                .run(|tx| page.iter().try_for_each(|(key, value)| count_link(tx, key, value)))?;
 
             let Some((last, _)) = page.last() else { return Ok(()) };
             start = keys::successor(last);
@@ -147,7 +152,7 @@ impl Loader {
 }
 
 /// Counts a directory entry as a link in its parent, if its inode has several links.
-fn count_entry(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
+fn count_link(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
     let dentry: DentryRecord = decode(key, value)?;
     let Some(parent) = keys::number_in(key) else { return Ok(()) };
     if dentry.kind == FileKind::Directory {
@@ -168,7 +173,7 @@ fn count_entry(tx: &mut Tx<'_>, key: &[u8], value: &[u8]) -> Result<()> {
 fn load_row(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
     match change {
         Change::Inode(ino, Some(inode)) => {
-            // Replace the root of the empty tree.
+            // The root is the only inode that the empty tree already has.
             let before = if *ino == Ino::ROOT { Some(tx.inode(*ino)?) } else { None };
             if !ino.is_frozen() {
                 tx.delta.inode(before.as_ref(), Some(inode));
@@ -192,7 +197,8 @@ fn load_row(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
             index_pin(tx, root, IndexedRows::ABSENT, IndexedRows::unqueued(record));
             tx.put(keys::of_cid(keys::CONTENT, root), record);
         }
-        // The reader resolves deletions, and `load_events` handles events.
+        // Deletions were applied when the deltas were merged into the base. Events are read
+        // separately, by `load_events`.
         _ => {}
     }
 

@@ -24,7 +24,7 @@ use rusqlite::{Connection, ErrorCode, ToSql};
 use serde_json::Value;
 
 use super::change::Change;
-use super::tables::{Cell, Column, Kind, Table, each_row};
+use super::tables::{Cell, Column, Kind, Table, visit_encoded_rows};
 use crate::metadata::error::MetadataError;
 use crate::metadata::open::Namespace;
 use crate::metadata::records::CopyRecord;
@@ -49,18 +49,21 @@ const STEPS_PER_CANCEL_CHECK: i32 = 10_000;
 const TABLES: [Table; 5] =
     [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents, Table::Copies];
 
-/// A convenience table for common queries. It is a view until the rows are copied. The planner
-/// cannot estimate the size of a recursive view, and would scan it once for each row of another
-/// table.
-struct Derived {
+/// A convenience table for common queries, computed from the other tables.
+///
+/// It starts as a view, and becomes a real table once the rows are copied. The planner cannot
+/// estimate the size of a recursive view, and would scan it once for each row of another table.
+struct DerivedTable {
     name: &'static str,
+    /// The query that computes the rows.
     select: &'static str,
+    /// The columns that get an index if the query may use them.
     indexed: &'static [&'static str],
 }
 
 /// The derived tables. An inode that is missing from `paths` is not linked in any directory.
-const DERIVED: [Derived; 2] = [
-    Derived {
+const DERIVED_TABLES: [DerivedTable; 2] = [
+    DerivedTable {
         name: "paths",
         select: "
             WITH RECURSIVE walk(path, ino, kind) AS (
@@ -73,7 +76,7 @@ const DERIVED: [Derived; 2] = [
             SELECT path, ino, kind FROM walk",
         indexed: &["ino"],
     },
-    Derived {
+    DerivedTable {
         name: "files",
         select: "
             SELECT path, size, datetime(mtime_s, 'unixepoch') AS modified, content AS cid, mode, uid,
@@ -85,13 +88,15 @@ const DERIVED: [Derived; 2] = [
 
 /// The columns that get an index: those by which the tables are joined, and `state`. With an index
 /// on `state`, a search for the few bad copies need not look up the copies of every file.
-const KEYS: [&str; 5] = ["ino", "parent", "cid", "content", "state"];
+const INDEXED_COLUMNS: [&str; 5] = ["ino", "parent", "cid", "content", "state"];
 /// The indexed columns that are needed to build the derived tables.
-const DERIVED_KEYS: [(Table, &str); 2] = [(Table::Dentries, "parent"), (Table::Inodes, "ino")];
+const DERIVED_TABLE_KEYS: [(Table, &str); 2] =
+    [(Table::Dentries, "parent"), (Table::Inodes, "ino")];
 /// The position of `state` in a row of `copies`.
 const STATE_COLUMN: usize = 2;
 
-/// Returns the state to show for a replica.
+/// A callback that returns the text of a replica's `state` column, which may differ from its
+/// recorded state.
 pub(crate) type StateOf<'s> = &'s dyn Fn(&CopyRecord) -> &'static str;
 
 /// Cancellation check. Called frequently; returns true once the result is no longer needed.
@@ -112,7 +117,7 @@ pub struct Answer {
 /// An error from running a query.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
-    /// The query is invalid or not read-only.
+    /// The query is invalid, is not read-only, or has too large a result.
     #[error("{0}")]
     Question(String),
     /// The query timed out.
@@ -149,8 +154,8 @@ impl From<rusqlite::Error> for SqlError {
     }
 }
 
-/// Column indexes by table name.
-type Columns = BTreeMap<&'static str, BTreeSet<usize>>;
+/// The positions of selected columns in [`Table::columns`], by table name.
+type ColumnsByTable = BTreeMap<&'static str, BTreeSet<usize>>;
 
 /// Authorizes read operations only.
 fn authorize_read_only(context: &AuthContext<'_>) -> Authorization {
@@ -194,7 +199,7 @@ fn create_table_statement(table: Table) -> String {
 }
 
 /// Creates a temporary database with empty tables, and with the limits for one query.
-fn create_database(is_over: &IsOver) -> Result<Connection, SqlError> {
+fn create_database(is_cancelled: &IsOver) -> Result<Connection, SqlError> {
     // An empty path opens a temporary file that is deleted when the connection or process ends.
     let mut database = Connection::open("").map_err(SqlError::Database)?;
     let limits = [
@@ -222,13 +227,13 @@ fn create_database(is_over: &IsOver) -> Result<Connection, SqlError> {
 
     let schema = TABLES.map(create_table_statement);
 
-    let views = DERIVED.map(|view| format!("CREATE VIEW {} AS {};", view.name, view.select));
+    let views = DERIVED_TABLES.map(|view| format!("CREATE VIEW {} AS {};", view.name, view.select));
     database
         .execute_batch(&(pragmas + &schema.concat() + &views.concat()))
         .map_err(SqlError::Database)?;
 
-    let is_over = Arc::clone(is_over);
-    database.progress_handler(STEPS_PER_CANCEL_CHECK, Some(move || is_over()))?;
+    let is_cancelled = Arc::clone(is_cancelled);
+    database.progress_handler(STEPS_PER_CANCEL_CHECK, Some(move || is_cancelled()))?;
     Ok(database)
 }
 
@@ -239,16 +244,17 @@ fn mentions(query: &str, name: &str) -> bool {
 }
 
 /// Returns the columns that `query` reads.
-fn columns_read_by(database: &mut Connection, query: &str) -> Result<Columns, SqlError> {
-    let found: Arc<Mutex<Columns>> = Arc::default();
-    let read = Arc::clone(&found);
+fn columns_read_by(database: &mut Connection, query: &str) -> Result<ColumnsByTable, SqlError> {
+    let found: Arc<Mutex<ColumnsByTable>> = Arc::default();
+    let recorder = Arc::clone(&found);
+    // While it compiles a statement, SQLite asks the authorizer about each column that it reads.
     let record_and_authorize = move |context: AuthContext<'_>| {
         if let AuthAction::Read { table_name, column_name } = context.action
             && let Some(table) = Table::from_name(&table_name.to_ascii_lowercase())
         {
             let position = table.columns().iter().position(|column| column.name == column_name);
             // Any column is sufficient for counting rows.
-            read.lock().entry(table.name()).or_default().insert(position.unwrap_or(0));
+            recorder.lock().entry(table.name()).or_default().insert(position.unwrap_or(0));
         }
         authorize_read_only(&context)
     };
@@ -264,6 +270,7 @@ fn columns_read_by(database: &mut Connection, query: &str) -> Result<Columns, Sq
         ));
     }
     drop(statement);
+
     database.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     let mut columns = std::mem::take(&mut *found.lock());
 
@@ -273,7 +280,7 @@ fn columns_read_by(database: &mut Connection, query: &str) -> Result<Columns, Sq
 
 /// Adds the columns that a `USING` or `NATURAL` join in `query` may compare. The authorizer reports
 /// neither those columns, nor a table of which nothing else is read.
-fn add_join_columns(columns: &mut Columns, query: &str) {
+fn add_join_columns(columns: &mut ColumnsByTable, query: &str) {
     let is_natural = mentions(query, "natural");
     if !is_natural && !mentions(query, "using") {
         return;
@@ -293,9 +300,9 @@ fn add_join_columns(columns: &mut Columns, query: &str) {
 fn copy_columns(
     database: &Connection,
     namespace: &Namespace,
-    wanted: &Columns,
+    wanted: &ColumnsByTable,
     state_of: StateOf<'_>,
-    is_over: &IsOver,
+    is_cancelled: &IsOver,
 ) -> Result<(), SqlError> {
     let mut inserts = BTreeMap::new();
     for (table, columns) in wanted {
@@ -306,7 +313,7 @@ fn copy_columns(
         inserts.insert(*table, (columns, database.prepare(&insert)?));
     }
 
-    let mut put = |table: Table, row: &[Cell<'_>]| -> Result<(), SqlError> {
+    let mut insert_row = |table: Table, row: &[Cell<'_>]| -> Result<(), SqlError> {
         let Some((columns, insert)) = inserts.get_mut(table.name()) else { return Ok(()) };
         let cells = columns.iter().map(|index| row.get(*index).unwrap_or(&Cell::Null));
         insert.execute(rusqlite::params_from_iter(cells))?;
@@ -318,9 +325,9 @@ fn copy_columns(
     let mut count = 0;
     let mut outcome = Ok(());
     namespace.each_row(&tables, &mut |change| {
-        outcome = insert_change(&change, state_of, &mut put);
+        outcome = insert_change(&change, state_of, &mut insert_row);
         count += 1;
-        if outcome.is_ok() && count % STEPS_PER_CANCEL_CHECK == 0 && is_over() {
+        if outcome.is_ok() && count % STEPS_PER_CANCEL_CHECK == 0 && is_cancelled() {
             outcome = Err(SqlError::TooLong);
         }
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -343,7 +350,7 @@ fn insert_change(
     };
 
     let mut outcome = Ok(());
-    each_row(change, &mut |table, _, row| {
+    visit_encoded_rows(change, &mut |table, _, row| {
         if outcome.is_err() {
             return;
         }
@@ -367,20 +374,24 @@ fn create_index(database: &Connection, table: &str, column: &str) -> Result<(), 
 }
 
 /// Indexes the keys that were copied, and turns the views that `query` uses into tables.
-fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result<(), SqlError> {
+fn prepare_joins(
+    database: &Connection,
+    wanted: &ColumnsByTable,
+    query: &str,
+) -> Result<(), SqlError> {
     for table in TABLES {
         let Some(copied) = wanted.get(table.name()) else { continue };
         let is_named = mentions(query, table.name());
         for index in copied {
             let column = table.columns()[*index].name;
-            let is_joined = is_named && KEYS.contains(&column);
-            if is_joined || DERIVED_KEYS.contains(&(table, column)) {
+            let is_joined = is_named && INDEXED_COLUMNS.contains(&column);
+            if is_joined || DERIVED_TABLE_KEYS.contains(&(table, column)) {
                 create_index(database, table.name(), column)?;
             }
         }
     }
 
-    for Derived { name, select, indexed } in &DERIVED {
+    for DerivedTable { name, select, indexed } in &DERIVED_TABLES {
         if !mentions(query, name) {
             continue;
         }
@@ -405,7 +416,7 @@ fn json_value(cell: ValueRef<'_>) -> Value {
     }
 }
 
-/// Runs one `SELECT` and returns at most `limit` rows. Aborts when `is_over` returns true.
+/// Runs one `SELECT` and returns at most `limit` rows. Aborts when `is_cancelled` returns true.
 ///
 /// # Errors
 /// Fails with [`SqlError`].
@@ -413,10 +424,10 @@ pub fn answer(
     namespace: &Namespace,
     query: &str,
     limit: usize,
-    is_over: &IsOver,
+    is_cancelled: &IsOver,
 ) -> Result<Answer, SqlError> {
     let recorded = |copy: &CopyRecord| copy.state.as_str();
-    LoadedQuery::new(namespace, query, &recorded, is_over)?.answer(limit)
+    LoadedQuery::new(namespace, query, &recorded, is_cancelled)?.answer(limit)
 }
 
 /// A query, with a copy of the rows that it reads.
@@ -426,21 +437,22 @@ pub(crate) struct LoadedQuery<'q> {
 }
 
 impl<'q> LoadedQuery<'q> {
+    /// Checks `query`, and copies the columns that it reads into a temporary database.
     pub fn new(
         namespace: &Namespace,
         query: &'q str,
         state_of: StateOf<'_>,
-        is_over: &IsOver,
+        is_cancelled: &IsOver,
     ) -> Result<Self, SqlError> {
-        let mut database = create_database(is_over)?;
+        let mut database = create_database(is_cancelled)?;
         let wanted = columns_read_by(&mut database, query)?;
-        copy_columns(&database, namespace, &wanted, state_of, is_over)?;
+        copy_columns(&database, namespace, &wanted, state_of, is_cancelled)?;
         prepare_joins(&database, &wanted, query)?;
         database.authorizer(Some(|context: AuthContext<'_>| authorize_read_only(&context)))?;
         Ok(Self { database, query })
     }
 
-    /// Returns at most `limit` rows.
+    /// Runs the query, and returns at most `limit` rows.
     pub fn answer(&self, limit: usize) -> Result<Answer, SqlError> {
         let mut statement = self.database.prepare(self.query)?;
         let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();

@@ -1,8 +1,11 @@
 //! Column schemas of the checkpoint tables, and conversion between rows and records.
 //!
-//! Each [`Table`] has a fixed list of columns. [`each_row`] encodes a record as cells in that
-//! order, and [`change_of`] and [`copy_of`] decode them in the same order, so the three must change
-//! together.
+//! A checkpoint consists of a *base*, which has every row in one Parquet file per table, and of
+//! *deltas*, each of which has the rows that changed later in a single file.
+//!
+//! Each [`Table`] has a fixed list of columns. [`visit_encoded_rows`] encodes a record as cells in
+//! that order, and [`decode_change`] and [`decode_replica`] decode them in the same order, so the
+//! three must change together. Most columns are explained at the record field of the same name.
 //!
 //! A timestamp is stored in two columns, `_s` (Unix seconds, may be negative) and `_ns` (0 to
 //! 999,999,999), because Parquet's nanosecond timestamp overflows in the year 2262.
@@ -135,6 +138,7 @@ const INODES: &[Column] = &[
     column("next_cookie", U64),
     column("version", U64),
     column("holes", U64),
+    // The CID of an earlier content, which a recovery uses if `content` is lost.
     column("former", Text),
 ];
 const DENTRIES: &[Column] = &[
@@ -207,7 +211,7 @@ impl Table {
     }
 
     /// Returns whether `column` is absent from older files, where it reads as null.
-    pub(super) fn was_added(self, column: &str) -> bool {
+    pub(super) fn is_absent_from_older_files(self, column: &str) -> bool {
         matches!(
             (self, column),
             (Self::Inodes | Self::Contents, "holes")
@@ -237,17 +241,18 @@ fn bytes(value: &[u8]) -> Cell<'_> {
     Cell::Bytes(value.into())
 }
 
+/// Returns the `name_text` cell for a name, which need not be UTF-8.
 fn escaped(bytes: &[u8]) -> Cell<'_> {
     Cell::Text(name_text(bytes))
 }
 
-/// Calls `visit` for the row of `change`, then for each replica of a content record.
-pub(super) fn each_row(change: &Change, visit: &mut RowVisitor<'_>) {
+/// Encodes `change`, and calls `visit` for its row, then for each replica of a content record.
+pub(super) fn visit_encoded_rows(change: &Change, visit: &mut RowVisitor<'_>) {
     use Cell::{Null, U32, U64};
 
     match change {
         Change::Inode(ino, None) => visit(Table::Inodes, Operation::Delete, &[U64(ino.0)]),
-        Change::Inode(ino, Some(inode)) => inode_row(*ino, inode, visit),
+        Change::Inode(ino, Some(inode)) => encode_inode(*ino, inode, visit),
         Change::Dentry(parent, name, dentry) => {
             let name = name.as_bytes();
             let [ino, kind, cookie] = dentry.map_or([Null, Null, Null], |dentry| {
@@ -266,7 +271,7 @@ pub(super) fn each_row(change: &Change, visit: &mut RowVisitor<'_>) {
             let Some(record) = record else {
                 return visit(Table::Contents, Operation::Delete, &[text(&root)]);
             };
-            content_row(&root, record, visit);
+            encode_content(&root, record, visit);
 
             for copy in &record.copies {
                 let row = [
@@ -297,7 +302,7 @@ pub(super) fn each_row(change: &Change, visit: &mut RowVisitor<'_>) {
     }
 }
 
-fn inode_row(ino: Ino, inode: &InodeRecord, visit: &mut RowVisitor<'_>) {
+fn encode_inode(ino: Ino, inode: &InodeRecord, visit: &mut RowVisitor<'_>) {
     use Cell::{I64, U32, U64};
 
     let root =
@@ -334,7 +339,7 @@ fn inode_row(ino: Ino, inode: &InodeRecord, visit: &mut RowVisitor<'_>) {
     visit(Table::Inodes, Operation::Put, &row);
 }
 
-fn content_row(root: &str, record: &ContentRecord, visit: &mut RowVisitor<'_>) {
+fn encode_content(root: &str, record: &ContentRecord, visit: &mut RowVisitor<'_>) {
     use Cell::{I64, U32, U64};
 
     let row = [
@@ -382,6 +387,7 @@ impl<'r> Cells<'r> {
         }
     }
 
+    /// Like [`Self::u64_or_0`], for a signed column.
     fn i64_or_0(&mut self) -> Result<i64> {
         match self.row.next() {
             Some(Cell::I64(value)) => Ok(value),
@@ -455,7 +461,7 @@ impl<'r> Cells<'r> {
 }
 
 /// Decodes a row of `copies` into its root CID and replica.
-pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
+pub(super) fn decode_replica(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
     let mut cells = Cells { table: Table::Copies, row: row.into_iter() };
     let root = cells.cid()?;
     let backend = cells.str()?.parse().map_err(|_| cells.undecodable())?;
@@ -466,19 +472,23 @@ pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
 }
 
 /// Decodes a row of any table except `copies`. Content records are returned without replicas.
-pub(super) fn change_of(table: Table, operation: Operation, row: Row<'_>) -> Result<Change> {
+pub(super) fn decode_change(table: Table, operation: Operation, row: Row<'_>) -> Result<Change> {
     let is_put = operation == Operation::Put;
     let mut cells = Cells { table, row: row.into_iter() };
     Ok(match table {
         Table::Inodes => {
             let ino = Ino(cells.u64()?);
-            Change::Inode(ino, if is_put { Some(inode_of(&mut cells)?) } else { None })
+            Change::Inode(ino, if is_put { Some(decode_inode(&mut cells)?) } else { None })
         }
         Table::Dentries => {
             let parent = Ino(cells.u64()?);
             let name = Name::new(cells.bytes()?).map_err(|_| cells.undecodable())?;
             cells.row.next(); // `name_text` is derived from `name`.
-            Change::Dentry(parent, name, if is_put { Some(dentry_of(&mut cells)?) } else { None })
+            Change::Dentry(
+                parent,
+                name,
+                if is_put { Some(decode_dentry(&mut cells)?) } else { None },
+            )
         }
         Table::Xattrs => {
             let ino = Ino(cells.u64()?);
@@ -488,17 +498,17 @@ pub(super) fn change_of(table: Table, operation: Operation, row: Row<'_>) -> Res
         }
         Table::Contents => {
             let root = cells.cid()?;
-            Change::Content(root, if is_put { Some(content_of(&mut cells)?) } else { None })
+            Change::Content(root, if is_put { Some(decode_content(&mut cells)?) } else { None })
         }
         Table::Events => {
             let number = cells.u64()?;
-            Change::Event(number, event_of(&mut cells)?)
+            Change::Event(number, decode_event(&mut cells)?)
         }
         Table::Copies => return Err(cells.undecodable()),
     })
 }
 
-fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord> {
+fn decode_inode(cells: &mut Cells<'_>) -> Result<InodeRecord> {
     Ok(InodeRecord {
         kind: cells.kind()?,
         mode: cells.u32()?,
@@ -528,11 +538,11 @@ fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord> {
     })
 }
 
-fn dentry_of(cells: &mut Cells<'_>) -> Result<DentryRecord> {
+fn decode_dentry(cells: &mut Cells<'_>) -> Result<DentryRecord> {
     Ok(DentryRecord { ino: Ino(cells.u64()?), kind: cells.kind()?, cookie: cells.u64()? })
 }
 
-fn event_of(cells: &mut Cells<'_>) -> Result<EventRecord> {
+fn decode_event(cells: &mut Cells<'_>) -> Result<EventRecord> {
     Ok(EventRecord {
         at: cells.time()?,
         kind: cells.text()?,
@@ -555,7 +565,7 @@ fn event_of(cells: &mut Cells<'_>) -> Result<EventRecord> {
     })
 }
 
-fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord> {
+fn decode_content(cells: &mut Cells<'_>) -> Result<ContentRecord> {
     Ok(ContentRecord {
         size: cells.u64()?,
         tsize: cells.u64()?,
@@ -575,6 +585,7 @@ fn content_of(cells: &mut Cells<'_>) -> Result<ContentRecord> {
     })
 }
 
-/// The Parquet key of a delta that leads from an earlier checkpoint to the base that it
-/// accompanies.
+/// A key in the Parquet metadata of a delta that is written together with a new base. Its value is
+/// the sequence number of an earlier checkpoint. The delta has every change since that checkpoint,
+/// so a reader that has the checkpoint does not need the new base.
 pub(super) const CONTINUES_KEY: &str = "cairn.continues";

@@ -25,7 +25,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::schema::types::ColumnPath;
 
 use super::change::Change;
-use super::tables::{CONTINUES_KEY, Cell, Column, Kind, Operation, Table, each_row};
+use super::tables::{CONTINUES_KEY, Cell, Column, Kind, Operation, Table, visit_encoded_rows};
 use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{Worker, failpoint};
 
@@ -272,34 +272,36 @@ impl OutputFile {
 
 /// A batch that is queued for the encoder thread.
 struct QueuedBatch {
-    /// The index of the output file.
-    target: usize,
+    /// The index of the output file. In a base, that is the table's position in [`Table::ALL`].
+    output_index: usize,
     batch: RecordBatch,
 }
 
 /// Encodes and compresses batches on a separate thread, because that takes as long as reading the
 /// rows. Used for bases and large deltas.
 struct Encoder {
+    /// Set to `None` to close the channel, which ends the thread.
     batches: Option<SyncSender<QueuedBatch>>,
+    /// `None` once the thread has been joined.
     thread: Option<JoinHandle<Result<Vec<OutputFile>>>>,
 }
 
 impl Encoder {
-    fn start(mut targets: Vec<OutputFile>) -> Result<Self> {
+    fn start(mut outputs: Vec<OutputFile>) -> Result<Self> {
         let (batches, receiver) = sync_channel::<QueuedBatch>(MAX_QUEUED_BATCHES);
         let encode = move || {
-            for QueuedBatch { target, batch } in receiver {
-                targets[target].write(&batch)?;
+            for QueuedBatch { output_index, batch } in receiver {
+                outputs[output_index].write(&batch)?;
             }
-            Ok(targets)
+            Ok(outputs)
         };
         let thread = Worker::new("cairn-encode").spawn(encode)?;
         Ok(Self { batches: Some(batches), thread: Some(thread) })
     }
 
-    fn send(&mut self, target: usize, batch: RecordBatch) -> Result<()> {
+    fn send(&mut self, output_index: usize, batch: RecordBatch) -> Result<()> {
         if let Some(batches) = &self.batches
-            && batches.send(QueuedBatch { target, batch }).is_ok()
+            && batches.send(QueuedBatch { output_index, batch }).is_ok()
         {
             return Ok(());
         }
@@ -375,9 +377,9 @@ impl BaseWriter {
             let path = dir.join(format!("{}.parquet", table.name()));
             OutputFile::create(path, Schema::new(fields(table)), Some(table), sequence)
         };
-        let targets = Table::ALL.into_iter().map(open).collect::<Result<_, _>>()?;
+        let outputs = Table::ALL.into_iter().map(open).collect::<Result<_, _>>()?;
         let tables = Table::ALL.map(BaseTable::new).into();
-        Ok(Self { tables, encoder: Encoder::start(targets)? })
+        Ok(Self { tables, encoder: Encoder::start(outputs)? })
     }
 
     /// Adds a row. Deletions are ignored.
@@ -386,7 +388,7 @@ impl BaseWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
         let mut outcome = Ok(());
-        each_row(change, &mut |table, operation, row| {
+        visit_encoded_rows(change, &mut |table, operation, row| {
             if operation == Operation::Put && outcome.is_ok() {
                 outcome = self.tables[table as usize].push(row, &mut self.encoder);
             }
@@ -403,11 +405,11 @@ impl BaseWriter {
             table.flush(&mut self.encoder)?;
         }
 
-        let targets = self.encoder.join()?;
-        debug_assert_eq!(targets.len(), self.tables.len(), "a table has no file");
-        let mut written = Vec::with_capacity(targets.len());
-        for (target, BaseTable { buffer, total_rows }) in targets.into_iter().zip(&self.tables) {
-            written.push(target.finish(buffer.table.name(), *total_rows)?);
+        let outputs = self.encoder.join()?;
+        debug_assert_eq!(outputs.len(), self.tables.len(), "a table has no file");
+        let mut written = Vec::with_capacity(outputs.len());
+        for (output, BaseTable { buffer, total_rows }) in outputs.into_iter().zip(&self.tables) {
+            written.push(output.finish(buffer.table.name(), *total_rows)?);
         }
         Ok(written)
     }
@@ -447,7 +449,7 @@ impl DeltaColumn {
 /// table; each row fills one of the struct columns.
 pub struct DeltaWriter {
     /// The output file, until an encoder thread takes it over.
-    target: Option<OutputFile>,
+    output: Option<OutputFile>,
     encoder: Option<Encoder>,
     /// The `table` column.
     table_names: StringBuilder,
@@ -456,6 +458,7 @@ pub struct DeltaWriter {
     tables: Vec<DeltaColumn>,
     /// The number of rows in the current batch.
     buffered: usize,
+    /// The number of rows in all batches so far.
     rows: u64,
 }
 
@@ -476,12 +479,12 @@ impl DeltaWriter {
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
     pub fn create(path: PathBuf, sequence: u64) -> Result<Self> {
-        let target = OutputFile::create(path, delta_schema(), None, sequence)?;
+        let output = OutputFile::create(path, delta_schema(), None, sequence)?;
         let table_names = StringBuilder::new();
         let ops = StringBuilder::new();
         let tables = Table::ALL.map(DeltaColumn::new).into();
         Ok(Self {
-            target: Some(target),
+            output: Some(output),
             encoder: None,
             table_names,
             ops,
@@ -491,12 +494,13 @@ impl DeltaWriter {
         })
     }
 
-    /// Notes that this delta, which accompanies a base, also has every change since `checkpoint`.
-    /// Call it before the first row.
+    /// Records that this delta, which is written together with a new base, has every change since
+    /// the earlier `checkpoint`. A reader that has that checkpoint then does not need the base.
+    /// Call this before the first row.
     pub(crate) fn continue_from(&mut self, checkpoint: u64) {
         debug_assert_eq!(self.rows, 0, "the delta already has rows");
-        if let Some(target) = &mut self.target {
-            target.writer.append_key_value_metadata(KeyValue::new(
+        if let Some(output) = &mut self.output {
+            output.writer.append_key_value_metadata(KeyValue::new(
                 CONTINUES_KEY.to_owned(),
                 checkpoint.to_string(),
             ));
@@ -509,7 +513,7 @@ impl DeltaWriter {
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
-        each_row(change, &mut |table, operation, row| {
+        visit_encoded_rows(change, &mut |table, operation, row| {
             self.table_names.append_value(table.name());
             self.ops.append_value(operation.as_str());
             let column = &mut self.tables[table as usize];
@@ -524,8 +528,8 @@ impl DeltaWriter {
         }
 
         // Most deltas are too small to justify a thread, so start it only now.
-        if let Some(target) = self.target.take() {
-            self.encoder = Some(Encoder::start(vec![target])?);
+        if let Some(output) = self.output.take() {
+            self.encoder = Some(Encoder::start(vec![output])?);
         }
         self.flush()
     }
@@ -544,9 +548,10 @@ impl DeltaWriter {
 
         self.buffered = 0;
         let batch = RecordBatch::try_new(Arc::new(delta_schema()), arrays).map_err(write_error)?;
-        match (&mut self.encoder, &mut self.target) {
+        match (&mut self.encoder, &mut self.output) {
+            // The encoder of a delta has only one output file.
             (Some(encoder), _) => encoder.send(0, batch),
-            (None, Some(target)) => target.write(&batch),
+            (None, Some(output)) => output.write(&batch),
             (None, None) => Err(write_error("the encoder did not start")),
         }
     }
@@ -557,10 +562,10 @@ impl DeltaWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn finish(mut self) -> Result<WrittenFile> {
         self.flush()?;
-        let target = match &mut self.encoder {
+        let output = match &mut self.encoder {
             Some(encoder) => encoder.join()?.pop(),
-            None => self.target,
+            None => self.output,
         };
-        target.ok_or_else(|| write_error("the encoder has stopped"))?.finish("delta", self.rows)
+        output.ok_or_else(|| write_error("the encoder has stopped"))?.finish("delta", self.rows)
     }
 }

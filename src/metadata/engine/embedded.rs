@@ -1,5 +1,7 @@
 //! The default engine: a log-structured merge tree with its own write-ahead log.
 //!
+//! The engine is the transactional key-value store that holds a volume's metadata.
+//!
 //! This file opens and closes the engine and implements its transactions. `lsm_tree` combines the
 //! log (`wal`), the memtables (`versioned_rows`) and the tables of the fjall crate. `conflicts`
 //! decides whether a transaction may commit.
@@ -81,11 +83,13 @@ pub struct EmbeddedEngine {
     /// The thread that flushes memtables to tables.
     flusher: Option<JoinHandle<()>>,
     conflicts: ConflictDetector,
+    /// The keys that compactions may drop; see [`Engine::expire`].
     expired: ExpiredRange,
     /// Whether a bulk transaction has written tables.
     has_bulk_loaded: AtomicBool,
     /// End position of the log when the engine was opened.
     log_end_at_open: u64,
+    /// Refuses commits when the disk is nearly full.
     space: FreeSpace,
 }
 
@@ -116,7 +120,8 @@ impl EmbeddedEngine {
         memtable_bytes: u64,
         space: FreeSpace,
     ) -> Result<Self> {
-        legacy_journal::trim(dir)?;
+        // Old volumes wrote to fjall's own journal, whose torn tail would keep fjall from opening.
+        legacy_journal::truncate_torn_tail(dir)?;
         let expired = ExpiredRange::default();
         let database = Database::builder(dir)
             .cache_size(cache_bytes)
@@ -139,7 +144,8 @@ impl EmbeddedEngine {
         };
         let rows = database.keyspace("rows", options).map_err(|e| open_error(&e))?;
         let blocks = database.keyspace("blocks", options).map_err(|e| open_error(&e))?;
-        legacy_journal::fold(dir, &database, [&rows, &blocks]).map_err(|e| storage_error(&e))?;
+        legacy_journal::flush_to_tables(dir, &database, [&rows, &blocks])
+            .map_err(|e| storage_error(&e))?;
 
         let tree = Arc::new(LsmTree::open(dir, database, [rows, blocks], memtable_bytes)?);
         let shared = Arc::clone(&tree);
@@ -168,9 +174,11 @@ impl EmbeddedEngine {
         if logged.end > self.log_end_at_open {
             self.tree.log.close()?;
         }
-        self.tree.wait_for_flush(0)
+        let max_sealed_memtables = 0;
+        self.tree.wait_for_flush(max_sealed_memtables)
     }
 
+    /// Takes a snapshot that has no partial commit.
     fn view(&self) -> View<'_> {
         self.conflicts.between_commits(|| self.tree.view())
     }
@@ -250,6 +258,7 @@ impl Engine for EmbeddedEngine {
 /// A transaction that reads from its starting snapshot and sees its own writes.
 struct EmbeddedTransaction<'e> {
     engine: &'e EmbeddedEngine,
+    /// The transaction's registration with the conflict detector.
     running: ActiveTransaction<'e>,
     view: View<'e>,
     writes: VersionedRows,
@@ -261,6 +270,7 @@ impl Reader for EmbeddedTransaction<'_> {
         if let Some((_, written)) = self.writes.get(key, LATEST) {
             return Ok(written.map(<[u8]>::to_vec));
         }
+        // The read set needs only the key, so no value is stored.
         self.reads.lock().keys.put((key, None));
         self.view.get(key)
     }
@@ -270,8 +280,8 @@ impl Reader for EmbeddedTransaction<'_> {
             return Ok(());
         }
         self.reads.lock().ranges.push(start.into()..end.into());
-        let lower = |visit: &mut Visit<'_>| self.view.scan(start, end, visit);
-        scan_over(|| &self.writes, LATEST, start..end, lower, visit)
+        let scan_snapshot = |visit: &mut Visit<'_>| self.view.scan(start, end, visit);
+        scan_over(|| &self.writes, LATEST, start..end, scan_snapshot, visit)
     }
 }
 

@@ -57,7 +57,7 @@ impl<'v> Spooled<'v> {
 
     /// Converts the value to the type that [`Self::widen`] chose for its column.
     #[expect(clippy::cast_precision_loss, reason = "SQL converts a mixed column in the same way")]
-    fn field(&self, kind: ColumnType) -> Field<'v> {
+    fn to_field(&self, kind: ColumnType) -> Field<'v> {
         match (self, kind) {
             (Self::Null, _) => Field::Null,
             (Self::Integer(number), ColumnType::Integer) => Field::Integer(*number),
@@ -76,7 +76,8 @@ fn cannot_write(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> S
     MetadataError::from(io::Error::other(format!("cannot write the result: {error}"))).into()
 }
 
-/// Returns the type for a column without any value. An expression has no declared one.
+/// Returns the declared type of a result column, which is used if all its values are null. A
+/// computed column has no declared type, and counts as text.
 fn declared_type(column: &rusqlite::Column<'_>) -> ColumnType {
     match column.decl_type() {
         Some("INTEGER" | "INT") => ColumnType::Integer,
@@ -85,7 +86,8 @@ fn declared_type(column: &rusqlite::Column<'_>) -> ColumnType {
     }
 }
 
-/// Numbers the names that repeat an earlier one, since most readers refuse those.
+/// Makes column names unique, ignoring case, by appending `_2`, `_3` and so on to repeated ones.
+/// Most readers of the file refuse duplicate names.
 fn distinct_names<'n>(names: impl Iterator<Item = &'n str>) -> Vec<String> {
     let mut used_names = HashSet::new();
     let mut distinct = Vec::new();
@@ -138,13 +140,13 @@ impl LoadedQuery<'_> {
             .map(|(found, declared)| found.unwrap_or(declared));
         let columns: Vec<_> = names.iter().map(String::as_str).zip(column_types).collect();
         let spool = spool.into_inner().map_err(|error| cannot_write(error.into_error()))?;
-        copy_rows(spool, count, &columns, out, format).map_err(cannot_write)?;
+        write_spooled_rows(spool, count, &columns, out, format).map_err(cannot_write)?;
         Ok(count)
     }
 }
 
 /// Reads `count` rows back from the spool, and writes them to `out` in `format`.
-fn copy_rows(
+fn write_spooled_rows(
     mut spool: File,
     count: u64,
     columns: &[(&str, ColumnType)],
@@ -163,7 +165,7 @@ fn copy_rows(
         spool.read_exact(&mut encoded)?;
 
         let values: Vec<Spooled<'_>> = postcard::from_bytes(&encoded).map_err(io::Error::other)?;
-        let row = values.iter().zip(columns).map(|(value, (_, kind))| value.field(*kind));
+        let row = values.iter().zip(columns).map(|(value, (_, kind))| value.to_field(*kind));
         table.push(&row.collect::<Vec<_>>())?;
     }
     table.finish()

@@ -68,7 +68,7 @@ impl Transaction for BulkTransaction<'_> {
         let Self { engine, view, rows } = *self;
         drop(view);
         engine.space.admit(CommitKind::Adding)?;
-        let write = || {
+        let write_tables = || {
             let mut tables = engine.tree.rows.start_ingestion()?;
             rows?.merge(|(key, value)| match value {
                 Some(value) => tables.write(key, value),
@@ -77,7 +77,7 @@ impl Transaction for BulkTransaction<'_> {
             Ok(tables)
         };
 
-        let tables = write().map_err(|error| storage_error(&error))?;
+        let tables = write_tables().map_err(|error| storage_error(&error))?;
         engine.has_bulk_loaded.store(true, Ordering::Relaxed);
         engine.conflicts.commit_exclusively(|| {
             // Ingested tables are durable immediately. Flush first, so that no earlier commit can

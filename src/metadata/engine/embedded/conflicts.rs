@@ -56,8 +56,10 @@ impl ReadSet {
 
 /// The rows that one commit wrote.
 struct WriteSet {
+    /// The position of the commit among all commits, starting at 1.
     number: u64,
     rows: Arc<VersionedRows>,
+    /// What this write set counts toward [`MAX_RETAINED_BYTES`].
     bytes: usize,
 }
 
@@ -85,6 +87,7 @@ pub(super) struct ConflictDetector {
 /// A running transaction. Dropping it ends the transaction.
 pub(super) struct ActiveTransaction<'c> {
     conflicts: &'c ConflictDetector,
+    /// The number of commits that the transaction's snapshot includes.
     snapshot_commits: u64,
 }
 

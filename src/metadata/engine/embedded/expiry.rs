@@ -1,5 +1,8 @@
-//! A compaction filter that drops an expired key range. Deleting the rows with tombstones would
-//! cost as much as writing them.
+//! A compaction filter that drops an *expired* key range: rows that are no longer needed, such as
+//! the marks of changes that a checkpoint has stored. Deleting the rows with tombstones would cost
+//! as much as writing them.
+//!
+//! Because the filter sees each row of a compaction, it also serves to abort one on shutdown.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -64,13 +64,14 @@ impl ExternalSorter {
 
     /// Sorts the buffered rows, and appends them to the file as one run.
     fn spill(&mut self) -> io::Result<()> {
-        let row = |start: &u32| self.buffered.row_at(*start as usize).map(|buffered| buffered.row);
+        let row_at =
+            |start: &u32| self.buffered.row_at(*start as usize).map(|buffered| buffered.row);
         for starts in self.starts.values_mut() {
-            starts.sort_by_key(|start| row(start).map(|(key, _)| key));
+            starts.sort_by_key(|start| row_at(start).map(|(key, _)| key));
         }
 
         let mut file = io::BufWriter::with_capacity(RUN_BYTES / 16, &self.file);
-        let mut rows = self.starts.values().flatten().filter_map(row).peekable();
+        let mut rows = self.starts.values().flatten().filter_map(row_at).peekable();
         let mut chunks = VecDeque::new();
         let mut chunk = RowBuffer::default();
         while let Some(row @ (key, _)) = rows.next() {
@@ -107,7 +108,8 @@ impl ExternalSorter {
         // The heap has the next key of each run, smallest first, with the run's index in `cursors`.
         let mut heads = BinaryHeap::new();
         for (run_index, cursor) in cursors.iter_mut().enumerate() {
-            heads.extend(cursor.key(&self.file)?.map(|key| Reverse((key.to_vec(), run_index))));
+            heads
+                .extend(cursor.peek_key(&self.file)?.map(|key| Reverse((key.to_vec(), run_index))));
         }
 
         let mut previous_key = Vec::new();
@@ -123,7 +125,7 @@ impl ExternalSorter {
 
             // Advance the run in place. Swapping the two buffers avoids an allocation per row.
             std::mem::swap(key, &mut previous_key);
-            match cursor.key(&self.file)? {
+            match cursor.peek_key(&self.file)? {
                 Some(next) => next.clone_into(key),
                 None => {
                     PeekMut::pop(head);
@@ -137,14 +139,17 @@ impl ExternalSorter {
 
 /// The read position in one sorted run.
 struct Cursor {
+    /// The chunks that are not loaded yet.
     chunks: VecDeque<Chunk>,
+    /// The rows of the current chunk.
     rows: RowBuffer,
+    /// The byte offset of the next row in `rows`.
     position: usize,
 }
 
 impl Cursor {
     /// Returns the key of the next row, loading a chunk if needed.
-    fn key(&mut self, file: &File) -> io::Result<Option<&[u8]>> {
+    fn peek_key(&mut self, file: &File) -> io::Result<Option<&[u8]>> {
         if self.position == self.rows.bytes.len()
             && let Some(chunk) = self.chunks.pop_front()
         {
@@ -161,6 +166,7 @@ impl Cursor {
         Ok(self.rows.row_at(self.position).map(|BufferedRow { row: (key, _), .. }| key))
     }
 
+    /// Returns the row whose key [`Self::peek_key`] returned, and moves past it.
     fn next_row(&mut self) -> Option<Row<'_>> {
         let BufferedRow { row, next } = self.rows.row_at(self.position)?;
         self.position = next;

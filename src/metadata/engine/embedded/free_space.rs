@@ -17,7 +17,7 @@ pub(super) const RESERVE_BYTES: u64 = 64 << 20;
 pub(super) const DELETE_RESERVE_BYTES: u64 = 16 << 20;
 
 /// Commits that may add rows from the reserve, if the disk was that full when the engine opened.
-/// A volume cannot be mounted, and so nothing can be deleted, without a few.
+/// Mounting takes a few such commits, and the user must mount the volume to delete files.
 const STARTUP_COMMITS: u64 = 1024;
 
 /// Commits between free-space probes.
@@ -26,7 +26,7 @@ pub(super) const COMMITS_PER_PROBE: u64 = 32;
 /// Whether a commit may free space, which decides how much of the reserve it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitKind {
-    /// The write is not expected to free space. Bulk commits and the last flush count as such.
+    /// The write is not expected to free space. This includes bulk commits and the flush on close.
     Adding,
     /// The commit deletes at least one row.
     Deleting,
@@ -34,8 +34,11 @@ pub(super) enum CommitKind {
 
 /// Periodically sampled free space of the disk.
 pub(super) struct FreeSpace {
+    /// Measures the free bytes of the disk.
     pub(super) probe: Box<dyn Fn() -> std::io::Result<u64> + Send + Sync>,
+    /// The number of calls to [`Self::admit`] so far.
     pub(super) commits: AtomicU64,
+    /// The free bytes at the last probe, or `u64::MAX` if unknown.
     pub(super) free: AtomicU64,
     /// How many of the first commits may use the reserve; see [`STARTUP_COMMITS`].
     startup_commits: u64,

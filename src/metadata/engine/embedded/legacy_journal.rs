@@ -7,11 +7,11 @@
 //! batch is moved aside. Sealed journals were synced before the next one was started, so a hole in
 //! them is corruption and remains an error.
 //!
-//! Persist marks distinguish a torn tail from corruption of synced data. Each persist starts after
-//! the previous one has finished, and first commits a row with its number. An intact mark thus
-//! proves that everything before the previous mark was synced. If that previous mark lies beyond
-//! the first bad byte, synced data is corrupt. Corruption of data that only the last persist
-//! covered is indistinguishable from a torn tail.
+//! A *persist* is a sync of the journal. Each persist starts after the previous one has finished,
+//! and first commits a row with its number, the *persist mark*. These marks distinguish a torn tail
+//! from corruption of synced data: an intact mark proves that everything before the previous mark
+//! was synced. If that previous mark lies beyond the first bad byte, synced data is corrupt.
+//! Corruption of data that only the last persist covered is indistinguishable from a torn tail.
 //!
 //! The format is fjall's (`journal/entry.rs`), little-endian. A batch consists of:
 //! - a start entry, `01 count:u32 seqno:u64`;
@@ -56,8 +56,8 @@ const PERSIST_KEY: &[u8; 8] = b"Fpersist";
 const MAX_SEARCH_BYTES: u64 = 32 << 20;
 const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Time limit for flushing the journal to tables.
-const FOLD_TIMEOUT: Duration = Duration::from_mins(5);
-const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_mins(5);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Truncates the newest journal in `dir` after its last complete batch. Call this before opening
 /// fjall.
@@ -65,10 +65,10 @@ const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// # Errors
 /// Fails with `Unopenable` if synced bytes are corrupt or the journal is missing, or with
 /// `Storage`.
-pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
+pub(super) fn truncate_torn_tail(dir: &Path) -> Result<(), MetadataError> {
     let Some(path) = newest_journal(dir).map_err(io_error)? else {
-        // Without a journal fjall would restart its sequence numbers at 0, and snapshots would see
-        // no tables.
+        // Only a new database, which has no `version` file yet, may lack a journal. Without one,
+        // fjall would restart its sequence numbers at 0, and snapshots would see no tables.
         if dir.join("version").exists() {
             let text = format!("the journal in {} is missing", dir.display());
             return Err(MetadataError::Unopenable(text));
@@ -81,7 +81,7 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
     let tail = intact.end..end_of_data(&file, intact.end).map_err(io_error)?;
     if tail.is_empty() {
         Ok(())
-    } else if is_damage(&mut file, tail.clone(), intact.last_mark).map_err(io_error)? {
+    } else if is_synced_data_corrupt(&mut file, tail.clone(), intact.last_mark).map_err(io_error)? {
         Err(damaged(&path, intact.end))
     } else {
         set_aside(&path, tail).map_err(io_error)
@@ -92,7 +92,7 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
 /// replayed over newer tables. If this is interrupted, the journal is either intact or no longer
 /// needed.
 #[expect(clippy::disallowed_methods, reason = "fjall does not signal a finished flush")]
-pub(super) fn fold(
+pub(super) fn flush_to_tables(
     dir: &Path,
     database: &Database,
     keyspaces: [&Keyspace; 2],
@@ -107,18 +107,20 @@ pub(super) fn fold(
     {
         // Surfaces a failure of fjall's worker thread.
         database.persist(PersistMode::Buffer)?;
-        if start.elapsed() > FOLD_TIMEOUT {
+        if start.elapsed() > FLUSH_TIMEOUT {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
-        std::thread::sleep(FOLD_POLL_INTERVAL);
+        std::thread::sleep(FLUSH_POLL_INTERVAL);
     }
 
     match newest_journal(dir)? {
+        // `File::create` truncates the existing file.
         Some(path) if path.metadata()?.len() > 0 => Ok(File::create(path)?.sync_all()?),
         _ => Ok(()),
     }
 }
 
+/// Returns the path of the `<number>.jnl` file in `dir` with the highest number.
 fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
     let Some(entries) = if_exists(std::fs::read_dir(dir))? else { return Ok(None) };
     let mut newest: Option<(u64, PathBuf)> = None;
@@ -163,11 +165,16 @@ fn scan_complete_batches(file: &File) -> io::Result<IntactPrefix> {
 
 /// Returns whether intact marks in `tail` prove that its first bad byte had been synced. `before`
 /// is the last mark before `tail`.
-fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Result<bool> {
+fn is_synced_data_corrupt(
+    file: &mut File,
+    tail: Range<u64>,
+    before: Option<u64>,
+) -> io::Result<bool> {
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(tail.start))?;
     (&*file).take((tail.end - tail.start).min(MAX_SEARCH_BYTES)).read_to_end(&mut bytes)?;
 
+    // The batch boundaries in the tail are unknown, so try to read a batch at every offset.
     let mut offset = 0;
     let mut first_mark_in_tail = None;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
@@ -183,9 +190,8 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
         // This mark proves that everything up to the preceding mark was synced. That one lies
         // beyond the bad byte if it is newer than the last mark before the tail, or was found in
         // the tail.
-        if before.is_some_and(|before| mark >= before + 2)
-            || first_mark_in_tail.is_some_and(|first| mark > first)
-        {
+        let follows_lost_mark = before.is_some_and(|before| mark >= before + 2);
+        if follows_lost_mark || first_mark_in_tail.is_some_and(|first| mark > first) {
             return Ok(true);
         }
         first_mark_in_tail.get_or_insert(mark);
@@ -265,6 +271,7 @@ struct Batch {
 
 /// Reads one batch, or returns `None` if it is incomplete or corrupt.
 fn read_batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
+    // The eight ignored bytes are the sequence number.
     let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<DELIMITER_BYTES>()? else {
         return Ok(None);
     };

@@ -44,15 +44,16 @@ pub(super) struct LsmTree {
     pub database: Database,
     /// Everything but the block index.
     pub rows: Keyspace,
-    /// The block index: written in bulk, read by exact key.
+    /// The index of the blocks in the local store. It is written in bulk and read by exact key.
     pub blocks: Keyspace,
     pub log: Wal,
+    /// Records that a read has found a damaged table.
     pub damage: DamageNote,
     /// Newest first. The newest memtable receives commits.
     memtables: RwLock<Arc<VecDeque<Arc<Memtable>>>>,
     /// Size at which a memtable and its log file are sealed.
     memtable_bytes: u64,
-    sealed: Mutex<Sealed>,
+    sealed: Mutex<FlushQueue>,
     /// Notified whenever `sealed` changes.
     sealed_changed: Condvar,
 }
@@ -66,7 +67,7 @@ struct Memtable {
 
 /// The state that the committing threads share with the flusher.
 #[derive(Default)]
-struct Sealed {
+struct FlushQueue {
     /// Log end position of each memtable that awaits a flush, oldest first.
     ends: VecDeque<u64>,
     /// Whether flushing has stopped.
@@ -141,9 +142,10 @@ impl LsmTree {
         let flushed_until =
             stored.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?)));
         let mut memtables = VecDeque::from([Memtable::new(memtable_bytes, Arc::default())]);
-        let mut sealed = Sealed::default();
+        let mut sealed = FlushQueue::default();
         let log = Wal::open(dir, flushed_until, &mut |replayed| match replayed {
             Replayed::Commit(rows) => memtables[0].apply(rows_in(rows)),
+            // A new log file begins, so the memtable of the previous one is complete.
             Replayed::File(start) => {
                 memtables.push_front(memtables[0].seal(start, memtable_bytes));
                 sealed.ends.push_back(start);
@@ -315,11 +317,13 @@ impl LsmTree {
         outcome.unwrap_or(Err(MetadataError::Invalid("internal error in the metadata engine")))
     }
 
-    /// Writes a memtable to tables. `rows` is finished last, because it records that the log file
-    /// is no longer needed.
+    /// Writes a memtable to tables. The `rows` keyspace is finished last, because it holds
+    /// [`LOG_KEY`], which records that the log file is no longer needed.
     fn ingest(&self, memtable: &Memtable) -> fjall::Result<()> {
         let rows = memtable.rows.read();
         let keyspaces = [&self.blocks, &self.rows];
+        // An ingestion writes sorted rows directly to new tables. Each keyspace gets its own, at
+        // the same index as in `keyspaces`.
         let mut ingestions = [None, None];
         for (key, value) in rows.sorted() {
             let index = usize::from(!is_block_index_key(key));
@@ -353,6 +357,7 @@ impl LsmTree {
         Ok(())
     }
 
+    /// Blocks while `keyspace` has too many L0 runs and a compaction is running.
     #[expect(clippy::disallowed_methods, reason = "fjall does not signal a finished compaction")]
     fn wait_for_compaction(&self, keyspace: &Keyspace) -> fjall::Result<()> {
         while keyspace.tree.l0_run_count() >= MAX_L0_RUNS && self.database.active_compactions() > 0
@@ -386,8 +391,9 @@ impl View<'_> {
     /// Scans the memtable at index `layer` overlaid on all older ones and on the tables.
     fn scan_from(&self, layer: usize, range: Range<&[u8]>, visit: &mut Visit<'_>) -> Result<()> {
         if let Some(Layer { memtable, watermark }) = self.layers().nth(layer) {
-            let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range.clone(), visit);
-            return scan_over(|| memtable.rows.read(), watermark, range.clone(), lower, visit);
+            let scan_older =
+                |visit: &mut Visit<'_>| self.scan_from(layer + 1, range.clone(), visit);
+            return scan_over(|| memtable.rows.read(), watermark, range.clone(), scan_older, visit);
         }
 
         for row in self.tables.range(self.tree.keyspace(range.start), range) {
