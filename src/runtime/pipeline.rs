@@ -1,7 +1,7 @@
 //! Helpers that run parts of a job concurrently on scoped threads.
 //!
 //! They join every thread. Dropping its handle would detach it, which can crash if the thread exits
-//! at that moment (see `Worker::run`).
+//! at that moment (glibc bug 19951).
 
 use std::sync::mpsc::sync_channel;
 use std::thread::ScopedJoinHandle;
@@ -24,9 +24,12 @@ pub fn pipeline<T: Send, E: Send>(
 ) -> Result<(), E> {
     let (sender, items) = sync_channel(0);
     let produce_all = move || {
-        while let Some(item) = produce()?
-            && sender.send(item).is_ok()
-        {}
+        while let Some(item) = produce()? {
+            if sender.send(item).is_err() {
+                // The consumer has stopped. Its error is returned below.
+                break;
+            }
+        }
         Ok(())
     };
     let consume_all = || items.into_iter().try_for_each(consume);

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::worker::Worker;
 
-/// A transfer that moves fewer bytes within a timeout is stalled.
+/// A [`Transfer`] that moves fewer bytes than this within a timeout counts as stalled.
 const MIN_STEP_BYTES: usize = 4 << 10;
 /// [`reporting`] reports progress once per this many items.
 const ITEMS_PER_STEP: usize = 256;
@@ -24,11 +24,12 @@ const ITEMS_PER_STEP: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 tokio::task_local! {
+    /// The innermost watch of the current task or thread.
     static CURRENT: Option<Arc<Watch>>;
 }
 
-/// The time of the latest progress among calls that wait for each other, such as those of a
-/// backend.
+/// The time of the latest progress in a group of calls that may queue behind each other, such as
+/// all calls to one backend.
 #[derive(Default)]
 pub(crate) struct SharedProgress {
     latest: Mutex<Option<Instant>>,
@@ -47,6 +48,7 @@ struct Timer {
 /// The timer of one call to [`unless_stalled`], with a link to the watch that encloses it.
 struct Watch {
     timer: Mutex<Timer>,
+    /// The progress of the other calls that this one may be queued behind.
     shared: Option<Arc<SharedProgress>>,
     outer: Option<Arc<Watch>>,
 }
@@ -76,7 +78,7 @@ impl Watch {
         }
     }
 
-    /// Returns how long to wait before asking again, or `None` once the work has stalled.
+    /// Returns how long to wait before the next check, or `None` once the work has stalled.
     fn next_wait(&self, timeout: Duration) -> Option<Duration> {
         // Work that has no transfer of its own may be queued behind another call's.
         let has_no_transfer = self.timer.lock().transfers == 0;
@@ -134,10 +136,10 @@ pub(crate) fn unless_stalled_blocking<T: Send + 'static>(
         sender.send(CURRENT.sync_scope(inherited, work)).unwrap_or_default();
     })?;
 
-    let mut wait = Some(timeout);
-    while let Some(time) = wait {
-        match receiver.recv_timeout(time) {
-            Err(RecvTimeoutError::Timeout) => wait = watch.next_wait(timeout),
+    let mut next_wait = Some(timeout);
+    while let Some(wait) = next_wait {
+        match receiver.recv_timeout(wait) {
+            Err(RecvTimeoutError::Timeout) => next_wait = watch.next_wait(timeout),
             received => return Ok(received.ok()),
         }
     }
@@ -165,7 +167,7 @@ pub(crate) fn report() {
     }
 }
 
-/// Reports progress while a long loop takes `items`.
+/// Wraps an iterator so that a long loop over it reports progress regularly.
 pub(crate) fn reporting<I: Iterator>(items: I) -> impl Iterator<Item = I::Item> {
     items.enumerate().map(|(number, item)| {
         if number % ITEMS_PER_STEP == 0 {

@@ -81,14 +81,15 @@ impl SecretSource {
     /// Same as [`Self::read`]. Also fails on a malformed line or a missing section.
     pub fn read_named(&self, section: &str) -> Result<BTreeMap<String, Secret>, String> {
         let text = self.read()?;
+        // A key file error is worded to follow the name of its source, and has its own separator.
         key_file::named(text.expose(), section).map_err(|error| format!("{self}{error}"))
     }
 
-    /// Reads a single token or `basic:USER:PASSWORD`, without the quotes, comments, variable name
-    /// or role around it. May block.
+    /// Reads a single token or `basic:USER:PASSWORD`. Quotes, comments, a variable name and a
+    /// leading role (`read`, `write` or `admin`) are stripped. May block.
     pub(crate) fn read_token(&self) -> Result<Secret> {
-        key_file::token(self.read().map_err(usage)?.expose())
-            .map_err(|error| usage(format!("{self}{error}")))
+        let text = self.read().map_err(usage)?;
+        key_file::token(text.expose()).map_err(|error| usage(format!("{self}{error}")))
     }
 }
 
@@ -170,21 +171,20 @@ fn read_from_command(text: &str) -> Result<String> {
     let group = Pid::from_child(&child);
     let receiver = read_in_background(child.stdout.take()).map_err(fail)?;
 
-    let read = receiver.recv_timeout(COMMAND_TIMEOUT);
-    let is_complete = matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES);
+    let received = receiver.recv_timeout(COMMAND_TIMEOUT);
+    let is_complete = matches!(&received, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES);
     if !is_complete && let Err(error) = kill_process_group(group, Signal::KILL) {
         tracing::debug!(%error, "cannot kill the secret command; it has already exited");
     }
 
     let status = child.wait().map_err(fail)?;
-    let bytes = read
-        .map_err(|_| {
-            usage(format!(
-                "`{text}` printed nothing within {COMMAND_TIMEOUT:?}; check whether it \
-                 prompts for input"
-            ))
-        })?
-        .map_err(fail)?;
+    let Ok(output) = received else {
+        return Err(usage(format!(
+            "`{text}` printed nothing within {COMMAND_TIMEOUT:?}; check whether it \
+             prompts for input"
+        )));
+    };
+    let bytes = output.map_err(fail)?;
     if bytes.len() as u64 > MAX_SECRET_BYTES {
         return Err(usage(format!("`{text}` printed too much for a key")));
     }

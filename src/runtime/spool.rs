@@ -1,7 +1,8 @@
 //! Temporary storage for the payloads of blocked requests.
 //!
-//! Payloads stay in memory up to a limit. The rest spill to an unnamed file, which a crash cannot
-//! leave behind.
+//! A request that has to wait, such as a FUSE write, needs a copy of its data until it can go on.
+//! These payloads stay in memory up to a limit. The rest spill to an unnamed file, which a crash
+//! cannot leave behind. The file is divided into equal *slots*, each of which holds one payload.
 
 use std::borrow::Cow;
 use std::fs::File;
@@ -21,11 +22,12 @@ const FALLBACK_NAME: &str = "waiting";
 
 #[derive(Default)]
 struct State {
-    /// Bytes in memory.
-    memory: usize,
+    /// The total size of the payloads in memory.
+    memory_bytes: usize,
+    /// The spill file, which exists only while a slot is in use.
     file: Option<Arc<File>>,
     /// Slots available for reuse.
-    free: Vec<u64>,
+    free_slots: Vec<u64>,
     /// Number of slots allocated, including the free ones.
     slots: u64,
 }
@@ -53,13 +55,14 @@ fn create_unnamed_file(dir: &Path) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).mode(0o600);
     let flag = rustix::fs::OFlags::TMPFILE.bits().cast_signed();
-    let opened = options.clone().custom_flags(flag).open(dir);
-    opened.or_else(|_| {
-        let path = dir.join(FALLBACK_NAME);
-        let file = options.create(true).truncate(true).open(&path)?;
-        std::fs::remove_file(path)?;
-        Ok(file)
-    })
+    if let Ok(file) = options.clone().custom_flags(flag).open(dir) {
+        return Ok(file);
+    }
+
+    let path = dir.join(FALLBACK_NAME);
+    let file = options.create(true).truncate(true).open(&path)?;
+    std::fs::remove_file(path)?;
+    Ok(file)
 }
 
 impl Spool {
@@ -73,10 +76,10 @@ impl Spool {
     #[must_use]
     pub fn in_memory(self: &Arc<Self>, bytes: &[u8]) -> Option<Held> {
         let mut state = self.state.lock();
-        if state.memory + bytes.len() > self.memory_limit {
+        if state.memory_bytes + bytes.len() > self.memory_limit {
             return None;
         }
-        state.memory += bytes.len();
+        state.memory_bytes += bytes.len();
         drop(state);
         Some(Held { spool: Arc::clone(self), storage: Storage::Memory(bytes.to_vec()) })
     }
@@ -97,7 +100,7 @@ impl Spool {
             Arc::clone(state.file.insert(Arc::new(create_unnamed_file(&self.dir)?)))
         };
 
-        let slot = match state.free.pop() {
+        let slot = match state.free_slots.pop() {
             Some(slot) => slot,
             None if state.slots == MAX_SLOTS => return Err(io::ErrorKind::StorageFull.into()),
             None => {
@@ -110,7 +113,7 @@ impl Spool {
         let storage = Storage::File { file: Arc::clone(&file), slot, len: bytes.len() };
         // If the write fails, dropping `held` frees the slot.
         let held = Held { spool: Arc::clone(self), storage };
-        held.store(bytes)?;
+        held.write_to_slot(bytes)?;
         Ok(held)
     }
 
@@ -118,12 +121,12 @@ impl Spool {
     #[must_use]
     pub fn held(&self) -> (u64, u64) {
         let state = self.state.lock();
-        (state.memory as u64, state.slots - state.free.len() as u64)
+        (state.memory_bytes as u64, state.slots - state.free_slots.len() as u64)
     }
 }
 
 impl Held {
-    fn store(&self, bytes: &[u8]) -> io::Result<()> {
+    fn write_to_slot(&self, bytes: &[u8]) -> io::Result<()> {
         match &self.storage {
             Storage::Memory(_) => Ok(()),
             Storage::File { file, slot, .. } => file.write_all_at(bytes, slot * SLOT_BYTES),
@@ -151,15 +154,18 @@ impl Drop for Held {
         let mut state = self.spool.state.lock();
         match &self.storage {
             Storage::Memory(bytes) => {
-                debug_assert!(state.memory >= bytes.len(), "more memory is freed than was counted");
-                state.memory -= bytes.len();
+                debug_assert!(
+                    state.memory_bytes >= bytes.len(),
+                    "more memory is freed than was counted"
+                );
+                state.memory_bytes -= bytes.len();
             }
             Storage::File { slot, .. } => {
                 debug_assert!(*slot < state.slots, "the slot outlived its spill file");
-                state.free.push(*slot);
-                if state.free.len() as u64 == state.slots {
+                state.free_slots.push(*slot);
+                if state.free_slots.len() as u64 == state.slots {
                     // Close the empty spill file to free its disk space.
-                    *state = State { memory: state.memory, ..State::default() };
+                    *state = State { memory_bytes: state.memory_bytes, ..State::default() };
                 }
             }
         }

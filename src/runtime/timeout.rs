@@ -14,7 +14,7 @@ use super::worker::Worker;
 /// # Errors
 /// Fails if the thread cannot be spawned.
 pub fn within<T: Send + 'static>(
-    deadline: Duration,
+    timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> std::io::Result<Option<T>> {
     let (sender, receiver) = channel();
@@ -23,7 +23,7 @@ pub fn within<T: Send + 'static>(
         sender.send(work()).unwrap_or_default();
     };
     Worker::new("cairn-late").run(run)?;
-    Ok(receiver.recv_timeout(deadline).ok())
+    Ok(receiver.recv_timeout(timeout).ok())
 }
 
 #[cfg(test)]

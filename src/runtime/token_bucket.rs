@@ -17,7 +17,7 @@ pub(crate) struct TokenBucket {
     /// Tokens per second, at least 1.
     rate: u64,
     capacity: u64,
-    /// Negative while overdrawn.
+    /// The tokens in the bucket, times [`SCALE`]. It is negative while the bucket is overdrawn.
     level: i128,
 }
 
@@ -63,6 +63,7 @@ impl TokenBucket {
     }
 }
 
+/// Converts tokens to the unit of `level`.
 fn scaled(tokens: u64) -> i128 {
     i128::from(tokens) * SCALE
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The target is at least this many times the shortest transfer, so that a server with a long
+/// The target time is at least this many times the shortest transfer, so that a server with a long
 /// response time still gets parallel requests.
 const LATENCY_FACTOR: u32 = 8;
 /// Fewer bytes than this do not fill a link. Any transfer is admitted while less is in flight, and
@@ -34,6 +34,7 @@ pub(crate) struct TransferWindow {
     state: Mutex<State>,
     /// Held by the first of the waiting transfers, which are admitted in order.
     queue: tokio::sync::Mutex<()>,
+    /// Notified whenever a transfer ends.
     freed: Notify,
 }
 
@@ -42,6 +43,7 @@ pub(crate) struct WindowSlot {
     window: Arc<TransferWindow>,
     bytes: u64,
     start: Instant,
+    /// The bytes of all transfers in flight when this one was admitted, including its own.
     in_flight_at_start: u64,
 }
 
@@ -66,8 +68,9 @@ impl TransferWindow {
 
     /// Waits until a transfer fits, or little else is in flight.
     pub async fn admit(self: &Arc<Self>, bytes: u64) -> WindowSlot {
-        let _first = self.queue.lock().await;
+        let _head_of_queue = self.queue.lock().await;
         loop {
+            // Register before the check, so that a transfer that ends in between is not missed.
             let freed = self.freed.notified();
             if self.fits(bytes) {
                 return self.admit_now(bytes);

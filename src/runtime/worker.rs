@@ -33,7 +33,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Pauses for `interval`, or sleeps while `activity` is idle. Ends with `shutdown`.
+    /// Creates a schedule that pauses for `interval`, or for as long as `activity` reports that the
+    /// volume is idle. The schedule ends when `shutdown` is triggered.
     pub fn new(interval: Duration, shutdown: Shutdown, activity: Activity) -> Self {
         Self { interval, shutdown, activity }
     }
@@ -75,15 +76,16 @@ impl Worker {
 
     /// Runs `work` on a detached thread.
     pub fn run(self, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        // glibc's `pthread_detach` can read the stack of a thread that has just exited (its bug
-        // 19951). Dropping the handle detaches, so the thread waits on this channel until then.
-        let (detached, wait) = std::sync::mpsc::channel::<()>();
+        // Dropping the handle calls `pthread_detach`, which can crash if the thread exits at that
+        // moment (glibc bug 19951). The thread therefore waits until this channel is closed, which
+        // happens after the handle has been dropped.
+        let (exit_blocker, may_exit) = std::sync::mpsc::channel::<()>();
         let spawned = self.spawn(move || {
             work();
-            wait.recv().unwrap_or_default();
+            may_exit.recv().unwrap_or_default();
         });
         let result = spawned.map(drop);
-        drop(detached);
+        drop(exit_blocker);
         result
     }
 
@@ -95,6 +97,7 @@ impl Worker {
     ) -> io::Result<()> {
         let Schedule { interval, shutdown, activity } = schedule;
         self.run(move || {
+            // Both `pause` and `wait` return true on shutdown.
             while !activity.pause(&shutdown, interval) {
                 let stop = match round() {
                     Next::Continue => false,

@@ -32,8 +32,8 @@ impl Writeback {
         start_writeback(file, 0..0);
     }
 
-    /// Returns the whole strides that were written sequentially. Scattered pages are skipped,
-    /// because they are likely to be rewritten.
+    /// Records a write, and returns the part of its sequential run that now fills whole multiples
+    /// of [`STRIDE`]. Scattered pages are skipped, because they are likely to be rewritten.
     fn take_due_range(&mut self, written: Range<u64>) -> Option<Range<u64>> {
         let start = if written.start == self.unsubmitted.end {
             self.unsubmitted.start
@@ -84,7 +84,9 @@ impl Write for Streamed<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Self(file, writeback) = self;
         let len = file.write(bytes)?;
-        writeback.wrote(file, writeback.unsubmitted.end, len);
+        // The writes are sequential, so this one began where the previous one ended.
+        let offset = writeback.unsubmitted.end;
+        writeback.wrote(file, offset, len);
         Ok(len)
     }
 

@@ -23,7 +23,7 @@ use super::staging::page_map::PAGE;
 use crate::runtime::{DiskSpace, Writeback};
 
 /// The extended attribute that holds [`DiskFile::tag`].
-const TAG: &str = "user.cairn.tag";
+const TAG_XATTR: &str = "user.cairn.tag";
 
 /// The access with which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,7 +103,8 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
         false
     }
 
-    /// Attaches a number to the file, without a sync.
+    /// Attaches a number to the file, without a sync. Crash recovery uses it to tell whether a file
+    /// was overwritten after its checksums were recorded.
     fn set_tag(&self, _tag: u64) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
@@ -136,7 +137,8 @@ impl Disk for RealDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         match rustix::fs::renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-            // The filesystem does not support NOREPLACE. Ids are unique, so a plain rename is safe.
+            // The filesystem does not support NOREPLACE. The store's file names contain unique ids,
+            // so a plain rename is safe.
             Err(Errno::INVAL | Errno::NOSYS) if !to.exists() => std::fs::rename(from, to),
             other => Ok(other?),
         }
@@ -254,12 +256,12 @@ impl DiskFile for RealFile {
     }
 
     fn set_tag(&self, tag: u64) -> io::Result<()> {
-        Ok(rustix::fs::fsetxattr(&self.file, TAG, &tag.to_le_bytes(), XattrFlags::empty())?)
+        Ok(rustix::fs::fsetxattr(&self.file, TAG_XATTR, &tag.to_le_bytes(), XattrFlags::empty())?)
     }
 
     fn tag(&self) -> Option<u64> {
         let mut bytes = [0; 8];
-        let len = rustix::fs::fgetxattr(&self.file, TAG, &mut bytes[..]);
+        let len = rustix::fs::fgetxattr(&self.file, TAG_XATTR, &mut bytes[..]);
         (len == Ok(8)).then(|| u64::from_le_bytes(bytes))
     }
 }

@@ -1,4 +1,4 @@
-//! Errors of the local store.
+//! Errors of the local store, which keeps blocks in *segment* files.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -9,7 +9,7 @@
 //! sync fails, the file is marked lost: `is_lost` returns true and every later sync fails. Nothing
 //! else may write to a pooled file, because its size is cached while it is closed.
 //!
-//! Lock order: a file's `syncing`, its `state`, then the pool's `order` or the file's
+//! Lock order: a file's `syncing`, its `state`, then the pool's `eviction_queue` or the file's
 //! `cached_stat`. A thread never waits for one file's lock while holding another's.
 
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ use crate::runtime::{DiskSpace, descriptor_share};
 /// Upper bound on pooled descriptors, however high the process limit is.
 const MAX_OPEN_FILES: usize = 4096;
 
-/// The pool uses at most one part in this many of the process's descriptor limit.
+/// The pool's limit is the process's descriptor limit divided by this.
 const LIMIT_DIVISOR: usize = 4;
 
 /// The descriptor limit is per process, so all stores share one pool.
@@ -46,8 +46,8 @@ struct Pool {
     limit: usize,
     /// The number of files that have a descriptor now.
     open: AtomicUsize,
-    /// Eviction queue, in order of opening. Recently used files are moved to the back.
-    order: Mutex<VecDeque<Weak<Slot>>>,
+    /// The open files, in order of opening. Recently used files are moved to the back.
+    eviction_queue: Mutex<VecDeque<Weak<Slot>>>,
 }
 
 /// The part of a [`PooledFile`] through which the pool can close it.
@@ -80,13 +80,14 @@ impl Pool {
     /// Closes files until one more may be opened.
     fn evict_idle(&self) {
         // Each file is visited at most twice; the first visit clears its `used` flag.
-        let mut attempts = 2 * self.order.lock().len();
+        let mut attempts = 2 * self.eviction_queue.lock().len();
         while self.open.load(Ordering::Acquire) >= self.limit && attempts > 0 {
             attempts -= 1;
-            let Some(weak) = self.order.lock().pop_front() else { return };
+            let Some(weak) = self.eviction_queue.lock().pop_front() else { return };
             let Some(slot) = weak.upgrade() else { continue };
-            if slot.used.swap(false, Ordering::AcqRel) || !slot.close(self) {
-                self.order.lock().push_back(weak);
+            let gets_second_chance = slot.used.swap(false, Ordering::AcqRel);
+            if gets_second_chance || !slot.try_close(self) {
+                self.eviction_queue.lock().push_back(weak);
             }
         }
     }
@@ -94,12 +95,12 @@ impl Pool {
     /// Counts a file that was opened, and queues it for eviction.
     fn register_open(&self, slot: &Arc<Slot>) {
         self.open.fetch_add(1, Ordering::AcqRel);
-        let mut order = self.order.lock();
+        let mut queue = self.eviction_queue.lock();
         // Prune the entries left by dropped files.
-        if order.len() > 4 * self.limit {
-            order.retain(|slot| slot.strong_count() > 0);
+        if queue.len() > 4 * self.limit {
+            queue.retain(|slot| slot.strong_count() > 0);
         }
-        order.push_back(Arc::downgrade(slot));
+        queue.push_back(Arc::downgrade(slot));
     }
 
     fn register_close(&self) {
@@ -110,7 +111,7 @@ impl Pool {
 
 impl Slot {
     /// Syncs the file if it is dirty and closes it. Returns false if it is in use.
-    fn close(&self, pool: &Pool) -> bool {
+    fn try_close(&self, pool: &Pool) -> bool {
         let Some(mut state) = self.state.try_lock() else { return false };
         let Some(file) = state.file.take() else { return true };
         // Another handle exists, so an operation on the file is in progress.
@@ -134,7 +135,7 @@ impl Slot {
 }
 
 /// A [`Disk`] that pools the descriptors of writable files. Read-only files bypass the pool,
-/// because segments have their own bounded cache.
+/// because the store keeps those in a bounded cache of their own.
 #[derive(Debug, Clone)]
 pub(super) struct PooledDisk {
     inner: Arc<dyn Disk>,
@@ -144,8 +145,8 @@ pub(super) struct PooledDisk {
 impl PooledDisk {
     pub fn new(inner: Arc<dyn Disk>, limit: usize) -> Self {
         let open = AtomicUsize::new(0);
-        let order = Mutex::default();
-        Self { inner, pool: Arc::new(Pool { limit, open, order }) }
+        let eviction_queue = Mutex::default();
+        Self { inner, pool: Arc::new(Pool { limit, open, eviction_queue }) }
     }
 
     fn open_pooled(&self, path: &Path, mode: OpenMode) -> io::Result<PooledFile> {
@@ -225,9 +226,13 @@ impl PooledFile {
         }
     }
 
-    /// Runs a write and then marks the file dirty, because a concurrent sync may have missed its
-    /// data. The flag is set before the file can be closed.
-    fn change<T>(&self, write: impl FnOnce(&dyn DiskFile) -> io::Result<T>) -> io::Result<T> {
+    /// Runs a write and then marks the file dirty. If the flag were set first, a concurrent sync
+    /// could clear it and still miss the data. The handle is held until the flag is set, so that
+    /// the pool cannot close the file in between.
+    fn write_and_mark_dirty<T>(
+        &self,
+        write: impl FnOnce(&dyn DiskFile) -> io::Result<T>,
+    ) -> io::Result<T> {
         let file = self.file()?;
         let result = write(file.as_ref());
         self.slot.state.lock().dirty = true;
@@ -242,11 +247,11 @@ impl DiskFile for PooledFile {
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.change(|file| file.write_at(offset, data))
+        self.write_and_mark_dirty(|file| file.write_at(offset, data))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.change(|file| file.set_len(len))
+        self.write_and_mark_dirty(|file| file.set_len(len))
     }
 
     fn stat(&self) -> io::Result<FileStat> {
@@ -258,11 +263,11 @@ impl DiskFile for PooledFile {
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.change(|file| file.reserve(offset, len))
+        self.write_and_mark_dirty(|file| file.reserve(offset, len))
     }
 
     fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.change(|file| file.punch(offset, len))
+        self.write_and_mark_dirty(|file| file.punch(offset, len))
     }
 
     fn seek(&self, offset: u64, region: Region) -> io::Result<Option<u64>> {
@@ -440,7 +445,7 @@ mod tests {
         disk.sync_dir(Path::new("/")).unwrap();
 
         // A sync runs to completion after the writer takes the file and before it writes.
-        file.change(|inner| {
+        file.write_and_mark_dirty(|inner| {
             file.sync_data()?;
             inner.write_at(0, b"new")
         })

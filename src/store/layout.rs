@@ -1,7 +1,12 @@
 //! Directory layout and file names of the store.
 //!
-//! Packs are in `packs/`, flat segments in subdirectories of `segments/` (the *shards*), and the
-//! files that are being written in `staging/`. A segment's file is named after its id.
+//! Blocks are stored in *segment* files, which are named after their ids.
+//!
+//! - `packs/` has the *packs*, the segments to which small blocks are appended.
+//! - `segments/` has the *flat* segments, each of which holds the data of one file. They are spread
+//!   over subdirectories called *shards*.
+//! - `staging/` has the *staging files*, which are still being written, and may become flat
+//!   segments.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +24,8 @@ pub(crate) enum SegmentKind {
     Pack = 1,
 }
 
-/// The shard of a flat segment is this far up in its id: past the kind bit, and past the 24 bits of
-/// microseconds that make about 17 seconds.
+/// The position of the shard number in the id of a flat segment. Below it are the kind bit and 24
+/// bits of microseconds, so the shard changes about every 17 seconds.
 const SHARD_SHIFT: u32 = 25;
 /// Selects one of 256 shards.
 const SHARD_MASK: u64 = 0xff;
@@ -76,8 +81,8 @@ impl Layout {
         self.root.join("staging")
     }
 
-    /// Returns the directory of a segment. The shard of a flat segment changes every 17 seconds of
-    /// its id, so that files sealed together share one directory sync.
+    /// Returns the directory of a segment. Flat segments whose ids were issued within the same 17
+    /// seconds have the same shard, so that files sealed together share one directory sync.
     pub fn folder(&self, id: SegmentId) -> PathBuf {
         match kind(id) {
             SegmentKind::Pack => self.packs(),
@@ -101,6 +106,7 @@ pub(crate) fn staging_name(ino: Ino, id: SegmentId) -> String {
     format!("{ino}-{id}")
 }
 
+/// Parses a name that [`staging_name`] has returned.
 pub(crate) fn parse_staging_name(name: &str) -> Option<(Ino, SegmentId)> {
     let (ino, id) = name.split_once('-')?;
     Some((Ino(ino.parse().ok()?), parse_id(id)?))

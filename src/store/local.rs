@@ -6,6 +6,9 @@
 //! Blocks are stored in *segment* files, and located through an index. Small blocks are appended to
 //! a *pack*, and are *pending* until a sync has made them durable and indexed them. A large file is
 //! written to a *staging* file, which *sealing* turns into a segment without copying it.
+//!
+//! A store is either a full replica of the volume's data, or a *cache* of the backends that has a
+//! size limit, its *budget*.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,9 +74,11 @@ enum Check {
 
 /// The local block store of one volume. All methods are thread-safe.
 ///
-/// Lock order: the gate, then the pack state. A reader holds the gate shared from looking up a
-/// block until it has finished with the location. Garbage collection takes the gate exclusively
-/// before freeing data, so no reader is left with a freed location.
+/// The *gate* is a reader-writer lock. A reader holds it shared from looking up a block until it
+/// has finished with the location. Garbage collection (GC) takes it exclusively before freeing
+/// data, so no reader is left with a freed location.
+///
+/// Lock order: the gate, then the state of the [`PackWriter`].
 pub struct LocalStore {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) layout: Layout,
@@ -88,16 +93,20 @@ pub struct LocalStore {
     pub(super) gate: RwLock<RecentBlocks>,
     /// Serializes GC passes.
     pub(super) collecting: Mutex<()>,
-    /// The number of live holds, which suspend garbage collection.
+    /// The number of live [`LocalStore::hold`] guards, which suspend garbage collection.
     pub(super) holds: Arc<AtomicUsize>,
+    /// The blocks that callers have protected from garbage collection individually.
     pub(super) retained: Arc<RetainCounts>,
-    /// Running commits, counted by the [`RecentBlocks`] generation in which they started.
+    /// The number of live [`LocalStore::begin_commit`] guards, indexed by the parity of the
+    /// [`RecentBlocks`] generation in which they were taken.
     pub(super) commits: [AtomicUsize; 2],
-    /// Segments whose staging file may still be sealed.
+    /// The files whose sealing has begun. One that is still open may be sealed again.
     pub(super) sealing: Mutex<Vec<SealingFile>>,
-    /// The shard that was last sealed into. Its entry in `segments/` is durable.
+    /// The subdirectory of `segments/` that was last sealed into. Its own entry is durable.
     pub(super) durable_shard: Mutex<Option<PathBuf>>,
+    /// Discarded staging files that cannot be removed until the metadata is durable.
     pub(super) retired: Arc<RetiredFiles>,
+    /// The running total of the disk space that the segments take.
     pub(super) used: UsedBytes,
     /// The size limit, if the store is a cache.
     pub(super) budget: Option<Budget>,
@@ -118,9 +127,9 @@ const FRAMING_BYTES: u64 = 40;
 /// Maximum space credit granted per free-space query.
 const SPACE_CREDIT_BYTES: u64 = 8 << 20;
 
-/// At most one part in this many of the free space is granted as credit.
+/// The space credit is at most the free space divided by this.
 const SPACE_CREDIT_DIVISOR: u64 = 4;
-/// The open segments use at most one part in this many of the process's descriptor limit.
+/// The number of open segments is limited to the process's descriptor limit divided by this.
 const DESCRIPTOR_DIVISOR: usize = 8;
 const MIN_OPEN_FILES: usize = 16;
 
@@ -159,12 +168,15 @@ impl LocalStore {
         let layout = Layout::new(dir);
         let poisoned = Arc::new(AtomicBool::new(false));
         let budget = options.budget.map(Budget::new);
-        let pack_bytes = options.pack_bytes;
+        let pack_bytes = match &budget {
+            Some(budget) => budget.pack_bytes(options.pack_bytes),
+            None => options.pack_bytes,
+        };
         let packs = PackWriter::new(
             disk.clone(),
             layout.clone(),
             index.clone(),
-            budget.as_ref().map_or(pack_bytes, |budget| budget.pack_bytes(pack_bytes)),
+            pack_bytes,
             poisoned.clone(),
         );
         super::recover::recover(disk.as_ref(), &layout, index.as_ref(), &packs)?;
@@ -216,7 +228,7 @@ impl LocalStore {
             return Ok(Some(data));
         }
         let _gate = self.gate.read();
-        match self.find_to_read(cid)? {
+        match self.find_and_count(cid)? {
             Some(location) => self.load(cid, location).map(Some),
             None => Ok(None),
         }
@@ -235,10 +247,12 @@ impl LocalStore {
         }
 
         let _gate = self.gate.read();
-        let Some(location) = self.find_to_read(cid)? else { return Ok(false) };
+        let Some(location) = self.find_and_count(cid)? else { return Ok(false) };
         let is_in_range =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
         let is_whole = is_in_range && buf.len() == location.len as usize;
+
+        // A partial read first tries the range checksums, which avoid reading the whole block.
         if is_in_range && !is_whole && self.read_ranges(cid, location, offset as usize, buf)? {
             return Ok(true);
         }
@@ -248,16 +262,16 @@ impl LocalStore {
             self.retry_if_moved(cid, location, |location| {
                 self.read_verified(cid, location, buf, Check::Fast)
             })?;
-        } else if let Some(slot) = self.cache.streamed(cid, &location) {
+        } else if let Some(slot) = self.cache.shared_slot(cid, &location) {
             // Concurrent partial reads of a large block share one load and verification.
             let mut slot = slot.lock();
             let data = match slot.take() {
                 Some(data) => data,
                 None => self.load(cid, location)?,
             };
-            self.cache.set_verified(&location, Trust::Read);
+            self.cache.set_verified(&location, Trust::PartialReads);
             self.copy_part(cid, slot.insert(data), offset, buf)?;
-        } else if is_in_range && self.cache.was_read(&location) {
+        } else if is_in_range && self.cache.allows_partial_reads(&location) {
             // An earlier read has verified the block, so only the requested bytes are read.
             self.files.read(cid, &location, offset, buf)?;
         } else {
@@ -306,11 +320,8 @@ impl LocalStore {
         let free = space.available.saturating_sub(RESERVE_BYTES);
         let remaining = free.saturating_sub(owed(space.capacity)).checked_sub(bytes);
         // Take only part of the free space as credit, because the disk has other writers.
-        credit.store(
-            remaining
-                .map_or(0, |remaining| (remaining / SPACE_CREDIT_DIVISOR).min(SPACE_CREDIT_BYTES)),
-            Ordering::Relaxed,
-        );
+        let new_credit = (remaining.unwrap_or(0) / SPACE_CREDIT_DIVISOR).min(SPACE_CREDIT_BYTES);
+        credit.store(new_credit, Ordering::Relaxed);
         Ok(remaining.is_some())
     }
 
@@ -414,7 +425,7 @@ impl LocalStore {
 
     /// Like [`LocalStore::sync`], for everything appended so far.
     pub(crate) fn sync_appended(&self) -> Result<()> {
-        self.packs.sync(self.packs.appended())
+        self.packs.sync(self.packs.latest_ticket())
     }
 
     /// Replaces a corrupt or missing block: verifies `block`, then appends, syncs and indexes it.
@@ -440,7 +451,8 @@ impl LocalStore {
         self.put(&recent, &[block], IfPending::Rewrite)
     }
 
-    /// Starts staging a file on this store's disk, over a base of `base_size` bytes.
+    /// Starts staging the writes to a file on this store's disk. They overlay the file's *base*,
+    /// which is its committed content of `base_size` bytes.
     #[must_use]
     pub fn stage(&self, ino: Ino, base_size: u64, options: StagingOptions) -> Staging {
         let disk = self.disk.clone();
@@ -449,7 +461,10 @@ impl LocalStore {
         staging
     }
 
-    /// Calls [`Staging::adopt`] on this store's disk.
+    /// Reopens a staging file from its saved `pages`, like [`Staging::adopt`] on this store's disk.
+    ///
+    /// `sizes` has, in this order, the size of the file, the size of the part of its base that is
+    /// still visible, and the full size of the base.
     ///
     /// # Errors
     /// `Io` if the file is missing or the pages are invalid.
@@ -518,8 +533,9 @@ impl LocalStore {
         Ok(PackTicket(ticket))
     }
 
+    /// Like [`Self::is_indexed`], but a pending block counts too.
     fn is_present(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool> {
-        if self.packs.pending(cid).is_some() {
+        if self.packs.pending_location(cid).is_some() {
             recent.touch(cid);
             return Ok(true);
         }
@@ -544,7 +560,7 @@ impl LocalStore {
     }
 
     /// Like [`Self::find`], and counts the lookup as a hit or a miss.
-    fn find_to_read(&self, cid: &Cid) -> Result<Option<Location>> {
+    fn find_and_count(&self, cid: &Cid) -> Result<Option<Location>> {
         let found = self.find(cid)?;
         let metrics = telemetry::metrics();
         let counter =
@@ -556,7 +572,7 @@ impl LocalStore {
     /// Looks up a block. Pending blocks are checked first, because a concurrent sync moves them
     /// into the index.
     pub(super) fn find(&self, cid: &Cid) -> Result<Option<Location>> {
-        match self.packs.pending(cid) {
+        match self.packs.pending_location(cid) {
             Some(location) => Ok(Some(location)),
             None => self.index.get(cid),
         }
@@ -586,6 +602,7 @@ impl LocalStore {
         }
     }
 
+    /// Reads and verifies the whole block at `location`, and caches it if it is small.
     fn load_from(&self, cid: &Cid, location: &Location, check: Check) -> Result<Bytes> {
         let len = location.len as usize;
         if len > Block::MAX_LEN {
@@ -614,10 +631,11 @@ impl LocalStore {
         let may_have_checksum =
             is_fast && Checksum::is_kept_for(buf.len()) && !self.cache.is_corrupt(location);
         let checksum = if may_have_checksum { self.checksum_of(cid)? } else { None };
-        let is_trusted = checksum.is_some_and(|checksum| Checksum::of(buf) == checksum);
+        let matches_checksum = checksum.is_some_and(|checksum| Checksum::of(buf) == checksum);
 
-        // After a mismatch the hash decides, because the checksum itself may be the damaged part.
-        if !is_trusted {
+        // Without a matching checksum the hash decides. A mismatch alone proves nothing, because
+        // the checksum itself may be the damaged part.
+        if !matches_checksum {
             let metrics = telemetry::metrics();
             metrics.store_blocks_verified.inc();
             if cid::verify(cid, buf) != cid::Verdict::Match {
@@ -632,11 +650,12 @@ impl LocalStore {
         // Later partial reads may skip verification only where it is costly: for a large block
         // without a checksum, which would have to be hashed in full each time.
         let is_costly = checksum.is_none() && !ReadCache::is_cacheable(buf.len());
-        let trust = if is_fast && is_costly { Trust::Read } else { Trust::Stored };
+        let trust = if is_fast && is_costly { Trust::PartialReads } else { Trust::Stored };
         self.cache.set_verified(location, trust);
         Ok(())
     }
 
+    /// Returns the checksum of a pending or indexed block. Small blocks have none.
     pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>> {
         match self.packs.pending_checksum(cid) {
             Some(checksum) => Ok(Some(checksum)),

@@ -1,15 +1,24 @@
 //! The local store: write-once segment files that hold blocks, and staging for files that are being
 //! written.
 //!
+//! A file's content is a tree of blocks: *leaves* hold the data, and dag-pb nodes link them. Writes
+//! first go to a *staging file*. Once its leaves are hashed, it is *sealed*: made immutable and
+//! renamed into the store, without a copy.
+//!
 //! There are two kinds of segment. A *flat* segment is a sealed staging file, possibly sparse, with
-//! leaf `i` at its offset in the file. A *pack* holds small blocks and dag-pb nodes in `CARv1`
-//! framing. Blocks are located through a [`BlockIndex`] that the volume supplies.
+//! each leaf at its offset in the user's file. A *pack* holds small blocks and dag-pb nodes in
+//! `CARv1` framing. Blocks are located through a [`BlockIndex`] that the volume supplies.
 //!
 //! A block enters the index only after its data is on stable storage, so the index never points to
 //! missing data after a crash. The unindexed tail of a pack is truncated on open. A read from the
 //! disk is verified by the block's checksums, or else by its hash.
 //!
 //! Higher layers map files to content, replicate it, and decide which blocks are garbage.
+//!
+//! [`LocalStore`] is the entry point. Some of the types that its methods return are:
+//! - [`Kept`], which says whether a block that was fetched from a backend has been stored;
+//! - [`Hold`] and [`CommitGuard`], the guards that protect blocks from garbage collection;
+//! - [`Aside`], a discarded staging file that awaits removal.
 
 mod cache;
 mod disk;

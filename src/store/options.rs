@@ -3,7 +3,8 @@
 /// Sizes and limits of the store.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
-    /// Size in bytes at which a pack is sealed and a new one started (default 64 MiB).
+    /// Size in bytes at which a pack, the file to which small blocks are appended, is closed and a
+    /// new one started (default 64 MiB).
     pub pack_bytes: u64,
     /// Maximum number of blocks remembered as verified.
     pub verified_entries: usize,

@@ -47,8 +47,9 @@ pub(super) fn recover(
         layout::note_id(*id);
     }
 
-    let newest =
+    let newest_pack =
         marks.iter().rev().find(|mark| on_disk.contains(&mark.segment)).map(|mark| mark.segment);
+    // Each pack that has a mark is taken out of `on_disk`.
     for mark in marks.iter().filter(|mark| mark.len > 0) {
         if !on_disk.remove(&mark.segment) {
             tracing::error!(pack = %mark.segment, "a pack is missing; its blocks need a replica");
@@ -56,7 +57,7 @@ pub(super) fn recover(
         }
 
         let Some(file) = truncate_to_mark(disk, layout, mark)? else { continue };
-        if newest == Some(mark.segment) {
+        if newest_pack == Some(mark.segment) {
             packs.resume(mark.segment, file, mark.len);
         }
     }
@@ -97,6 +98,7 @@ fn remove_empty_packs(
         let path = layout.file(id);
         let io = |error| StoreError::io(&path, error);
         let len = disk.open(&path, OpenMode::Read).map_err(io)?.stat().map_err(io)?.len;
+        // Every pack begins with a fixed header, so an empty one is no longer than that.
         if len <= PREFIX_LEN {
             disk.remove(&path).map_err(io)?;
         } else {

@@ -47,7 +47,7 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         let changes: Vec<_> =
-            page.into_iter().map(|(id, location)| IndexChange::Put(id, location)).collect();
+            page.into_iter().map(|(cid, location)| IndexChange::Put(cid, location)).collect();
         to.apply(&changes)?;
     }
 
@@ -55,6 +55,7 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
     to.apply(&marks.collect::<Vec<_>>())
 }
 
+/// Returns the paths in `dir`, or none if it does not exist.
 fn list_directory(dir: &Path) -> Result<Vec<PathBuf>> {
     let listed =
         fs::read_dir(dir).and_then(|listing| listing.map(|entry| Ok(entry?.path())).collect());
@@ -82,6 +83,7 @@ fn list_segments(dir: &Path, extension: &str) -> Result<Vec<SegmentFile>> {
     Ok(found)
 }
 
+/// Indexes each leaf of a flat segment, except those that lie entirely in a hole.
 fn index_flat(
     segment: SegmentId,
     path: &Path,
@@ -117,17 +119,21 @@ fn index_flat(
     index.apply(&changes)
 }
 
+/// Indexes the intact blocks of a pack, up to the first section that cannot be read.
 fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result<()> {
     let file = File::open(path).map_err(|error| StoreError::io(path, error))?;
     let size = file.metadata().map_err(|error| StoreError::io(path, error))?.len();
     let mut changes = Vec::new();
-    let read = CarReader::new(BufReader::new(file)).and_then(|mut reader| {
+    let scanned = CarReader::new(BufReader::new(file)).and_then(|mut reader| {
+        // This call reports a hash mismatch in `verdict` instead of failing, so a corrupt block
+        // does not end the scan.
         while let Some(read) = reader.next_unchecked()? {
             // A section is a length prefix and a body. The body is the CID followed by the data.
             let mut varint = unsigned_varint::encode::usize_buffer();
             let prefix_len = unsigned_varint::encode::usize(read.body.len(), &mut varint).len();
             let len = read.section.data.len();
-            let offset = read.section.offset + (prefix_len + read.body.len() - len) as u64;
+            let cid_len = read.body.len() - len;
+            let offset = read.section.offset + (prefix_len + cid_len) as u64;
             if read.verdict == cid::Verdict::Match {
                 let location = Location { segment, offset, len: len as u32 };
                 changes.push(IndexChange::Put(read.section.cid, location));
@@ -137,7 +143,7 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
         Ok(())
     });
 
-    if let Err(error) = read {
+    if let Err(error) = scanned {
         tracing::warn!(%error, path = %path.display(), "skipping the unreadable end of a pack");
     }
 

@@ -10,10 +10,13 @@ pub(crate) struct Mount {
     pub device: String,
     /// The directory within the filesystem that is mounted at `point`.
     pub root: PathBuf,
+    /// The mountpoint.
     pub point: PathBuf,
     /// Mounts that are made later below the original directory do not appear in this one.
     pub is_private: bool,
+    /// The filesystem type, such as `ext4`.
     pub filesystem: String,
+    /// What was mounted, such as `/dev/sda1`. Its meaning depends on the filesystem type.
     pub source: PathBuf,
     /// The filesystem's own options, still escaped.
     options: String,
@@ -56,18 +59,19 @@ impl Mount {
         self.filesystem == "fuse.cairn"
     }
 
-    /// Returns the value of an option such as `upperdir`.
+    /// Returns the path in a filesystem option such as `upperdir`.
     pub fn path_option(&self, name: &str) -> Option<PathBuf> {
-        let value =
-            self.options.split(',').find_map(|option| option.strip_prefix(name)?.strip_prefix('='));
-        value.map(unescape)
+        self.options
+            .split(',')
+            .find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
+            .map(unescape)
     }
 
     /// Returns the mount that holds a canonical path.
     pub fn containing<'m>(path: &Path, mounts: &'m [Self]) -> Option<&'m Self> {
         // If several mounts share a mountpoint, the last one listed is visible.
-        let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
-        above.max_by_key(|mount| mount.point.components().count())
+        let ancestors = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+        ancestors.max_by_key(|mount| mount.point.components().count())
     }
 }
 

@@ -69,22 +69,28 @@ struct Descriptor {
     path: PathBuf,
 }
 
+/// Lists a directory, ignoring both a failure to open it and the entries that cannot be read.
+fn readable_entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
 impl Process {
+    /// Lists all processes except this one.
     fn others() -> impl Iterator<Item = Self> {
-        fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+        readable_entries(Path::new("/proc")).filter_map(|entry| {
             let pid = entry.file_name().to_str()?.parse().ok()?;
             (pid != std::process::id()).then(|| Self { pid, dir: entry.path() })
         })
     }
 
+    /// Reads the file `name` in `/proc/PID`. Returns an empty string if that fails.
     fn read_text(&self, name: impl AsRef<Path>) -> String {
         String::from_utf8_lossy(&fs::read(self.dir.join(name)).unwrap_or_default()).into_owned()
     }
 
     /// Lists the process's descriptors, except those that cannot be read.
     fn descriptors(&self) -> impl Iterator<Item = Descriptor> {
-        let entries = fs::read_dir(self.dir.join("fd")).into_iter().flatten().flatten();
-        entries.filter_map(|entry| {
+        readable_entries(&self.dir.join("fd")).filter_map(|entry| {
             let path = fs::read_link(entry.path()).ok()?;
             Some(Descriptor { entry, path })
         })
@@ -109,8 +115,9 @@ impl Process {
             }
 
             let mode = entry.metadata().map_or(OWNER_READ, |link| link.mode());
-            // A descriptor without access (`O_PATH`) for `top` itself is not a use. The daemon of
-            // an adopted folder has one, for the directory that its mount covers.
+            // A descriptor without access (`O_PATH`) for `top` itself is not a use. After `cairn
+            // adopt` has turned a folder into a mount, the daemon has such a descriptor for the
+            // directory that the mount covers.
             if mode & (OWNER_READ | OWNER_WRITE) == 0 && path == top {
                 continue;
             }
@@ -159,27 +166,30 @@ pub(crate) fn uses_below(top: &Path) -> Vec<FileUse> {
 
 /// Returns the processes that have an inotify watch on `directory`.
 pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
-    let found = fs::metadata(directory)?;
+    let metadata = fs::metadata(directory)?;
     // `/proc/PID/fdinfo` has a line for each watch, with its inode and device in hexadecimal.
-    let device = rustix::fs::major(found.dev()) << MINOR_BITS | rustix::fs::minor(found.dev());
-    let watch = format!(" ino:{:x} sdev:{device:x} ", found.ino());
-    let watches = |process: &Process| {
+    let device =
+        rustix::fs::major(metadata.dev()) << MINOR_BITS | rustix::fs::minor(metadata.dev());
+    let watch_fields = format!(" ino:{:x} sdev:{device:x} ", metadata.ino());
+    let is_watching = |process: &Process| {
         process.descriptors().any(|Descriptor { entry, path }| {
             path.as_os_str() == "anon_inode:inotify"
-                && process.read_text(Path::new("fdinfo").join(entry.file_name())).contains(&watch)
+                && process
+                    .read_text(Path::new("fdinfo").join(entry.file_name()))
+                    .contains(&watch_fields)
         })
     };
-    let watchers = Process::others().filter(watches);
+    let watchers = Process::others().filter(is_watching);
     Ok(watchers.map(|process| process.file_use(UseKind::Watching, directory.to_owned())).collect())
 }
 
 /// Returns the mount table of each other mount namespace, with the name of one process in it.
 pub(crate) fn other_mount_tables() -> Vec<(String, Vec<Mount>)> {
     // `None` stands for a namespace that cannot be read, which is skipped like this process's own.
-    let mut namespaces = HashSet::from([fs::read_link("/proc/self/ns/mnt").ok(), None]);
+    let mut seen_namespaces = HashSet::from([fs::read_link("/proc/self/ns/mnt").ok(), None]);
     let mut tables = Vec::new();
     for process in Process::others() {
-        if namespaces.insert(fs::read_link(process.dir.join("ns/mnt")).ok()) {
+        if seen_namespaces.insert(fs::read_link(process.dir.join("ns/mnt")).ok()) {
             let name =
                 format!("{} (process {})", process.read_text("comm").trim_end(), process.pid);
             tables.push((name, Mount::parse_table(&process.read_text("mountinfo"))));

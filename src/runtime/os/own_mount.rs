@@ -21,6 +21,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, ResolveFlags};
 use super::directory::Directory;
 use crate::runtime::{Shutdown, Worker};
 
+/// The buffer size of [`copy_through_memory`].
 const COPY_BYTES: usize = 1 << 20;
 /// The first descriptor after standard input, output and error.
 const FIRST_OTHER_FD: i32 = 3;
@@ -65,33 +66,36 @@ fn starter() -> io::Result<SyncSender<Job>> {
     Ok(starter.insert(sender).clone())
 }
 
-fn no_thread() -> io::Error {
+fn no_thread_error() -> io::Error {
     io::Error::other("cannot start a thread")
 }
 
 /// Runs `job` on a thread with the separate descriptor table, without waiting for it.
-fn start(job: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    starter()?.send(Box::new(job)).map_err(|_| no_thread())
+fn start_job(job: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    starter()?.send(Box::new(job)).map_err(|_| no_thread_error())
 }
 
-/// Like [`start`], but waits for the job's result.
-fn call<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+/// Like [`start_job`], but waits for the job's result.
+fn run_job<T: Send + 'static>(
+    job: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let (sender, receiver) = sync_channel(1);
-    // The receiver outlives the job.
-    start(move || sender.send(job()).unwrap_or_default())?;
-    receiver.recv().map_err(|_| no_thread())?
+    // Sending cannot fail, because this function waits on the receiver.
+    start_job(move || sender.send(job()).unwrap_or_default())?;
+    receiver.recv().map_err(|_| no_thread_error())?
 }
 
 /// Creates the separate descriptor table now instead of on first use. Creating it flushes every
 /// open file, so a daemon calls this before it opens files on a backend that may hang.
 pub(crate) fn prepare() -> io::Result<()> {
-    call(|| Ok(()))
+    run_job(|| Ok(()))
 }
 
-/// An entry of a directory in a mount.
+/// An entry of a directory in a mount. Its methods run with the separate descriptor table.
 pub(crate) struct MountedEntry {
     pub mountpoint: PathBuf,
-    /// The path from the mountpoint. Neither a link nor another mount is followed in it.
+    /// The parent directory, relative to the mountpoint. The path may not pass through a symbolic
+    /// link or another mount.
     pub directory: PathBuf,
     /// The inode that `directory` must have.
     pub directory_inode: u64,
@@ -99,6 +103,7 @@ pub(crate) struct MountedEntry {
 }
 
 impl MountedEntry {
+    /// Opens the parent directory, and checks that it has the expected inode.
     fn open_directory(&self) -> io::Result<OwnedFd> {
         let root = Directory::open(&self.mountpoint)?;
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -112,7 +117,7 @@ impl MountedEntry {
     }
 
     pub fn rename(self, to: Self, flags: RenameFlags) -> io::Result<()> {
-        call(move || {
+        run_job(move || {
             let old = self.open_directory()?;
             let new = to.open_directory()?;
             Ok(rustix::fs::renameat_with(old, &self.name, new, &to.name, flags)?)
@@ -120,24 +125,24 @@ impl MountedEntry {
     }
 
     pub fn unlink(self, flags: AtFlags) -> io::Result<()> {
-        call(move || Ok(rustix::fs::unlinkat(self.open_directory()?, &self.name, flags)?))
+        run_job(move || Ok(rustix::fs::unlinkat(self.open_directory()?, &self.name, flags)?))
     }
 
     /// Removes a directory with everything below it.
     pub fn remove_tree(self) -> io::Result<()> {
-        call(move || {
+        run_job(move || {
             let directory = self.open_directory()?;
-            // `/proc/self` would show the other table.
+            // `/proc/self` would show the main thread's descriptor table instead of this one.
             let path = PathBuf::from(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()));
             std::fs::remove_dir_all(path.join(&self.name))
         })
     }
 }
 
-/// Reads a file that the user has named, and may keep in the mount.
+/// Reads a file whose path the user has chosen, and which may therefore lie in the mount.
 pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
-    call(move || std::fs::read(path))
+    run_job(move || std::fs::read(path))
 }
 
 /// Copies between a file in a mount and a pipe whose other end belongs to the mount's daemon.
@@ -152,7 +157,8 @@ pub(crate) fn copy_through_memory(from: &mut dyn Read, to: &mut dyn Write) -> io
 /// Finds out whether a mount serves requests, with at most one request under way.
 #[derive(Default)]
 pub(crate) struct MountProbe {
-    /// A signal that is triggered when the latest `statfs` has returned.
+    /// Triggered when the latest `statfs` has returned. [`Shutdown`] serves as a one-shot event
+    /// here, and does not stop anything.
     reply_signal: Mutex<Option<Shutdown>>,
 }
 
@@ -168,7 +174,7 @@ impl MountProbe {
                 let reply_signal = Shutdown::default();
                 let guard = TriggerOnDrop(reply_signal.clone());
                 let mountpoint = mountpoint.to_owned();
-                start(move || {
+                start_job(move || {
                     let _guard = guard;
                     // An error is a reply too.
                     rustix::fs::statfs(mountpoint).map(drop).unwrap_or_default();
@@ -205,6 +211,6 @@ mod tests {
         let path = file.path().canonicalize().unwrap();
 
         assert!(is_open_in("/proc/thread-self/fd", &path));
-        assert!(!call(move || Ok(is_open_in("/proc/thread-self/fd", &path))).unwrap());
+        assert!(!run_job(move || Ok(is_open_in("/proc/thread-self/fd", &path))).unwrap());
     }
 }

@@ -18,15 +18,21 @@ pub(crate) struct SpaceReserve {
 }
 
 impl SpaceReserve {
-    fn available(&self) -> Option<u64> {
+    /// Returns the free space on the disk, or `None` if it cannot be queried.
+    fn available_bytes(&self) -> Option<u64> {
         DiskSpace::at(self.path.parent()?).ok().map(|space| space.available)
     }
 
     /// Allocates the reserve, unless it exists, or the free space is unknown or too small.
     pub fn claim(&self) {
-        if self.path.exists() || self.available() < Some(self.bytes + self.margin_bytes) {
+        if self.path.exists() {
             return;
         }
+        let Some(available) = self.available_bytes() else { return };
+        if available < self.bytes + self.margin_bytes {
+            return;
+        }
+
         let allocate =
             |file: File| Ok(rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, self.bytes)?);
         if let Err(error) = File::create_new(&self.path).and_then(allocate) {
@@ -56,6 +62,6 @@ impl SpaceReserve {
 
     /// Returns whether the disk has less free space than the reserve's size.
     pub fn is_disk_full(&self) -> bool {
-        self.available().is_some_and(|bytes| bytes < self.bytes)
+        self.available_bytes().is_some_and(|bytes| bytes < self.bytes)
     }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::unistd::{Gid, Uid, User as Entry, geteuid, getgrouplist};
+use nix::unistd::{Gid, Uid, User as PasswdEntry, geteuid, getgrouplist};
 use parking_lot::Mutex;
 
 use crate::types::error::{Result, usage};
@@ -60,24 +60,25 @@ impl User {
         Ok(user)
     }
 
+    /// Queries the user database. `name` is taken as a numeric id only if no user has that name.
     fn look_up(name: &str) -> Result<Self> {
         let lookup_error = |error: nix::Error| usage(format!("user `{name}`: {error}"));
-        let by_name = Entry::from_name(name).map_err(lookup_error)?;
+        let by_name = PasswdEntry::from_name(name).map_err(lookup_error)?;
         let entry = match (by_name, name.parse()) {
-            (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(lookup_error)?,
+            (None, Ok(uid)) => PasswdEntry::from_uid(Uid::from_raw(uid)).map_err(lookup_error)?,
             (found, _) => found,
         };
-        Self::from_entry(
-            entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?,
-        )
+        let entry =
+            entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?;
+        Self::from_entry(entry)
     }
 
     /// Returns the user with this id, if the user database has one. The result is not cached.
     pub(crate) fn with_id(uid: u32) -> Result<Option<Self>> {
-        Entry::from_uid(Uid::from_raw(uid)).map_err(usage)?.map(Self::from_entry).transpose()
+        PasswdEntry::from_uid(Uid::from_raw(uid)).map_err(usage)?.map(Self::from_entry).transpose()
     }
 
-    fn from_entry(entry: Entry) -> Result<Self> {
+    fn from_entry(entry: PasswdEntry) -> Result<Self> {
         let c_name = CString::new(entry.name.as_str()).map_err(usage)?;
         let gids = getgrouplist(&c_name, entry.gid);
         let gids = gids.map_err(|error| usage(format!("user `{}`: {error}", entry.name)))?;
@@ -87,20 +88,33 @@ impl User {
     }
 }
 
-/// Returns the directory that an environment variable names, unless it is another user's, as after
-/// `sudo -E`.
+/// Returns the directory that an environment variable names, unless the path is relative or belongs
+/// to another user, as after `sudo -E`. If it does not exist yet, its nearest ancestor decides.
 fn own_directory(variable: &str) -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os(variable)?);
     let existing = path.ancestors().find_map(|path| fs::metadata(path).ok())?;
     (path.is_absolute() && existing.uid() == geteuid().as_raw()).then_some(path)
 }
 
-/// Returns the XDG base directory that `variable` names, or else `in_home`. System services and
-/// mount helpers run without `HOME`.
+/// Returns this user's home directory. System services and mount helpers run without `HOME`, so the
+/// user database is the fallback.
+fn home_directory() -> Option<PathBuf> {
+    if let Some(home) = own_directory("HOME") {
+        return Some(home);
+    }
+    let entry = PasswdEntry::from_uid(geteuid()).ok().flatten()?;
+    Some(entry.dir)
+}
+
+/// Returns the XDG base directory that `variable` names, or else the path `in_home` below the home
+/// directory.
 pub(crate) fn base_directory(variable: &str, in_home: &str) -> io::Result<PathBuf> {
-    let home = || own_directory("HOME").or_else(|| Some(Entry::from_uid(geteuid()).ok()??.dir));
-    let found = own_directory(variable).or_else(|| Some(home()?.join(in_home)));
-    found.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "this user has no home directory"))
+    if let Some(directory) = own_directory(variable) {
+        return Ok(directory);
+    }
+    let home = home_directory()
+        .ok_or_else(|| io::Error::new(ErrorKind::NotFound, "this user has no home directory"))?;
+    Ok(home.join(in_home))
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Cache admission for a store that has a disk budget.
 //!
+//! The local store is either a *full replica*, which holds every block, or a *cache* of the
+//! backends, whose size is limited by a *budget*. This module decides what a cache may store.
+//!
 //! The budget applies to blocks fetched from backends ([`LocalStore::keep`]), which are cached only
 //! if they fit. Locally written blocks are always accepted, because they have no replica yet. A
 //! higher layer, which knows the replica locations, chooses the blocks to evict. Eviction runs as a
@@ -9,7 +12,7 @@
 //! segment id is a timestamp) and when it was last read. Read times do not survive a restart.
 //!
 //! Lock order: the budget's locks are taken last, after the store's *gate* (the lock that excludes
-//! garbage collection from readers and writers) and the pack state.
+//! garbage collection from readers and writers) and the pack writer's lock.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -41,7 +44,7 @@ impl LocalStore {
     /// Returns the cache's size limit in bytes, or `None` if the store is a full replica.
     #[must_use]
     pub fn budget(&self) -> Option<u64> {
-        self.budget.as_ref().map(Budget::configured)
+        self.budget.as_ref().map(Budget::configured_bytes)
     }
 
     /// Stores a block that was fetched because the local copy is missing or corrupt. The caller
@@ -69,10 +72,13 @@ impl LocalStore {
         }
 
         let len = block.data.len() as u64;
-        // Interior nodes are few, and no part of a file can be located without them, so they may
-        // exceed the budget by an eighth and never wait for eviction.
+        // The interior (dag-pb) nodes of a file's tree are few, and no part of the file can be
+        // located without them, so they may exceed the budget by an eighth and never wait for
+        // eviction.
         let reservation = match block.cid.codec() {
-            cid::DAG_PB => self.reserve(len, budget.bytes() + budget.bytes() / 8)?,
+            cid::DAG_PB => {
+                self.reserve(len, budget.effective_bytes() + budget.effective_bytes() / 8)?
+            }
             _ => self.wait_for_space(budget, len)?,
         };
         if reservation.is_none() || self.is_disk_full(len) {
@@ -86,7 +92,8 @@ impl LocalStore {
         };
         drop(reservation);
         self.record_download(&block.cid)?;
-        if budget.add_unsynced(len) {
+        let is_sync_due = budget.add_unsynced(len);
+        if is_sync_due {
             self.sync(ticket)?;
         }
 
@@ -94,7 +101,7 @@ impl LocalStore {
         Ok(Kept::Cached)
     }
 
-    /// Returns whether writing `len` bytes would use the disk's reserve.
+    /// Returns whether writing `len` bytes would use the free space that is reserved for metadata.
     fn is_disk_full(&self, len: u64) -> bool {
         let owed = 0;
         matches!(self.admit(len, owed), Err(StoreError::NoSpace))
@@ -111,11 +118,16 @@ impl LocalStore {
     fn wait_for_space(&self, budget: &Budget, len: u64) -> Result<Option<Reservation<'_>>> {
         let start = Instant::now();
         loop {
-            let reservation = self.reserve(len, budget.bytes())?;
-            // Waiting is useless while an export or the like holds all blocks against removal.
-            let is_held = self.holds.load(Ordering::Acquire) > 0;
-            if reservation.is_some() || is_held || !budget.wait_for_eviction(len, start) {
+            let reservation = self.reserve(len, budget.effective_bytes())?;
+            // Nothing can be evicted while garbage collection is suspended, as during an export.
+            let is_gc_suspended = self.holds.load(Ordering::Acquire) > 0;
+            if reservation.is_some() || is_gc_suspended {
                 return Ok(reservation);
+            }
+
+            let should_retry = budget.wait_for_eviction(len, start);
+            if !should_retry {
+                return Ok(None);
             }
         }
     }
@@ -123,9 +135,11 @@ impl LocalStore {
     /// Returns whether `bytes` more bytes would be admitted now. Never waits for eviction.
     pub fn has_room(&self, bytes: u64) -> bool {
         let is_within_budget = self.budget.as_ref().is_none_or(|budget| {
-            self.used_bytes().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes())
+            self.used_bytes()
+                .is_ok_and(|used| used.saturating_add(bytes) <= budget.effective_bytes())
         });
-        is_within_budget && self.admit(bytes, 0).is_ok()
+        let owed = 0;
+        is_within_budget && self.admit(bytes, owed).is_ok()
     }
 
     /// Returns the number of bytes to evict: 0 for a full replica or a cache within its budget.
@@ -150,16 +164,18 @@ impl LocalStore {
     /// `owed` is space that is promised to other writes; see [`LocalStore::admit`].
     pub(crate) fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool> {
         let Some(budget) = &self.budget else { return Ok(false) };
-        let owed = |capacity| owed.saturating_add(free_share(capacity));
-        Ok(!self.take_credit(&budget.write_credit, bytes, owed)?)
+        let unavailable = |capacity| owed.saturating_add(free_share(capacity));
+        let fits = self.take_credit(&budget.write_credit, bytes, unavailable)?;
+        Ok(!fits)
     }
 
     /// Requests an eviction pass on behalf of a waiting writer. Returns the number of passes so
     /// far.
     pub(crate) fn request_eviction(&self) -> u64 {
-        self.budget.as_ref().map_or(0, Budget::request_for_writer)
+        self.budget.as_ref().map_or(0, Budget::request_eviction_for_writer)
     }
 
+    /// Returns whether a writer has requested eviction since the last pass ended.
     pub(crate) fn has_waiting_writer(&self) -> bool {
         self.budget.as_ref().is_some_and(Budget::has_waiting_writer)
     }
@@ -195,19 +211,20 @@ impl LocalStore {
         budget.note_read(root);
     }
 
-    /// Returns the list for a new sequential reader, or `None` if the store never evicts.
+    /// Registers a sequential reader, and returns the list in which it announces the leaves (data
+    /// blocks) that it will need. Returns `None` if the store never evicts.
     pub(crate) fn register_reader(&self) -> Option<Arc<UpcomingLeaves>> {
         Some(self.budget.as_ref()?.readers.register())
     }
 
-    /// Returns how many bytes each reader may have ahead of it, or `None` if there is no limit.
+    /// Returns how many bytes each reader may prefetch, or `None` if there is no limit.
     pub(crate) fn readahead_share(&self) -> Option<u64> {
-        self.budget.as_ref().map(|budget| budget.readers.share(budget.bytes()))
+        self.budget.as_ref().map(|budget| budget.readers.readahead_share(budget.effective_bytes()))
     }
 
     /// Returns the leaves that eviction should spare for sequential readers.
     pub(crate) fn upcoming_leaves(&self) -> HashSet<Cid> {
-        let spared = |budget: &Budget| budget.readers.leaves_to_spare(budget.bytes());
+        let spared = |budget: &Budget| budget.readers.leaves_to_spare(budget.effective_bytes());
         self.budget.as_ref().map(spared).unwrap_or_default()
     }
 
@@ -229,8 +246,9 @@ impl LocalStore {
 
     /// Returns whether the content at `root` was read within `period`.
     pub(crate) fn was_read_within(&self, root: &Cid, period: Duration) -> bool {
-        let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
-        read.is_some_and(|read_us| Duration::from_micros(now_us().saturating_sub(read_us)) < period)
+        let last_read_us = self.budget.as_ref().and_then(|budget| budget.last_read(root));
+        last_read_us
+            .is_some_and(|read_us| Duration::from_micros(now_us().saturating_sub(read_us)) < period)
     }
 
     /// Returns when the content at `root` was last used, in microseconds since the Unix epoch, or
@@ -240,11 +258,11 @@ impl LocalStore {
     /// `Index`.
     pub fn last_used(&self, root: &Cid) -> Result<Option<u64>> {
         let Some(location) = self.find(root)? else { return Ok(None) };
-        let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
+        let last_read_us = self.budget.as_ref().and_then(|budget| budget.last_read(root));
         // A segment id is the time of its creation, followed by one bit for its kind.
         let SegmentId(id) = location.segment;
         let stored_us = id >> 1;
-        Ok(Some(stored_us.max(read.unwrap_or(0))))
+        Ok(Some(stored_us.max(last_read_us.unwrap_or(0))))
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Eviction starts when usage exceeds the high watermark, or when a writer asks for space, and
 //! frees blocks down to the low watermark. A [`Budget`] holds these limits, the read times by which
-//! content is chosen for eviction, and the signals between the writers and the evictor.
+//! content is chosen for eviction, and the signals between the writers and the *evictor*, the
+//! background thread that runs the eviction passes.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,15 +24,17 @@ const SPACE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Entries in each generation of [`ReadTimes`], at about 40 bytes each.
 const READ_TIMES_MAX: usize = 32_768;
 
-/// A cache leaves one part in this many of its disk free, up to [`MAX_FREE_SHARE_BYTES`].
+/// A cache leaves `1 / FREE_SHARE_DIVISOR` of its disk free, up to [`MAX_FREE_SHARE_BYTES`].
 const FREE_SHARE_DIVISOR: u64 = 20;
 const MAX_FREE_SHARE_BYTES: u64 = 2 << 30;
 
-/// A pack takes at most one part in this many of the budget, but may reach [`MIN_PACK_BYTES`].
+/// The size limit of a pack (a file of small blocks) is lowered to the budget divided by this, but
+/// not below [`MIN_PACK_BYTES`].
 const PACK_SHARE_DIVISOR: u64 = 16;
 const MIN_PACK_BYTES: u64 = 1 << 20;
 
-/// Returns the bytes that a cache leaves free on a disk, beyond the store's reserve.
+/// Returns the bytes that a cache leaves free on a disk of `capacity` bytes, in addition to the
+/// space that every store reserves for metadata.
 pub(super) fn free_share(capacity: u64) -> u64 {
     (capacity / FREE_SHARE_DIVISOR).min(MAX_FREE_SHARE_BYTES)
 }
@@ -43,6 +46,7 @@ struct Eviction {
     stuck: bool,
     /// A download or a write is waiting for space.
     requested: bool,
+    /// At least one of the requests came from a write.
     has_waiting_writer: bool,
     /// The number of passes that have finished.
     passes: u64,
@@ -50,20 +54,23 @@ struct Eviction {
     waiting_bytes: u64,
 }
 
-/// Last read times by root CID, in two generations. The older one is dropped when the newer one
-/// is full.
+/// The first 16 bytes of the digest of a file's root CID.
+type RootKey = [u8; 16];
+
+/// Last read times in microseconds since the Unix epoch, in two generations. The older one is
+/// dropped when the newer one is full.
 #[derive(Default)]
 struct ReadTimes {
-    newer: HashMap<[u8; 16], u64>,
-    older: HashMap<[u8; 16], u64>,
+    newer: HashMap<RootKey, u64>,
+    older: HashMap<RootKey, u64>,
 }
 
 /// The size limit of a cache, and the state with which the evictor enforces it. Its locks are taken
 /// after all others.
 pub(crate) struct Budget {
-    configured: u64,
+    configured_bytes: u64,
     /// The configured size, or less if the disk had no space for it at the last pass.
-    bytes: AtomicU64,
+    effective_bytes: AtomicU64,
     /// Bytes that may be written before the free share of the disk is checked again.
     pub write_credit: AtomicU64,
     eviction: Mutex<Eviction>,
@@ -73,32 +80,33 @@ pub(crate) struct Budget {
     eviction_done: Condvar,
     read_times: Mutex<ReadTimes>,
     /// Bytes of fetched blocks since the last sync.
-    unsynced: AtomicU64,
+    unsynced_bytes: AtomicU64,
+    /// The sequential readers, whose prefetched blocks eviction spares.
     pub readers: Readers,
 }
 
 impl Budget {
     pub fn new(bytes: u64) -> Self {
         Self {
-            configured: bytes,
-            bytes: AtomicU64::new(bytes),
+            configured_bytes: bytes,
+            effective_bytes: AtomicU64::new(bytes),
             write_credit: AtomicU64::new(0),
             eviction: Mutex::default(),
             eviction_needed: Condvar::new(),
             eviction_done: Condvar::new(),
             read_times: Mutex::default(),
-            unsynced: AtomicU64::new(0),
+            unsynced_bytes: AtomicU64::new(0),
             readers: Readers::default(),
         }
     }
 
-    pub fn configured(&self) -> u64 {
-        self.configured
+    pub fn configured_bytes(&self) -> u64 {
+        self.configured_bytes
     }
 
     /// Returns the effective size; see [`Self::fit_to_disk`].
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+    pub fn effective_bytes(&self) -> u64 {
+        self.effective_bytes.load(Ordering::Relaxed)
     }
 
     /// Lowers the effective size if the disk lacks the space for the configured one, or raises it
@@ -106,11 +114,11 @@ impl Budget {
     pub fn fit_to_disk(&self, usage: &StoreUsage) {
         let usable = usage.used_bytes.saturating_add(usage.available_bytes);
         let usable = usable.saturating_sub(free_share(usage.capacity_bytes));
-        self.bytes.store(self.configured.min(usable), Ordering::Relaxed);
+        self.effective_bytes.store(self.configured_bytes.min(usable), Ordering::Relaxed);
     }
 
     /// Wakes the evictor, and returns the number of passes that it has finished.
-    pub fn request_for_writer(&self) -> u64 {
+    pub fn request_eviction_for_writer(&self) -> u64 {
         let mut eviction = self.eviction.lock();
         eviction.requested = true;
         eviction.has_waiting_writer = true;
@@ -125,17 +133,17 @@ impl Budget {
     /// Limits the pack size to a small part of the budget, because nothing can be evicted from
     /// the open pack.
     pub fn pack_bytes(&self, wanted: u64) -> u64 {
-        wanted.min((self.configured / PACK_SHARE_DIVISOR).max(MIN_PACK_BYTES))
+        wanted.min((self.configured_bytes / PACK_SHARE_DIVISOR).max(MIN_PACK_BYTES))
     }
 
     /// Eviction starts above this usage.
     fn high_watermark(&self) -> u64 {
-        self.bytes() / 16 * 15
+        self.effective_bytes() / 16 * 15
     }
 
     /// Eviction stops at this usage.
     pub fn low_watermark(&self) -> u64 {
-        self.bytes() / 8 * 7
+        self.effective_bytes() / 8 * 7
     }
 
     /// Wakes the evictor if `used` is above the high watermark.
@@ -170,8 +178,9 @@ impl Budget {
         if used <= self.high_watermark() && !eviction.requested {
             return 0;
         }
-        let waiting_bytes = eviction.waiting_bytes.min(self.bytes() / 2);
-        let target_usage = self.low_watermark().min(self.bytes().saturating_sub(waiting_bytes));
+        let waiting_bytes = eviction.waiting_bytes.min(self.effective_bytes() / 2);
+        let target_usage =
+            self.low_watermark().min(self.effective_bytes().saturating_sub(waiting_bytes));
         used.saturating_sub(target_usage)
     }
 
@@ -195,15 +204,15 @@ impl Budget {
 
     /// Counts `len` unsynced bytes. Returns true, and resets the count, when the caller must sync.
     pub fn add_unsynced(&self, len: u64) -> bool {
-        let is_sync_due = self.unsynced.fetch_add(len, Ordering::Relaxed) + len >= SYNC_BYTES;
+        let is_sync_due = self.unsynced_bytes.fetch_add(len, Ordering::Relaxed) + len >= SYNC_BYTES;
         if is_sync_due {
-            self.unsynced.store(0, Ordering::Relaxed);
+            self.unsynced_bytes.store(0, Ordering::Relaxed);
         }
         is_sync_due
     }
 
     pub fn reset_unsynced(&self) {
-        self.unsynced.store(0, Ordering::Relaxed);
+        self.unsynced_bytes.store(0, Ordering::Relaxed);
     }
 
     /// Records that the content at `root` is being read now.
@@ -212,19 +221,19 @@ impl Budget {
         if times.newer.len() >= READ_TIMES_MAX {
             times.older = std::mem::take(&mut times.newer);
         }
-        times.newer.insert(key(root), now_us());
+        times.newer.insert(root_key(root), now_us());
     }
 
     /// Returns the time of the last known read, in microseconds since the Unix epoch.
     pub fn last_read(&self, root: &Cid) -> Option<u64> {
         let times = self.read_times.lock();
-        let key = key(root);
+        let key = root_key(root);
         times.newer.get(&key).or_else(|| times.older.get(&key)).copied()
     }
 }
 
 /// Returns the first 16 bytes of the digest, which are uniformly distributed.
-fn key(root: &Cid) -> [u8; 16] {
+fn root_key(root: &Cid) -> RootKey {
     let mut key = [0; 16];
     for (to, from) in key.iter_mut().zip(root.hash().digest()) {
         *to = *from;

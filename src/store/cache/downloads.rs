@@ -1,8 +1,8 @@
 //! Remembers which blocks of a cache came from a backend.
 //!
-//! Evicting a downloaded block leaves its file as safe as if nobody had read it, so the file's
-//! copies on the backends need not be verified first. Evicting a block that was written here does
-//! need that verification.
+//! Before a block that was written on this machine is evicted, its file's copies on the backends
+//! must be verified. A downloaded block needs no such verification: evicting it leaves the file as
+//! safe as it was before the download.
 //!
 //! An entry identifies a block together with the pack file that holds it. If the block is evicted
 //! and later written anew, it is in another pack and the old entry no longer matches, so no entry
@@ -43,7 +43,7 @@ fn read_entries(path: &Path) -> HashSet<Entry> {
         None
     });
     let bytes = bytes.unwrap_or_default();
-    let (entries, _) = bytes.as_chunks();
+    let (entries, _torn_tail) = bytes.as_chunks();
     entries.iter().copied().take(GENERATION_ENTRIES).collect()
 }
 

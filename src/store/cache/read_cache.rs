@@ -38,7 +38,8 @@ impl Weighter<Cid, Bytes> for ByteWeighter {
     }
 }
 
-/// A large block, locked while it is read and hashed.
+/// Holds the data of a large block for concurrent readers. The first one fills it, and keeps it
+/// locked while it reads and verifies the block.
 type Slot = Arc<Mutex<Option<Bytes>>>;
 
 /// A large block that was read recently.
@@ -60,14 +61,14 @@ impl From<&Location> for Position {
     }
 }
 
-/// The degree of trust in a verified location.
+/// How much later verification a verified location may skip. The variants are in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trust {
-    /// The location had the right bytes, so the block need not be stored again. A reader still
-    /// checks it.
+    /// The location had the right bytes, so a write of the same block can be deduplicated against
+    /// it. A reader still verifies it.
     Stored,
     /// A reader has checked this large block, so parts of it may be read without the rest.
-    Read,
+    PartialReads,
 }
 
 /// Saves repeated reads of small blocks, and repeated hashing of large ones.
@@ -77,8 +78,9 @@ pub(crate) struct ReadCache {
     verified: Cache<Position, Trust>,
     /// The locations that failed their hash. Their checksums are no longer trusted.
     corrupt: Cache<Position, ()>,
+    /// The data of small blocks.
     blocks: Cache<Cid, Bytes, ByteWeighter>,
-    /// The large blocks that were read most recently; see [`ReadCache::streamed`].
+    /// The large blocks that were read most recently; see [`ReadCache::shared_slot`].
     streamed: Mutex<VecDeque<StreamedBlock>>,
 }
 
@@ -103,16 +105,15 @@ impl ReadCache {
         self.verified.get(&Position::from(location)).is_some()
     }
 
-    /// Returns whether the block at `location` has [`Trust::Read`], so that parts of it may be read
-    /// without verification.
-    pub fn was_read(&self, location: &Location) -> bool {
-        self.verified.get(&Position::from(location)) == Some(Trust::Read)
+    /// Returns whether parts of the block at `location` may be read without verification.
+    pub fn allows_partial_reads(&self, location: &Location) -> bool {
+        self.verified.get(&Position::from(location)) == Some(Trust::PartialReads)
     }
 
     /// Records that the block at `location` was verified. Never lowers an existing trust.
     pub fn set_verified(&self, location: &Location, trust: Trust) {
         let key = Position::from(location);
-        if self.verified.get(&key) < Some(trust) {
+        if self.verified.get(&key).is_none_or(|known| known < trust) {
             self.verified.insert(key, trust);
         }
     }
@@ -129,16 +130,17 @@ impl ReadCache {
         self.blocks.get(cid)
     }
 
-    /// Returns the shared slot for a large block on its first read and shortly afterwards.
+    /// Returns the slot of a recently read large block, or a new, empty one. Returns `None` instead
+    /// of a new slot if the block is small enough to cache, or allows partial reads.
     ///
     /// Sequential reads are not aligned to leaves, so two concurrent requests often need the same
     /// leaf. Without the slot, both would read and hash it.
-    pub fn streamed(&self, cid: &Cid, location: &Location) -> Option<Slot> {
+    pub fn shared_slot(&self, cid: &Cid, location: &Location) -> Option<Slot> {
         let mut streamed = self.streamed.lock();
         if let Some(block) = streamed.iter().find(|block| block.cid == *cid) {
             return Some(Arc::clone(&block.slot));
         }
-        if Self::is_cacheable(location.len as usize) || self.was_read(location) {
+        if Self::is_cacheable(location.len as usize) || self.allows_partial_reads(location) {
             return None;
         }
 

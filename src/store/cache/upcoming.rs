@@ -1,7 +1,8 @@
 //! The cached leaves that sequential readers have yet to read.
 //!
-//! Readers share half of the cache for their readahead, and eviction spares what they have put
-//! there. Otherwise many streams would evict each other's leaves, and download them again.
+//! A *leaf* is a block of file data. Readers share half of the cache for the leaves that they
+//! prefetch, and eviction spares those. Otherwise many streams would evict each other's leaves, and
+//! download them again.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -33,8 +34,8 @@ pub(crate) struct UpcomingLeaves {
 }
 
 impl UpcomingLeaves {
-    /// Adds a leaf that the reader will need. A leaf that does not follow the others in the file
-    /// begins a new sequence.
+    /// Adds a leaf that the reader will need. If it starts before the last one in the list, it
+    /// replaces the whole list. If it starts at the same offset, it is ignored.
     pub fn push(&self, range: Range<u64>, leaf: Cid) {
         let mut leaves = self.leaves.lock();
         if leaves.back().is_some_and(|last| range.start < last.range.start) {
@@ -45,7 +46,7 @@ impl UpcomingLeaves {
         }
     }
 
-    /// Forgets the leaves that end before `offset`.
+    /// Forgets the leaves that end at or before `offset`.
     pub fn advance_to(&self, offset: u64) {
         let mut leaves = self.leaves.lock();
         let passed = leaves.partition_point(|leaf| leaf.range.end <= offset);
@@ -53,7 +54,7 @@ impl UpcomingLeaves {
     }
 }
 
-/// The readers of one cache. A reader leaves by dropping its list.
+/// The readers of one cache. A reader unregisters by dropping its list.
 #[derive(Default)]
 pub(crate) struct Readers {
     lists: Mutex<Vec<Weak<UpcomingLeaves>>>,
@@ -80,8 +81,8 @@ impl Readers {
         reader
     }
 
-    /// Returns how many bytes each reader may have ahead of it.
-    pub fn share(&self, cache_bytes: u64) -> u64 {
+    /// Returns how many bytes each reader may prefetch.
+    pub fn readahead_share(&self, cache_bytes: u64) -> u64 {
         cache_bytes / 2 / self.active_readers().len().max(1) as u64
     }
 
@@ -129,7 +130,7 @@ mod tests {
             }
             list
         });
-        assert_eq!(readers.share(8 * MIB), 2 * MIB);
+        assert_eq!(readers.readahead_share(8 * MIB), 2 * MIB);
         assert_eq!(
             readers.leaves_to_spare(8 * MIB),
             [leaf(0, 0), leaf(0, 1), leaf(1, 0), leaf(1, 1)].into()
@@ -137,7 +138,7 @@ mod tests {
 
         drop(first);
         second.advance_to(3 * MIB - 1);
-        assert_eq!(readers.share(8 * MIB), 4 * MIB);
+        assert_eq!(readers.readahead_share(8 * MIB), 4 * MIB);
         assert_eq!(readers.leaves_to_spare(8 * MIB), [leaf(1, 2), leaf(1, 3)].into());
 
         second.push(0..MIB, leaf(1, 0));

@@ -4,8 +4,10 @@
 //! The store has two kinds of segment file. A *pack* holds many small blocks, and a *flat* segment
 //! holds the leaves of one file at their offsets. *Sealing* turns a written file into the latter.
 //!
-//! An emptied pack is removed by the next GC pass, once the new locations are durable. A range of a
-//! flat segment becomes unindexed when the same block is sealed again in another segment.
+//! To *punch* a range is to deallocate it, which leaves a hole in the file. A range of a flat
+//! segment becomes unindexed when the same block is sealed again in another segment.
+//!
+//! An emptied pack is removed by the next GC pass, once the new locations are durable.
 
 use std::collections::{HashMap, HashSet};
 
@@ -28,7 +30,7 @@ const BATCH_BYTES: usize = 4 << 20;
 /// Segments with less garbage than this are not compacted.
 pub(super) const MIN_GARBAGE_BYTES: u64 = 1 << 20;
 
-/// Compacts the segments in `files`, except the `busy` ones.
+/// Compacts the segments in `files`, except the `busy` ones, which may still gain index entries.
 ///
 /// Stops early if the disk is full; the next GC pass continues with the space that this one freed.
 pub(super) fn compact(
@@ -41,21 +43,23 @@ pub(super) fn compact(
 ) -> Result<()> {
     let chosen = choose_segments(store, files, busy, segment_usage)?;
     let locations = blocks_in(store, &chosen)?;
-    // Wait for readers that looked up a location before its index entry changed.
+    // Readers hold the gate lock while they use a location. Taking it exclusively waits for those
+    // that looked up a location before its index entry changed.
     drop(store.gate.write());
 
-    let mut packed = Vec::new();
-    for segment in locations.chunk_by(|(_, a), (_, b)| a.segment == b.segment) {
-        let (_, Location { segment: id, .. }) = segment[0];
+    let mut blocks_to_move = Vec::new();
+    for blocks in locations.chunk_by(|(_, a), (_, b)| a.segment == b.segment) {
+        let (_, Location { segment: id, .. }) = blocks[0];
         match layout::kind(id) {
-            // The segment was handed to the kernel for passthrough after it was chosen.
+            // Since it was chosen, the segment was handed to the kernel, which reads it directly
+            // (FUSE passthrough) and would see the holes.
             SegmentKind::Flat if store.is_passed_through(id) => {}
-            SegmentKind::Flat => report.bytes_freed += punch_gaps(store, id, segment)?,
-            SegmentKind::Pack => packed.extend_from_slice(segment),
+            SegmentKind::Flat => report.bytes_freed += punch_gaps(store, id, blocks)?,
+            SegmentKind::Pack => blocks_to_move.extend_from_slice(blocks),
         }
     }
 
-    match relocate(store, &packed, is_live) {
+    match relocate(store, &blocks_to_move, is_live) {
         Ok(bytes) => {
             report.bytes_moved += bytes;
             report.more |= bytes > 0;
@@ -70,8 +74,12 @@ pub(super) fn compact(
 /// Scans the index for the blocks in the `chosen` segments, and returns them in disk order.
 fn blocks_in(store: &LocalStore, chosen: &HashSet<SegmentId>) -> Result<Vec<(Cid, Location)>> {
     let mut locations: Vec<(Cid, Location)> = Vec::new();
+    if chosen.is_empty() {
+        return Ok(locations);
+    }
+
     let mut last_scanned = None;
-    while !chosen.is_empty() {
+    loop {
         let page = store.index.page(last_scanned.as_ref(), PAGE_ROWS)?;
         let Some((last, _)) = page.last() else { break };
         last_scanned = Some(*last);
@@ -117,6 +125,7 @@ fn choose_segments(
     let mut moved_bytes = 0;
     let mut chosen = HashSet::new();
     for Candidate { id, usage, .. } in candidates {
+        // A flat segment is punched in place, so none of its data moves.
         let bytes = if layout::kind(id) == SegmentKind::Pack { usage.bytes } else { 0 };
         if entries + usage.blocks <= MAX_ENTRIES_PER_PASS && moved_bytes + bytes <= MAX_MOVED_BYTES
         {
@@ -169,7 +178,7 @@ fn relocate(
     let mut moved_bytes = 0;
     let mut batch: Vec<Block> = Vec::new();
     let mut downloaded: Vec<Cid> = Vec::new();
-    let mut bytes = 0;
+    let mut batch_bytes = 0;
     for (index, (cid, location)) in locations.iter().enumerate() {
         if is_live(cid) && store.index.get(cid)? == Some(*location) {
             let gate = store.gate.read();
@@ -177,7 +186,7 @@ fn relocate(
             // damage.
             match store.rehash(cid, *location) {
                 Ok(data) => {
-                    bytes += data.len();
+                    batch_bytes += data.len();
                     batch.push(Block { cid: *cid, data });
                     if store.is_download(cid, location) {
                         downloaded.push(*cid);
@@ -188,12 +197,13 @@ fn relocate(
             drop(gate);
         }
 
-        if bytes >= BATCH_BYTES || index + 1 == locations.len() {
+        let is_last = index + 1 == locations.len();
+        if batch_bytes >= BATCH_BYTES || is_last {
             store_batch(store, &batch, &downloaded)?;
             downloaded.clear();
-            moved_bytes += bytes as u64;
+            moved_bytes += batch_bytes as u64;
             batch.clear();
-            bytes = 0;
+            batch_bytes = 0;
         }
     }
 

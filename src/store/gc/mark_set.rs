@@ -64,7 +64,7 @@ impl MarkSet {
     /// (Kirsch and Mitzenmacher, "Less hashing, same performance").
     fn bit_positions(&self, cid: &Cid) -> impl Iterator<Item = BitPosition> + '_ {
         let digest = cid.hash().digest();
-        let word = |start: usize| {
+        let digest_word = |start: usize| {
             let mut bytes = [0; 8];
             for (to, from) in bytes.iter_mut().zip(digest.iter().skip(start)) {
                 *to = *from;
@@ -72,8 +72,8 @@ impl MarkSet {
             u64::from_le_bytes(bytes)
         };
 
-        let first = word(0);
-        let step = word(8) | 1;
+        let first = digest_word(0);
+        let step = digest_word(8) | 1;
         let bits = self.words.len() as u64 * WORD_BITS;
         (0..HASHES).map(move |i| {
             let position = first.wrapping_add(step.wrapping_mul(i)) % bits;

@@ -1,7 +1,8 @@
 //! Tracks the blocks that were written or looked up recently.
 //!
 //! Garbage collection first marks the blocks that files refer to, and then sweeps the others. A
-//! commit that runs in between may use a block that was not marked, so the sweep also keeps these.
+//! *commit*, which stores a file's new content, may run in between and use a block that was not
+//! marked. The sweep therefore also keeps the blocks that are recorded here.
 
 use super::mark_set::MarkSet;
 use crate::types::Cid;
@@ -18,9 +19,15 @@ pub(crate) struct RecentBlocks {
     generation: usize,
 }
 
+/// Returns an empty filter of [`RECENT_BYTES`].
+fn empty_set() -> MarkSet {
+    // The number of blocks is unknown, so only the byte limit determines the size.
+    MarkSet::new(u64::MAX, RECENT_BYTES)
+}
+
 impl RecentBlocks {
     pub fn new() -> Self {
-        Self { current: MarkSet::new(u64::MAX, RECENT_BYTES), previous: None, generation: 0 }
+        Self { current: empty_set(), previous: None, generation: 0 }
     }
 
     /// Records that a block was written or looked up.
@@ -40,7 +47,7 @@ impl RecentBlocks {
     /// Starts a new generation. The current set is kept if `has_commits` reports a running commit
     /// for its generation.
     pub fn rotate(&mut self, has_commits: impl FnOnce(usize) -> bool) {
-        let finished = std::mem::replace(&mut self.current, Self::new().current);
+        let finished = std::mem::replace(&mut self.current, empty_set());
         self.previous = has_commits(self.generation).then_some(finished);
         self.generation += 1;
     }

@@ -1,11 +1,13 @@
 //! Removes retired staging files once no durable record names them.
 //!
-//! A *retired* staging file has been discarded, but a crash could still restore the metadata record
-//! that refers to it. The thread that persists the metadata uses these methods to remove such files
-//! afterwards. An [`Aside`] describes one retired file.
+//! A *staging file* holds the uncommitted writes to a user's file. It is *retired* when it has been
+//! discarded, but a crash could still restore the metadata record that refers to it. The thread
+//! that persists the metadata takes a batch of retired files beforehand, and removes them once the
+//! metadata is durable. An [`Aside`] describes one retired file.
 
 use std::sync::Arc;
 
+use crate::runtime::if_exists;
 use crate::store::disk::{DiskFile, OpenMode};
 use crate::store::error::StoreError;
 use crate::store::local::LocalStore;
@@ -52,12 +54,9 @@ impl LocalStore {
         } else {
             None
         };
-        match self.disk.remove(&path) {
-            // A GC pass may have removed it already.
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(StoreError::io(&path, error))
-            }
-            _ => Ok(open.map(|open| Unlinked { _open: open })),
-        }
+
+        // A GC pass may have removed it already.
+        if_exists(self.disk.remove(&path)).map_err(|error| StoreError::io(&path, error))?;
+        Ok(open.map(|open| Unlinked { _open: open }))
     }
 }

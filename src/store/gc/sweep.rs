@@ -1,5 +1,8 @@
 //! The sweep phase of garbage collection: drops the blocks that a complete mark found dead.
 //!
+//! The *mark* is the caller's scan of the metadata for live blocks, and a *commit* stores the
+//! blocks of a file and then the metadata row that refers to them.
+//!
 //! The mark cannot see concurrent commits. A writer of blocks that no metadata row refers to yet
 //! must hold a [`CommitGuard`] from before its first block until the row is committed. The sweep
 //! keeps every block written or deduplicated under a guard that the mark may have missed. Longer
@@ -28,7 +31,7 @@ use crate::store::local::LocalStore;
 use crate::store::staging::page_map::PAGE;
 use crate::types::{Cid, SegmentId};
 
-/// Index entries processed per lock acquisition.
+/// The number of entries in a *page* of the index, which is processed under one lock acquisition.
 pub(crate) const PAGE_ROWS: usize = 4096;
 /// Dropped entries that may accumulate before the index is persisted, to bound memory.
 const MAX_UNFREED_ENTRIES: usize = 64 * 1024;
@@ -97,14 +100,14 @@ pub(crate) struct SegmentUsage {
     pub blocks: u64,
     pub bytes: u64,
     /// The part of `bytes` that is dead but retained because the pack is still being written.
-    pub dead: u64,
+    pub dead_bytes: u64,
 }
 
 /// The state of one sweep, which is built up page by page of the index.
 struct Sweep {
     /// The segments that may still gain index entries.
     busy: HashSet<SegmentId>,
-    /// The old segment files that no entry seen so far refers to.
+    /// The segment files from before this pass that no kept entry seen so far refers to.
     unused: HashSet<SegmentId>,
     segment_usage: HashMap<SegmentId, SegmentUsage>,
     /// The locations of the dropped entries whose space has not been freed yet.
@@ -116,8 +119,8 @@ struct Sweep {
 pub struct Collection<'a> {
     store: &'a LocalStore,
     _exclusive: MutexGuard<'a, ()>,
-    /// Segments with a larger id are newer than the mark.
-    newest: SegmentId,
+    /// An id issued when the pass began. Segments with a larger id are newer than the mark.
+    start_id: SegmentId,
 }
 
 impl LocalStore {
@@ -132,7 +135,7 @@ impl LocalStore {
 
     /// Protects a commit from garbage collection. Hold the guard from before the first block until
     /// the metadata row is written, and no longer: it also retains the blocks that other commits
-    /// used since its generation began.
+    /// used in the same generation of the recently used blocks.
     pub fn begin_commit(&self) -> CommitGuard<'_> {
         let recent = self.gate.read();
         let running = &self.commits[recent.generation() % 2];
@@ -149,19 +152,21 @@ impl LocalStore {
             return None;
         }
 
-        let running = |generation: usize| self.commits[generation % 2].load(Ordering::Acquire) > 0;
+        let has_commits =
+            |generation: usize| self.commits[generation % 2].load(Ordering::Acquire) > 0;
+        // The set of recently used blocks has generations, and each pass tries to start a new one.
         // Running commits are counted in two counters, by the parity of their generation. The next
         // generation shares its counter with the previous one, so it can start only once all
         // commits of the previous one have ended.
-        if !running(recent.generation() + 1) {
-            recent.rotate(running);
+        if !has_commits(recent.generation() + 1) {
+            recent.rotate(has_commits);
         }
         drop(recent);
 
         Some(Collection {
             store: self,
             _exclusive: exclusive,
-            newest: layout::new_id(SegmentKind::Flat),
+            start_id: layout::new_id(SegmentKind::Flat),
         })
     }
 
@@ -189,9 +194,9 @@ impl Collection<'_> {
     /// Drops every block that `live` rejects and that no running commit may need, frees its space,
     /// removes empty segment files, and compacts underused ones.
     ///
-    /// `named` returns the files that staged records currently refer to. A retired staging file is
-    /// not indexed, but a crash restores its record until the replacement is durable. `persist`
-    /// makes the index and the records durable.
+    /// `named` returns the files that the metadata's records of uncommitted writes refer to. Such a
+    /// file may have no index entry, but must be kept: until the record that replaces the reference
+    /// is durable, a crash restores the old one. `persist` makes the index and the records durable.
     ///
     /// # Errors
     /// `Index`, `Io`, or an error from `named` or `persist`. Any error ends the pass; only dead
@@ -219,8 +224,9 @@ impl Collection<'_> {
         self.scan_index(&mut sweep, live, persist)?;
 
         if !sweep.unused.is_empty() {
-            // Call this after listing and before persisting. A file is retired only once, and the
-            // record that no longer refers to it must be durable before the file is removed.
+            // `named` must run after the files were listed and before `persist`. A record that has
+            // dropped its reference to a file is then durable before the file is removed, and no
+            // record refers to that file again.
             let named = named()?;
             sweep.unused.retain(|id| !named.contains(id));
         }
@@ -229,7 +235,9 @@ impl Collection<'_> {
         }
 
         let Sweep { busy, unused, segment_usage, mut report, .. } = sweep;
-        if !report.more {
+        // Up to here, `more` is set only if a hold has interrupted the scan.
+        let was_interrupted = report.more;
+        if !was_interrupted {
             report.more = self.close_mostly_dead_packs(&busy, &segment_usage);
             let remaining: HashSet<_> = files.difference(&unused).copied().collect();
             super::compact::compact(store, &remaining, &busy, &segment_usage, live, &mut report)?;
@@ -246,14 +254,16 @@ impl Collection<'_> {
         busy: &HashSet<SegmentId>,
         segment_usage: &HashMap<SegmentId, SegmentUsage>,
     ) -> bool {
-        let mut has_found_one = false;
+        let mut has_closed_any = false;
         for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
-            if usage.dead >= super::compact::MIN_GARBAGE_BYTES && usage.dead > usage.bytes / 2 {
-                self.store.packs.retire(*id);
-                has_found_one = true;
+            if usage.dead_bytes >= super::compact::MIN_GARBAGE_BYTES
+                && usage.dead_bytes > usage.bytes / 2
+            {
+                self.store.packs.stop_appending(*id);
+                has_closed_any = true;
             }
         }
-        has_found_one
+        has_closed_any
     }
 
     /// Drops the dead entries of the whole index, unless a hold interrupts the scan.
@@ -295,13 +305,16 @@ impl Collection<'_> {
         let (kept, candidates): (Vec<_>, Vec<_>) = page
             .into_iter()
             .partition(|(cid, location)| busy.contains(&location.segment) || live(cid));
+        // Dead blocks in a busy segment are kept, but counted, so that their pack can be closed.
         for (_, location) in kept.iter().filter(|(cid, _)| !live(cid)) {
-            segment_usage.entry(location.segment).or_default().dead += u64::from(location.len);
+            segment_usage.entry(location.segment).or_default().dead_bytes +=
+                u64::from(location.len);
         }
 
         let mut kept: Vec<Location> = kept.into_iter().map(|(_, location)| location).collect();
         let already_dead = dead.len();
-        report.more = !self.drop_entries(&candidates, &mut kept, dead)?;
+        let is_page_swept = self.drop_entries(&candidates, &mut kept, dead)?;
+        report.more = !is_page_swept;
         for location in &kept {
             unused.remove(&location.segment);
             let usage = segment_usage.entry(location.segment).or_default();
@@ -320,7 +333,8 @@ impl Collection<'_> {
         let Sweep { unused, dead, report, .. } = sweep;
         // A length of 0 removes the index's record of how much of a pack is indexed.
         let packs = unused.iter().filter(|id| layout::kind(**id) == SegmentKind::Pack);
-        self.store.index.apply(&packs.map(|id| IndexChange::Mark(*id, 0)).collect::<Vec<_>>())?;
+        let changes: Vec<_> = packs.map(|id| IndexChange::Mark(*id, 0)).collect();
+        self.store.index.apply(&changes)?;
         failpoint::reach("store.collect.unmarked");
         persist()?;
         failpoint::reach("store.collect.persisted");
@@ -368,25 +382,28 @@ impl Collection<'_> {
         Ok(true)
     }
 
-    /// Punches dead ranges out of the remaining files, merging adjacent ranges into one call.
+    /// Punches the `dead` ranges out of their files, except the files that are about to be
+    /// `removed`. Empties `dead`, and returns the bytes freed.
     fn punch_dead(&self, dead: &mut Vec<Location>, removed: &HashSet<SegmentId>) -> Result<u64> {
         dead.retain(|location| !removed.contains(&location.segment));
         dead.sort_by_key(|location| (location.segment, location.offset));
         let mut freed = 0;
-        for segment in dead.chunk_by(|a, b| a.segment == b.segment) {
-            freed += self.punch(segment)?;
+        for locations in dead.chunk_by(|a, b| a.segment == b.segment) {
+            freed += self.punch_segment(locations)?;
         }
         dead.clear();
         Ok(freed)
     }
 
-    /// Punches sorted ranges out of their segment, and returns the bytes freed.
-    fn punch(&self, locations: &[Location]) -> Result<u64> {
+    /// Punches sorted ranges out of their segment, merging adjacent ones into one call. Returns the
+    /// bytes freed.
+    fn punch_segment(&self, locations: &[Location]) -> Result<u64> {
         let id = locations[0].segment;
         debug_assert!(
             locations.iter().all(|location| location.segment == id),
             "dead ranges of another segment would be punched out of this one"
         );
+        // The kernel may be reading this file directly (FUSE passthrough), and would see the holes.
         if self.store.is_passed_through(id) {
             return Ok(0);
         }
@@ -430,7 +447,7 @@ impl Collection<'_> {
     fn old_files(&self) -> Result<HashSet<SegmentId>> {
         let mut ids = HashSet::new();
         self.store.for_each_segment(&mut |id| {
-            if id < self.newest {
+            if id < self.start_id {
                 ids.insert(id);
             }
             Ok(())
@@ -439,7 +456,7 @@ impl Collection<'_> {
     }
 }
 
-/// Punches the whole pages of `start..end` out of a file of `len` bytes.
+/// Punches the whole disk pages within `start..end` out of a file of `len` bytes.
 pub(super) fn punch_pages(
     file: &dyn DiskFile,
     start: u64,

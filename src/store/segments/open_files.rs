@@ -17,11 +17,12 @@ const MIN_OPEN_FILES: usize = 8;
 
 struct OpenSegment {
     file: Arc<dyn DiskFile>,
-    /// Last observed file length. A pack may have grown since.
+    /// The last observed file length, or 0 before the first check. The file may have grown since.
     len: AtomicU64,
 }
 
-/// A segment whose staging file may be sealed again as long as that file is open.
+/// A written file that is being *sealed*: turned into the segment `id` and indexed. A failed commit
+/// seals it again, so the segment may gain index entries for as long as the file is open.
 pub(crate) struct SealingFile {
     pub id: SegmentId,
     pub file: Weak<dyn DiskFile>,
@@ -45,25 +46,26 @@ impl OpenSegments {
         Self { disk, layout, open: Cache::new(limit.max(MIN_OPEN_FILES)) }
     }
 
-    /// Returns whether the segment file exists and is long enough, without reading any data.
+    /// Returns whether the segment file exists and extends to the end of `location`. Reads no data.
     pub fn holds(&self, location: &Location) -> Result<bool> {
-        let Some(segment) = self.segment(location.segment)? else { return Ok(false) };
+        let Some(segment) = self.get_or_open(location.segment)? else { return Ok(false) };
         let Some(end) = location.offset.checked_add(u64::from(location.len)) else {
             return Ok(false);
         };
-        if end > segment.len.load(Ordering::Relaxed) {
-            let path = self.layout.file(location.segment);
-            let len = segment.file.stat().map_err(|error| StoreError::io(&path, error))?.len;
-            segment.len.store(len, Ordering::Relaxed);
-            return Ok(end <= len);
+        if end <= segment.len.load(Ordering::Relaxed) {
+            return Ok(true);
         }
-        Ok(true)
+
+        let path = self.layout.file(location.segment);
+        let len = segment.file.stat().map_err(|error| StoreError::io(&path, error))?.len;
+        segment.len.store(len, Ordering::Relaxed);
+        Ok(end <= len)
     }
 
     /// Fills `buf` from byte `offset` of the block at `location`.
     pub fn read(&self, cid: &Cid, location: &Location, offset: u64, buf: &mut [u8]) -> Result<()> {
         let missing = || StoreError::SegmentMissing { cid: *cid, segment: location.segment };
-        let segment = self.segment(location.segment)?.ok_or_else(missing)?;
+        let segment = self.get_or_open(location.segment)?.ok_or_else(missing)?;
         let count = segment
             .file
             .read_at(location.offset + offset, buf)
@@ -83,7 +85,7 @@ impl OpenSegments {
     }
 
     /// Returns a segment from the cache, or opens it. Returns `None` if its file does not exist.
-    fn segment(&self, id: SegmentId) -> Result<Option<Arc<OpenSegment>>> {
+    fn get_or_open(&self, id: SegmentId) -> Result<Option<Arc<OpenSegment>>> {
         if let Some(segment) = self.open.get(&id) {
             return Ok(Some(segment));
         }

@@ -1,5 +1,8 @@
 //! The pack writer: appends small blocks in `CARv1` framing and makes them durable by group commit.
 //!
+//! A *pack* is a file that consists of a header and one *section* per block: a length, the CID and
+//! the data. A *group commit* is one sync on behalf of all callers that are waiting for one.
+//!
 //! An appended block is *pending* until a group commit has synced its pack and indexed it. The
 //! commit also records each pack's *mark*, the length to which recovery truncates it. A *ticket* is
 //! a position in the stream of all appends, up to which a caller can wait for durability.
@@ -31,6 +34,9 @@ use crate::types::{Block, Checksum, Cid, RangeChecksums, SegmentId, cid};
 /// Preallocation step in bytes. Syncing preallocated space is faster (measured: 115 instead of 158
 /// microseconds).
 const PREALLOCATION_BYTES: u64 = 8 << 20;
+/// The preallocated end of a pack whose preallocation has failed. No write exceeds it, so there is
+/// no further attempt.
+const PREALLOCATION_DISABLED: u64 = u64::MAX;
 /// Number of unsynced blocks above which an append syncs first, to bound `pending`.
 const MAX_PENDING_BLOCKS: usize = 64 * 1024;
 /// The size at which the framing buffer is written. It bounds the copy, and larger writes are no
@@ -111,8 +117,8 @@ struct OpenPack {
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     len: u64,
-    /// The end of the preallocated space, or `u64::MAX` once preallocation has failed.
-    reserved: u64,
+    /// The end of the preallocated space, or [`PREALLOCATION_DISABLED`].
+    preallocated_end: u64,
     /// Whether the directory entry is durable.
     is_name_durable: bool,
 }
@@ -123,8 +129,9 @@ struct State {
     open: Option<OpenPack>,
     /// Full packs that the next group commit syncs and closes.
     full: Vec<OpenPack>,
-    /// Bytes appended since the store was opened. `synced` is the durable prefix.
+    /// Bytes appended since the store was opened, which is the latest ticket.
     appended: u64,
+    /// The ticket up to which all appends are durable and indexed.
     synced: u64,
     /// Index changes for the next group commit, in append order.
     unindexed: Vec<IndexChange>,
@@ -135,14 +142,14 @@ struct State {
     /// A group commit is in progress.
     committing: bool,
     /// The full packs that the running group commit is syncing.
-    sealing: Vec<SegmentId>,
+    closing: Vec<SegmentId>,
 }
 
 impl State {
     fn end_commit(&mut self) {
         debug_assert!(self.committing, "a group commit ended twice");
         self.committing = false;
-        self.sealing.clear();
+        self.closing.clear();
     }
 }
 
@@ -168,13 +175,16 @@ pub(crate) struct PackWriter {
     disk: Arc<dyn Disk>,
     layout: Layout,
     index: Arc<dyn BlockIndex>,
+    /// The length at which a pack counts as full.
     pack_bytes: u64,
+    /// Set after a failed sync; see [`Self::poison`]. The store shares this flag.
     poisoned: Arc<AtomicBool>,
     state: Mutex<State>,
     /// Blocks that are appended but not yet indexed.
     pending: Mutex<HashMap<Cid, Location>>,
     /// The checksums of the large ones among them.
     pending_checksums: Mutex<HashMap<Cid, Checksum>>,
+    /// Notified when a group commit ends, whether or not it has succeeded.
     group_done: Condvar,
 }
 
@@ -204,13 +214,14 @@ impl PackWriter {
     pub fn resume(&self, id: SegmentId, file: Arc<dyn DiskFile>, len: u64) {
         if len < self.pack_bytes {
             let path = self.layout.file(id);
-            let pack = OpenPack { id, path, file, len, reserved: len, is_name_durable: true };
+            let pack =
+                OpenPack { id, path, file, len, preallocated_end: len, is_name_durable: true };
             self.state.lock().open = Some(pack);
         }
     }
 
     /// Returns the location of a block that has been appended but not yet indexed.
-    pub fn pending(&self, cid: &Cid) -> Option<Location> {
+    pub fn pending_location(&self, cid: &Cid) -> Option<Location> {
         self.pending.lock().get(cid).copied()
     }
 
@@ -222,12 +233,12 @@ impl PackWriter {
     pub fn active(&self) -> HashSet<SegmentId> {
         let state = self.state.lock();
         let packs = state.open.iter().chain(&state.full).map(|pack| pack.id);
-        packs.chain(state.sealing.iter().copied()).collect()
+        packs.chain(state.closing.iter().copied()).collect()
     }
 
-    /// Stops appending to pack `id` if it is the open one, because it is mostly garbage. It stays
-    /// active until all of it is durable.
-    pub fn retire(&self, id: SegmentId) {
+    /// Stops appending to pack `id` if it is the open one, so that its garbage can be collected. It
+    /// stays active until all of it is durable.
+    pub fn stop_appending(&self, id: SegmentId) {
         let mut state = self.state.lock();
         let Some(pack) = state.open.take_if(|pack| pack.id == id) else { return };
         if state.committing || state.synced < state.appended || !pack.is_name_durable {
@@ -235,7 +246,7 @@ impl PackWriter {
             return;
         }
         drop(state);
-        release_reservation(&pack);
+        release_preallocation(&pack);
     }
 
     /// Appends blocks without consulting the index.
@@ -247,6 +258,7 @@ impl PackWriter {
         let large = blocks.iter().filter(|block| Checksum::is_kept_for(block.data.len()));
         let checksums: Vec<_> =
             large.map(|block| (block.cid, RangeChecksums::of(&block.data))).collect();
+
         let mut state = self.state.lock();
         if state.unindexed.len() > MAX_PENDING_BLOCKS {
             let ticket = state.appended;
@@ -279,11 +291,11 @@ impl PackWriter {
             Some(pack) if pack.len < self.pack_bytes => Ok(pack),
             Some(full) => {
                 state.full.push(full);
-                let pack = self.begin()?;
+                let pack = self.create_pack()?;
                 failpoint::reach("store.pack.rolled_over");
                 Ok(pack)
             }
-            None => self.begin(),
+            None => self.create_pack(),
         }
     }
 
@@ -307,8 +319,10 @@ impl PackWriter {
                 break;
             }
 
-            let existing =
-                new_locations.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
+            let existing = new_locations
+                .get(&block.cid)
+                .copied()
+                .or_else(|| self.pending_location(&block.cid));
             let location = match existing {
                 Some(location) if if_pending == IfPending::Skip => location,
                 _ => {
@@ -326,6 +340,7 @@ impl PackWriter {
 
         let written = self.write(&mut pack, &frames.buffer, frames.uncopied);
         failpoint::reach("store.pack.appended");
+        // The pack goes back into `state` even if the write has failed.
         state.open = Some(pack);
         written?;
         self.pending.lock().extend(new_locations);
@@ -345,17 +360,17 @@ impl PackWriter {
     fn write(&self, pack: &mut OpenPack, buf: &[u8], uncopied: &[u8]) -> Result<()> {
         let uncopied_offset = pack.len + buf.len() as u64;
         let end = uncopied_offset + uncopied.len() as u64;
-        if end > pack.reserved {
-            // Space beyond the pack's limit would stay allocated until its sync, and overfill a
-            // cache.
+        if end > pack.preallocated_end {
+            // Preallocate no further than the pack's limit. Space beyond it would stay allocated
+            // until the pack is synced, and could push a cache over its size limit.
             let remaining = self.pack_bytes.saturating_sub(pack.len);
             let step = PREALLOCATION_BYTES.min(remaining).max(end - pack.len);
             // Preallocation is only an optimization. If the disk is full, the write reports it.
             match pack.file.reserve(pack.len, step) {
-                Ok(()) => pack.reserved = pack.len + step,
+                Ok(()) => pack.preallocated_end = pack.len + step,
                 Err(error) => {
                     tracing::debug!(%error, "cannot preallocate space for the pack");
-                    pack.reserved = u64::MAX;
+                    pack.preallocated_end = PREALLOCATION_DISABLED;
                 }
             }
         }
@@ -371,14 +386,15 @@ impl PackWriter {
     }
 
     /// Creates a pack, and writes its prefix.
-    fn begin(&self) -> Result<OpenPack> {
+    fn create_pack(&self) -> Result<OpenPack> {
         let id = layout::new_id(SegmentKind::Pack);
         let path = self.layout.file(id);
         let file = self
             .disk
             .open(&path, OpenMode::CreateNew)
             .map_err(|error| StoreError::io(&path, error))?;
-        let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, is_name_durable: false };
+        let mut pack =
+            OpenPack { id, path, file, len: 0, preallocated_end: 0, is_name_durable: false };
         if let Err(error) = self.write(&mut pack, &prefix(), &[]) {
             if let Err(error) = self.disk.remove(&pack.path) {
                 tracing::warn!(%error, pack = %pack.id, "cannot remove an incomplete pack");
@@ -389,8 +405,8 @@ impl PackWriter {
         Ok(pack)
     }
 
-    /// Returns the bytes appended since the store was opened, which is the latest ticket.
-    pub fn appended(&self) -> u64 {
+    /// Returns the ticket that covers everything appended so far.
+    pub fn latest_ticket(&self) -> u64 {
         self.state.lock().appended
     }
 
@@ -476,7 +492,7 @@ impl PackWriter {
         self.group_done.notify_all();
         drop(state);
 
-        group.full.iter().for_each(release_reservation);
+        group.full.iter().for_each(release_preallocation);
     }
 
     /// Ends a group commit after the index update has failed or the store was poisoned, and leaves
@@ -498,7 +514,7 @@ impl PackWriter {
 }
 
 /// Frees the preallocated space beyond the end of a pack.
-fn release_reservation(pack: &OpenPack) {
+fn release_preallocation(pack: &OpenPack) {
     if let Err(error) = pack.file.set_len(pack.len) {
         tracing::warn!(%error, pack = %pack.id, "cannot free a pack's preallocated space");
     }
@@ -514,7 +530,9 @@ struct GroupFile {
 /// The files and index changes of one group commit.
 struct Group {
     files: Vec<GroupFile>,
+    /// The packs that are closed once the commit has succeeded.
     full: Vec<OpenPack>,
+    /// The pack that was open when the commit began.
     open: Option<SegmentId>,
     /// The directory entry of some pack is not durable yet.
     needs_directory_sync: bool,
@@ -530,7 +548,7 @@ impl Group {
         debug_assert!(!state.committing, "two group commits run at once");
         state.committing = true;
         let full = std::mem::take(&mut state.full);
-        state.sealing = full.iter().map(|pack| pack.id).collect();
+        state.closing = full.iter().map(|pack| pack.id).collect();
         let unindexed = std::mem::take(&mut state.unindexed);
         let checksums = std::mem::take(&mut state.checksums);
         let packs = || full.iter().chain(&state.open);

@@ -27,8 +27,10 @@ fn boot_id() -> io::Result<Vec<u8>> {
 }
 
 impl LocalStore {
-    /// Calls `accept` with the segment file that consists of exactly `leaves`, in order, and is
-    /// `size` bytes long. The data is not verified, and is not modified after this returns.
+    /// Offers a file's content for passthrough. `leaves` are its data blocks, in order.
+    ///
+    /// Calls `accept` with the segment file that consists of exactly those blocks and is `size`
+    /// bytes long. The data is not verified, and is not modified after this returns.
     ///
     /// Returns `None` if there is no such file, or if the store is a cache, which must remain able
     /// to free space.
@@ -78,8 +80,13 @@ impl LocalStore {
     pub(crate) fn is_passed_through(&self, segment: SegmentId) -> bool {
         let mut tagged_boot_id = [0; 64];
         match getxattr(self.layout.file(segment), PASSTHROUGH_XATTR, &mut tagged_boot_id) {
-            Ok(len) => !boot_id().is_ok_and(|id| id != tagged_boot_id[..len]),
-            Err(error) => !matches!(error, Errno::NODATA | Errno::NOTSUP | Errno::NOENT),
+            Ok(len) => match boot_id() {
+                Ok(current_boot_id) => current_boot_id == tagged_boot_id[..len],
+                Err(_) => true,
+            },
+            // The file has no tag, cannot have one, or does not exist.
+            Err(Errno::NODATA | Errno::NOTSUP | Errno::NOENT) => false,
+            Err(_) => true,
         }
     }
 }

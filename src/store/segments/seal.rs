@@ -3,8 +3,13 @@
 //! A *staging file* receives the writes to a user's file, and a *flat segment* is an immutable file
 //! of blocks. Segments are spread over subdirectories called *shards*.
 //!
-//! A staging file already holds its leaves at their offsets. Once they are hashed, it only has to
-//! be synced, renamed into the segment directory and entered in the index.
+//! A staging file already holds its *leaves*, the blocks of file data, at their offsets. Once they
+//! are hashed, it only has to be synced, renamed into the segment directory and entered in the
+//! index. A small [`Staging`] may be in memory and have no file. Its leaves are appended to a
+//! *pack*, the kind of segment that collects small blocks.
+//!
+//! After a failed sync, the store and the affected stagings are *poisoned*: their later syncs
+//! fail too, because the kernel may have discarded the data.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -65,30 +70,32 @@ impl LocalStore {
     /// # Errors
     /// `Poisoned`, `NoSpace`, `Index`, `Io`. The stagings are then unchanged, although in-memory
     /// ones may have been appended to the pack.
-    pub fn seal(&self, sealed: &mut [Item<'_>]) -> Result<()> {
-        self.seal_with_checksums(sealed, &HashMap::new())
+    pub fn seal(&self, items: &mut [Item<'_>]) -> Result<()> {
+        self.seal_with_checksums(items, &HashMap::new())
     }
 
     /// Like [`LocalStore::seal`], with the checksums that were taken when the leaves were hashed.
     pub(crate) fn seal_with_checksums(
         &self,
-        sealed: &mut [Item<'_>],
+        items: &mut [Item<'_>],
         checksums: &Checksums,
     ) -> Result<()> {
         self.check_poison()?;
-        for (staging, leaves) in sealed.iter() {
+        for (staging, leaves) in items.iter() {
             check_leaves(staging, leaves)?;
         }
 
+        // Register the files, so that garbage collection does not remove one that has been renamed
+        // but is not indexed yet.
         let mut sealing = self.sealing.lock();
         sealing.retain(SealingFile::is_open);
-        for (staging, _) in sealed.iter() {
+        for (staging, _) in items.iter() {
             if let Body::File { file, .. } = &staging.body {
                 sealing.push(SealingFile { id: staging.id, file: Arc::downgrade(file) });
             }
         }
         drop(sealing);
-        self.seal_all(sealed, checksums)
+        self.seal_all(items, checksums)
     }
 
     /// Returns the segments that may still gain index entries: active packs and the files of live
@@ -101,17 +108,19 @@ impl LocalStore {
         busy
     }
 
-    fn seal_all(&self, sealed: &mut [Item<'_>], checksums: &Checksums) -> Result<()> {
+    /// Appends the in-memory stagings to the pack, and turns the others into flat segments.
+    fn seal_all(&self, items: &mut [Item<'_>], checksums: &Checksums) -> Result<()> {
         let mut ticket = None;
-        // A file with no new blocks produces no segment.
         let mut flat_files = Vec::new();
-        for (staging, leaves) in sealed.iter_mut().filter(|(_, leaves)| !leaves.is_empty()) {
+        for (staging, leaves) in items.iter_mut().filter(|(_, leaves)| !leaves.is_empty()) {
             if staging.is_in_memory() {
                 let blocks = memory_blocks(staging, leaves)?;
                 let blocks: Vec<&Block> = blocks.iter().collect();
                 let recent = self.gate.read();
-                ticket = ticket.max(Some(self.put(&recent, &blocks, IfPending::Skip)?));
+                let appended = self.put(&recent, &blocks, IfPending::Skip)?;
+                ticket = ticket.max(Some(appended));
             } else if !self.are_all_stored(leaves)? {
+                // A file whose leaves are all stored and verified produces no segment.
                 flat_files.push(FlatFile { staging, leaves });
             }
         }
@@ -224,6 +233,7 @@ impl LocalStore {
         let mut has_records = false;
         for (index, item) in items.iter_mut().enumerate() {
             let staging = &mut *item.staging;
+            // An earlier call has renamed this file already.
             if staging.sealed {
                 continue;
             }
@@ -260,7 +270,8 @@ impl LocalStore {
         Ok(())
     }
 
-    /// Persists the entries in a shard, and the shard's own entry unless the last seal did.
+    /// Syncs a shard directory. Also syncs its parent, unless the shard's own entry is known to be
+    /// durable from the previous call.
     fn sync_shard(&self, shard: PathBuf) -> Result<()> {
         self.sync_folder(&shard)?;
 
@@ -311,6 +322,7 @@ fn location_of(staging: &Staging, leaf: &SealedLeaf) -> Location {
     Location { segment: staging.id, offset: leaf.offset, len: leaf.len }
 }
 
+/// Checks that each leaf lies within the staging and is no larger than a block may be.
 fn check_leaves(staging: &Staging, leaves: &[SealedLeaf]) -> Result<()> {
     let is_in_range = |leaf: &SealedLeaf| {
         leaf.offset.checked_add(leaf.len.into()).is_some_and(|end| end <= staging.len())
