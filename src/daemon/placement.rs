@@ -78,9 +78,9 @@ pub(super) fn placement(message: &Message) -> Placement {
     if READ_WRITER_STATE.contains(&name) { Placement::LeaderIfAny } else { Placement::Here }
 }
 
-/// Returns whether the leader accepts a request from another node. Beside those that must run on
-/// the leader, a node may ask about files, and for the backends, of which etcd's list can be
-/// behind.
+/// Returns whether the leader accepts a request from another node. Besides the requests that run on
+/// the leader, it accepts those that describe files. It also accepts `backend_list`, because the
+/// list of backends in etcd can be out of date.
 pub(super) fn may_be_forwarded(message: &Message) -> bool {
     matches!(placement(message), Placement::Leader | Placement::LeaderIfAny)
         || describes_file(message)

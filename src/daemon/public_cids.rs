@@ -33,6 +33,7 @@ const ORIGIN_CACHE_ENTRIES: usize = 32_768;
 const HINT_CACHE_ENTRIES: usize = 65_536;
 /// Timeout for one search, and separately for the wait before it starts.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(30);
+/// Number of directory entries that a search reads at a time.
 const PAGE_ENTRIES: usize = 1024;
 /// A value of [`Origin::verified_at`] that equals no real commit count.
 const NEVER_VERIFIED: u64 = u64::MAX;
@@ -49,7 +50,7 @@ struct Origin {
 enum Wanted {
     /// A file with this content.
     File(Cid),
-    /// A file that was imported with the CID, but whose content has another.
+    /// A file that had this CID when it was imported, but whose stored content has another CID.
     Imported,
     /// A directory, with the name of one of its entries if the node lists any.
     Directory(Option<Name>),
@@ -67,8 +68,9 @@ pub(super) struct PublicCids {
     /// The tree as seen by an unprivileged user.
     tree: Arc<dyn Tree>,
     blocks: Arc<dyn Source>,
+    /// The last known origin of each CID that was admitted or linked to.
     origins: Cache<Cid, Arc<Origin>>,
-    /// Paths by a hash of their content's CID.
+    /// The file paths that searches have passed, by the [`hint_key`] of their content.
     hints: Cache<u64, Vec<u8>>,
     /// One search runs at a time, so anonymous requests can occupy one core at most.
     searches: Arc<Semaphore>,
@@ -116,6 +118,7 @@ fn file_content(volume: &Volume, id: Cid) -> Result<Option<Cid>, BackendError> {
     Ok(None)
 }
 
+/// Hashes only the digest, so that both versions of a CID have the same key.
 fn hint_key(id: &Cid) -> u64 {
     xxh3_64(id.hash().digest())
 }
@@ -133,7 +136,7 @@ impl PublicCids {
     }
 
     /// Runs `work` on a thread that may block.
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &Volume) -> Result<T, BackendError> + Send + 'static,
     ) -> Result<T, BackendError> {
@@ -183,7 +186,7 @@ impl PublicCids {
 
     /// Returns the kind of entry that could have this CID, or `None` if no path can.
     async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
-        if let Some(content) = self.blocking(move |_, volume| file_content(volume, id)).await? {
+        if let Some(content) = self.run_blocking(move |_, volume| file_content(volume, id)).await? {
             return Ok(Some(Wanted::File(content)));
         }
         if id.codec() == cid::RAW {
@@ -279,15 +282,17 @@ impl PublicCids {
             return Ok(content == *root);
         }
 
-        let origin = volume.namespace.tree.origin(ino, &file).map_err(metadata_error)?;
-        let imported = origin.and_then(|origin| origin.wide_cid());
+        // The tree's "origin" is the record of an import, not an `Origin`. `narrow` converts the
+        // imported CID to the form that Cairn uses.
+        let import = volume.namespace.tree.origin(ino, &file).map_err(metadata_error)?;
+        let imported = import.and_then(|import| import.wide_cid());
         Ok(imported.is_some_and(|imported| cid::is_equivalent(&imported.narrow(), &id)))
     }
 
     /// Finds a public path with this CID: in the caches, or else by a search.
     async fn origin_of(self: &Arc<Self>, id: Cid) -> Result<Option<Arc<Origin>>, BackendError> {
         if let Some(origin) =
-            self.blocking(move |this, volume| this.find_cached(volume, id)).await?
+            self.run_blocking(move |this, volume| this.find_cached(volume, id)).await?
         {
             return Ok(Some(origin));
         }
@@ -297,7 +302,7 @@ impl PublicCids {
         let Ok(Ok(permit)) = tokio::time::timeout(SEARCH_DEADLINE, permit).await else {
             return Err(search_timeout());
         };
-        self.blocking(move |this, volume| {
+        self.run_blocking(move |this, volume| {
             let _permit = permit;
             this.search(volume, id, &wanted)
         })
@@ -316,18 +321,18 @@ impl CidPolicy for PublicCids {
         }
         let origin = self.origin_of(root).await?.ok_or_else(|| refusal(&root))?;
         self.origins.insert(root, Arc::clone(&origin));
-        Ok(Arc::new(Admitted { policy: self, origin }))
+        Ok(Arc::new(PublicDag { policy: self, origin }))
     }
 }
 
 /// The blocks of a public DAG. Remembers their links, for clients that fetch block by block.
-struct Admitted {
+struct PublicDag {
     policy: Arc<PublicCids>,
     origin: Arc<Origin>,
 }
 
 #[async_trait]
-impl Source for Admitted {
+impl Source for PublicDag {
     async fn whole(&self, id: &Cid) -> Result<Bytes, BackendError> {
         let data = self.policy.blocks.whole(id).await?;
         for child in ipld::children(id, &data).unwrap_or_default() {

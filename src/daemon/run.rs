@@ -4,6 +4,9 @@
 //! before anything is mounted. A start that fails later closes the volume again, which spares its
 //! next owner a wait. At the end, the daemon refuses new commands, waits for the running ones,
 //! drains the replication queue for a short time, and closes the volume.
+//!
+//! A mount either writes to its volume or *follows* the machine that does. In a cluster, elections
+//! decide which, and each change of role replaces the open [`Volume`].
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -72,6 +75,7 @@ pub(crate) enum Sharing {
     /// Another machine writes, and this mount follows it. The value overrides the interval at which
     /// the backends are read.
     Follow(Option<Duration>),
+    /// The mount is a node of a cluster, which elects the writer.
     Cluster(Box<ClusterOptions>),
 }
 
@@ -87,6 +91,7 @@ enum Host {
 struct Daemon {
     state: Arc<DaemonState>,
     cluster: Option<ClusterService>,
+    /// The thread of the HTTP server, if one runs.
     http: Option<JoinHandle<()>>,
     stop_signal: StopSignal,
     /// The mount point or URL, used as the subject of mount and unmount events.
@@ -120,7 +125,7 @@ impl Daemon {
             Err(failure) => {
                 let daemon =
                     Self { state, cluster: None, http: None, stop_signal, address: String::new() };
-                return Err(daemon.abandon(failure));
+                return Err(daemon.abort_start(failure));
             }
         };
 
@@ -159,7 +164,7 @@ impl Daemon {
 
     /// Stops the elections, since each may replace the open volume, and returns the volume that is
     /// open now. Marks it as closing.
-    fn last_session(&self) -> Result<Arc<Volume>> {
+    fn begin_closing(&self) -> Result<Arc<Volume>> {
         if let Some(cluster) = &self.cluster {
             cluster.stop_elections();
         }
@@ -170,8 +175,8 @@ impl Daemon {
 
     /// Closes the volume after a failed start, so that its next owner need not wait. Returns
     /// `failure`.
-    fn abandon(self, failure: Error) -> Error {
-        let volume = self.last_session();
+    fn abort_start(self, failure: Error) -> Error {
+        let volume = self.begin_closing();
         drop(self.state.volume.lock().take());
         if let Err(error) = volume.and_then(|volume| Ok(wait_for_sole_owner(volume).close()?)) {
             tracing::error!(%error, "cannot close the volume after the failed start");
@@ -183,9 +188,9 @@ impl Daemon {
     }
 
     /// Drains the replication queue for a short time, then closes the volume.
-    fn end(self) -> Result<()> {
+    fn shut_down(self) -> Result<()> {
         failpoint::reach("daemon.end.unmounted");
-        let volume = self.last_session()?;
+        let volume = self.begin_closing()?;
         let Self { state, cluster, http, address, .. } = self;
         volume.registry.activity().end();
 
@@ -205,6 +210,8 @@ impl Daemon {
         }
 
         if drained.is_ok() {
+            // Record the present state as the newest restore point that a backend could restore
+            // alone, for each backend that has all of it.
             volume.advance_whole_points();
         }
 
@@ -268,9 +275,11 @@ fn mount(
     let volume = daemon.state.volume()?;
     let is_shared = volume.follower.is_some() || matches!(sharing, Sharing::Cluster(_));
     let forwards = matches!(sharing, Sharing::Cluster(cluster) if cluster.forwards);
-    // The tree of a shared mount changes without the kernel's knowledge. A mount that forwards is
-    // the exception here, because it keeps the kernel's caches valid itself.
-    let active = ActiveVfs::new(Arc::clone(&volume.vfs), is_shared && !forwards);
+    // The tree of a shared mount changes without the kernel's knowledge. A mount that forwards its
+    // calls to the leader is the exception, because it keeps the kernel's caches valid itself.
+    let changes_behind_kernel = is_shared && !forwards;
+    let active = ActiveVfs::new(Arc::clone(&volume.vfs), changes_behind_kernel);
+
     let mut options = mount_options(request, mode, &volume);
     match sharing {
         Sharing::Follow(_) if !is_shared => {
@@ -281,6 +290,7 @@ fn mount(
             return Err(usage(problem).with_hint("follow with a new folder (--volume)"));
         }
         Sharing::Cluster(cluster) => {
+            // A leecher is a node that only reads.
             options.read_only = cluster.role == ClusterRole::Leecher;
             let sessions = Sessions::new(&daemon.state, mode, &active);
             daemon.cluster = Some(ClusterService::join(cluster, &daemon.state, sessions, &active)?);
@@ -293,11 +303,13 @@ fn mount(
     }
 
     let is_writer = !options.read_only && matches!(sharing, Sharing::None);
+    // Record in the metadata that `cairn adopt` has made this volume from an existing folder.
     if is_writer && AdoptedFolder::of_volume(&volume.dir).is_some() {
         volume.namespace.facts.note_adoption().map_err(failed)?;
     }
 
     let mut restrictions = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
+    // If anyone can join the cluster and create files, those files must grant no privileges.
     if daemon.cluster.as_ref().is_some_and(ClusterService::admits_strangers) {
         restrictions.extend(["nosuid", "nodev"]);
     }
@@ -305,9 +317,11 @@ fn mount(
     let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
 
     if !options.read_only && volume.namespace.facts.is_adopted().map_err(failed)? {
-        let is_its_folder = close_mountpoint(&volume, &request.mountpoint, &daemon.stop_signal);
-        if is_writer && is_its_folder {
-            // The folder no longer holds what an earlier `cairn leave` put there.
+        let is_adopted_folder =
+            protect_covered_directory(&volume, &request.mountpoint, &daemon.stop_signal);
+        if is_writer && is_adopted_folder {
+            // Delete the record of an earlier `cairn leave`. The folder no longer holds the files
+            // that it put there.
             volume.namespace.facts.note_departure(None).map_err(failed)?;
         }
     }
@@ -349,7 +363,7 @@ fn remember_cluster(dir: &Path, cluster: &ClusterOptions, kernel_options: &[Stri
 ///
 /// A failure, as on a filesystem without modes, is only logged. Returns whether `mountpoint` is the
 /// volume's adopted folder.
-fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) -> bool {
+fn protect_covered_directory(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) -> bool {
     let watched = AdoptedFolder::close_for_mount(&volume.dir, mountpoint).and_then(|covered| {
         let Some(covered) = covered else { return Ok(()) };
         HiddenFiles::watch(volume.dir.clone(), covered, stop_signal.triggered.clone())
@@ -396,16 +410,18 @@ fn serve_mount(
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
     let mut start = start.clone();
     if matches!(sharing, Sharing::Cluster(_)) {
+        // A node opens the volume without becoming its writer. Only an election makes it one.
         start.intent = Intent::Inspect;
         start.node = Some(NodeOptions::default());
     } else if host == Host::Program && mode.read_only {
+        // If the volume belongs to a cluster, make the disks of its nodes readable as backends.
         reach_stores(&request.volume);
     }
 
     let mut daemon = Daemon::open(&request.volume, &mode, &start, request.http)?;
     let session = match mount(&mut daemon, request, &mode, sharing) {
         Ok(session) => session,
-        Err(failure) => return Err(daemon.abandon(failure)),
+        Err(failure) => return Err(daemon.abort_start(failure)),
     };
     let volume = daemon.state.volume()?;
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.address, "mounted");
@@ -417,15 +433,15 @@ fn serve_mount(
     if let Err(failure) = started {
         daemon.stop_signal.begin();
         let detached = detach(&request.mountpoint).map_err(failed);
-        if let Err(error) = detached.and_then(|()| wait_for_end(session, &daemon.stop_signal)) {
+        if let Err(error) = detached.and_then(|()| wait_for_unmount(session, &daemon.stop_signal)) {
             tracing::error!(%error, "cannot unmount after the failed start");
         }
-        return Err(daemon.abandon(failure));
+        return Err(daemon.abort_start(failure));
     }
 
     report_ready(&daemon, request, manager, host);
 
-    let is_unmounted = wait_for_end(session, &daemon.stop_signal)?;
+    let is_unmounted = wait_for_unmount(session, &daemon.stop_signal)?;
     manager.stopping();
     if is_unmounted {
         tracing::info!("unmounted; committing the remaining changes");
@@ -436,7 +452,7 @@ fn serve_mount(
         );
     }
 
-    daemon.end()
+    daemon.shut_down()
 }
 
 /// Tells the parent process and the service manager that the mount is ready, and starts the desktop
@@ -471,17 +487,17 @@ pub fn run_serve(
     let stop_signal = daemon.stop_signal.clone();
     on_signals(&*daemon.state.volume()?, move || stop_signal.begin());
     if let Err(failure) = daemon.start(&Sharing::None) {
-        return Err(daemon.abandon(failure).into());
+        return Err(daemon.abort_start(failure).into());
     }
 
     ready(&daemon.address);
     daemon.stop_signal.wait();
-    Ok(daemon.end()?)
+    Ok(daemon.shut_down()?)
 }
 
 /// Waits for the FUSE session to end. Returns `false` if open files keep it busy for too long after
 /// the stop signal.
-fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool> {
+fn wait_for_unmount(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool> {
     let session_ended = Shutdown::default();
     let ended = session_ended.clone();
     let stop = stop_signal.triggered.clone();
@@ -496,9 +512,12 @@ fn wait_for_end(session: fuse::Session, stop_signal: &StopSignal) -> Result<bool
     Ok(session_ended.wait(stop_signal.time_left()))
 }
 
-/// Waits for running commands to release the volume. After a timeout it stops the replicator, which
-/// aborts commands that wait for backends, such as `sync`.
+/// Waits until the running commands have dropped their references to the volume.
+///
+/// After a timeout it stops the replicator, which aborts commands that wait for backends, such as
+/// `sync`.
 fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
+    // This signal is never triggered, so waiting for it is a sleep.
     let pause = Shutdown::default();
     let start = Instant::now();
     loop {

@@ -16,9 +16,10 @@ use crate::volume::Volume;
 
 /// The interval between updates of the line that `systemctl status` shows.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of reports within the watchdog's time limit.
-const WATCHDOG_REPORTS: u32 = 4;
+/// The number of keep-alive notifications that are sent per watchdog timeout.
+const PINGS_PER_TIMEOUT: u32 = 4;
 
+/// Returns the volume's state and its one-line summary.
 fn describe(volume: &Volume) -> String {
     match decode::<VolumeStatus>(status_json(volume)) {
         Ok(status) => format!("{}: {}", status.state.as_str(), status.summary),
@@ -77,21 +78,22 @@ impl ServiceManager {
         }
     }
 
-    /// Reports that the daemon is alive for as long as its mount responds. That needs no backend,
-    /// so a slow one cannot get the daemon killed.
+    /// Reports that the daemon is alive for as long as its mount responds. The check uses no
+    /// backend, so a slow backend cannot get the daemon killed.
     fn start_watchdog(self, state: &Arc<DaemonState>) {
         let Some(limit) = sd_notify::watchdog_enabled() else { return };
         let state = Arc::clone(state);
         let feed = move || {
             loop {
-                // The unit has a time limit of its own for stopping.
+                // Skip the check during a shutdown, for which systemd has a separate timeout.
                 let is_stopping = state.stop_signal.triggered.is_triggered();
                 let health = if is_stopping { Ok(()) } else { state.check_mount() };
                 match health {
                     Ok(()) => self.notify(&[NotifyState::Watchdog]),
                     Err(error) => tracing::error!("{}", error.problem()),
                 }
-                if Shutdown::default().wait(limit / WATCHDOG_REPORTS) {
+                // This signal is never triggered, so the thread runs until the process exits.
+                if Shutdown::default().wait(limit / PINGS_PER_TIMEOUT) {
                     return;
                 }
             }
@@ -102,6 +104,7 @@ impl ServiceManager {
         }
     }
 
+    /// Reports that the daemon has begun to shut down.
     pub fn stopping(self) {
         self.notify(&[NotifyState::Stopping, NotifyState::Status("Saving the remaining changes")]);
     }

@@ -29,25 +29,26 @@ use crate::volume::{Volume, VolumeMode};
 
 /// Starts the workers, which end on the volume's shutdown signal.
 pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -> Result<()> {
-    let no_thread = |error| failed(format!("cannot start a background thread: {error}"));
+    let spawn_error = |error| failed(format!("cannot start a background thread: {error}"));
+    // In a cluster, watch the other nodes' stores, and track which have every acknowledged write.
     if volume.registry.peers().is_some() {
         Keeper::start(&volume.replicator, &volume.checkpointer, volume.shutdown.clone())
-            .map_err(no_thread)?;
+            .map_err(spawn_error)?;
     }
 
-    Monitor::start(volume).map_err(no_thread)?;
-    super::log_file::start_rotation(volume).map_err(no_thread)?;
-    Hooks::start(volume).map_err(no_thread)?;
+    Monitor::start(volume).map_err(spawn_error)?;
+    super::log_file::start_rotation(volume).map_err(spawn_error)?;
+    Hooks::start(volume).map_err(spawn_error)?;
 
     // Read-only mounts need eviction too, because reads fill the cache.
-    eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
+    eviction::EvictionWorker::new(volume).start().map_err(spawn_error)?;
     let is_writer = !volume.vfs.is_read_only() && !volume.vfs.is_frozen();
     if is_writer {
-        Collector::new(volume, volume.shutdown.clone()).start().map_err(no_thread)?;
-        MigrationWorker::new(volume).start().map_err(no_thread)?;
-        backend_gc::start(volume).map_err(no_thread)?;
-        pack_maintenance::start(volume).map_err(no_thread)?;
-        encryption::start(volume).map_err(no_thread)?;
+        Collector::new(volume, volume.shutdown.clone()).start().map_err(spawn_error)?;
+        MigrationWorker::new(volume).start().map_err(spawn_error)?;
+        backend_gc::start(volume).map_err(spawn_error)?;
+        pack_maintenance::start(volume).map_err(spawn_error)?;
+        encryption::start(volume).map_err(spawn_error)?;
 
         let editor = NameEditor::new(mountpoint.clone());
         let weak = Arc::downgrade(volume);
@@ -55,17 +56,17 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
             let volume = weak.upgrade().ok_or_else(|| failed("the volume is closed"))?;
             editor.remove_found(&volume, file)
         };
-        RecoveryWorker::start(volume, remove).map_err(no_thread)?;
-        RecoveryCheck::start(volume).map_err(no_thread)?;
+        RecoveryWorker::start(volume, remove).map_err(spawn_error)?;
+        RecoveryCheck::start(volume).map_err(spawn_error)?;
         RestorePointKeeper::new(volume)
             .start(&volume.vfs, mountpoint.clone())
-            .map_err(no_thread)?;
+            .map_err(spawn_error)?;
     }
 
     // A machine looks after its own backup targets, whichever machine writes.
     if is_writer || volume.follower.is_some() || volume.registry.peers().is_some() {
-        LockedTargets::start_renewing(volume).map_err(no_thread)?;
-        Scheduler::start(volume, mountpoint, is_writer).map_err(no_thread)?;
+        LockedTargets::start_renewing(volume).map_err(spawn_error)?;
+        Scheduler::start(volume, mountpoint, is_writer).map_err(spawn_error)?;
     }
     Ok(())
 }
@@ -73,8 +74,9 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
 /// The sessions of a cluster's node, which share one open tree and one mount.
 pub(crate) struct Sessions {
     state: Arc<DaemonState>,
+    /// The options with which each session opens the volume.
     mode: VolumeMode,
-    /// `None` once the mount has ended.
+    /// The mount's replaceable filesystem. `None` once the mount has ended.
     active: Mutex<Option<Arc<ActiveVfs>>>,
 }
 
@@ -89,8 +91,8 @@ impl Sessions {
         self.active.lock().take();
     }
 
-    /// Replaces `old` with a new session. It writes if `options` has an epoch. After a failure,
-    /// `old` is quiesced and still serves reads.
+    /// Replaces `old` with a new session, which is the writer if `options` has a leader's epoch.
+    /// If the new session cannot start, `old` makes no more changes, but still serves reads.
     pub fn switch(
         &self,
         old: &Volume,
@@ -98,6 +100,7 @@ impl Sessions {
         peers: Arc<dyn Peers>,
     ) -> Result<Arc<Volume>> {
         let active = self.active.lock().clone().ok_or_else(|| failed("the mount has ended"))?;
+        // These are the backends that a change of leader does not wait for.
         let deferred = old.dispensable_backends(options.force);
         old.quiesce();
 

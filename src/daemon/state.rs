@@ -20,7 +20,7 @@ use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
 /// The time that the mount may take to answer a request that needs no backend.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
+const MOUNT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Refers to a daemon's current volume without keeping it open.
 #[derive(Clone)]
@@ -43,6 +43,7 @@ pub(crate) struct DaemonState {
     pub node: OnceLock<Arc<Node>>,
     /// `None` if the volume is not mounted.
     pub mountpoint: Option<PathBuf>,
+    /// Checks that the mount responds; see [`Self::check_mount`].
     mount_probe: MountProbe,
     /// Triggered by an unmount.
     pub stop_signal: StopSignal,
@@ -54,7 +55,7 @@ pub(crate) struct DaemonState {
     pub auth: Arc<Auth>,
     /// URL of the dashboard, while it is being served.
     pub url: Mutex<Option<String>>,
-    /// URL of the dashboard that `cairn open` has started, because none was being served.
+    /// URL of the dashboard that `cairn open` starts if the daemon serves none.
     pub url_on_demand: Mutex<Option<String>>,
     /// Changes directory entries that the kernel may have cached.
     pub name_editor: Arc<NameEditor>,
@@ -104,16 +105,19 @@ impl DaemonState {
     /// Fails if the mount does not serve requests.
     pub fn check_mount(&self) -> Result<()> {
         let Some(mountpoint) = &self.mountpoint else { return Ok(()) };
-        // Such a mount waits for the leader, which is no fault of this daemon.
+        // A mount that forwards its calls may be waiting for the leader, which is no fault of this
+        // daemon, so it is not probed.
         let forwards = self.node.get().is_some_and(|node| node.forwards_writes());
-        if forwards || self.mount_probe.responds(mountpoint, HUNG_AFTER).map_err(failed)? {
+        if forwards
+            || self.mount_probe.responds(mountpoint, MOUNT_RESPONSE_TIMEOUT).map_err(failed)?
+        {
             return Ok(());
         }
 
         let problem = format!(
             "the mount at {} has not responded for {} s",
             printable(&mountpoint.to_string_lossy()),
-            HUNG_AFTER.as_secs()
+            MOUNT_RESPONSE_TIMEOUT.as_secs()
         );
         Err(failed(problem).with_hint(format!(
             "check the volume's disk with `dmesg`; if that works, end the daemon with `kill -9 {}`, \

@@ -16,6 +16,7 @@ pub(super) const BUSY_MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct StopSignal {
     /// When the shutdown began.
     since: Arc<Mutex<Option<Instant>>>,
+    /// The flag that threads wait on or poll to learn of the shutdown.
     pub(super) triggered: Shutdown,
 }
 

@@ -17,24 +17,26 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const FORWARDING_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of a cluster's node while no leader tells it of changes.
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(500);
-/// The default interval outside a cluster, and what it grows to while the follower is idle.
+/// The default interval outside a cluster.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
-const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The limit to which the interval grows while the follower is idle.
+const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// An idle follower's interval is the time for which it has been idle, divided by this number.
 const IDLE_DIVISOR: u32 = 4;
 /// The interval at which an idle follower checks whether it is being used.
-const USE_CHECK: Duration = Duration::from_millis(500);
+const USE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Slows the polling of a follower while nothing changes and nobody reads.
-struct Idleness {
+struct IdleBackoff {
     /// When the follower last changed, failed or was used.
     since: Instant,
     /// The number of the last checkpoint or journal record in the tree, after the last update.
     sequence: Option<u64>,
 }
 
-impl Idleness {
-    /// Records an update. One that failed ends the idleness too, so that the status soon tells why.
+impl IdleBackoff {
+    /// Records an update, and resets the backoff if the tree has changed. A failed or incomplete
+    /// update resets it too, so that the status soon shows the cause.
     fn note_update(&mut self, sequence: Option<u64>, is_current: bool) {
         if sequence != self.sequence || !is_current {
             self.since = Instant::now();
@@ -42,7 +44,8 @@ impl Idleness {
         self.sequence = sequence;
     }
 
-    /// Waits until the update after the one of `started` is due. Returns true if the daemon stops.
+    /// Waits until the next update is due, counting from `started`, when the last one began.
+    /// Returns `true` if the daemon stops.
     fn wait(&mut self, state: &DaemonState, started: Instant, shortest: Duration) -> bool {
         loop {
             if state.volume().is_ok_and(|volume| volume.vfs.take_follower_use()) {
@@ -50,10 +53,10 @@ impl Idleness {
             }
 
             let idle_time = started.saturating_duration_since(self.since);
-            let interval = (idle_time / IDLE_DIVISOR).clamp(shortest, IDLE_INTERVAL);
+            let interval = (idle_time / IDLE_DIVISOR).clamp(shortest, MAX_IDLE_INTERVAL);
             let remaining = interval.saturating_sub(started.elapsed());
-            let has_stopped = state.stop_signal.triggered.wait(remaining.min(USE_CHECK));
-            if has_stopped || remaining <= USE_CHECK {
+            let has_stopped = state.stop_signal.triggered.wait(remaining.min(USE_CHECK_INTERVAL));
+            if has_stopped || remaining <= USE_CHECK_INTERVAL {
                 return has_stopped;
             }
         }
@@ -73,14 +76,15 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
     Worker::new("cairn-follow").run(move || {
         let mut last_position = None;
         let mut is_failing = false;
-        let mut idleness = Idleness { since: Instant::now(), sequence: None };
+        let mut backoff = IdleBackoff { since: Instant::now(), sequence: None };
         let stop = &state.stop_signal.triggered;
         while let Ok(volume) = state.volume() {
             let started = Instant::now();
             let follower = volume.follower.as_ref().map(Arc::downgrade);
+            // `Ok(true)` means that the tree now has every change that the backends had.
             let updated = volume.catch_up();
             let sequence = volume.follower.as_ref().map(|follower| follower.progress().sequence());
-            idleness.note_update(sequence, matches!(updated, Ok(true)));
+            backoff.note_update(sequence, matches!(updated, Ok(true)));
             drop(volume);
 
             match &updated {
@@ -95,7 +99,7 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
             let pause = match (state.node(), follower, updated) {
                 // This node does not follow now, or its update was incomplete: check again soon.
                 (_, None, _) | (Some(_), _, Ok(false)) => Pause::Fixed(MIN_INTERVAL * 2),
-                // The tree is current. The guard blocks until the leader announces a change.
+                // The tree is current. `await_change` blocks until the leader announces a change.
                 (Some(node), Some(follower), Ok(true))
                     if node.await_change(&mut last_position, &follower) =>
                 {
@@ -108,6 +112,7 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
                 (Some(node), ..) if node.has_left() => Pause::AtLeast(LEADERLESS_INTERVAL),
                 // The update has failed, or no leader responds.
                 (Some(_), ..) => Pause::Fixed(LEADERLESS_INTERVAL),
+                // Outside a cluster, poll.
                 (None, ..) => interval.map_or(Pause::AtLeast(DEFAULT_INTERVAL), |interval| {
                     Pause::Fixed(interval.max(MIN_INTERVAL))
                 }),
@@ -115,7 +120,7 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
 
             let has_stopped = match pause {
                 Pause::Fixed(interval) => stop.wait(interval.saturating_sub(started.elapsed())),
-                Pause::AtLeast(shortest) => idleness.wait(&state, started, shortest),
+                Pause::AtLeast(shortest) => backoff.wait(&state, started, shortest),
             };
             if has_stopped {
                 return;

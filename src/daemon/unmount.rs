@@ -37,11 +37,13 @@ const MAX_SEARCHED_ROOTS: usize = 4096;
 const MAX_SEARCHED_ENTRIES: usize = 200_000;
 const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
 
+/// Maximum number of distinct queue errors in a report.
 const MAX_LISTED_ERRORS: usize = 3;
+/// Number of directory entries that the path search reads at a time.
 const PAGE_ENTRIES: usize = 1024;
 
 /// A directory that the path search has yet to visit.
-struct Unvisited {
+struct UnvisitedDirectory {
     ino: Ino,
     path: String,
 }
@@ -55,7 +57,7 @@ struct QueueSample {
 
 /// A summary of the pins that still need replicas.
 #[derive(Default)]
-struct Pending {
+struct PendingPins {
     /// The number of queued pins.
     pins: u64,
     /// Unavailable backends, each with its state and last error.
@@ -66,7 +68,7 @@ struct Pending {
     files: Vec<String>,
 }
 
-impl Pending {
+impl PendingPins {
     fn collect(volume: &Volume) -> Result<Self> {
         let pins = volume.replicator.progress().pending;
         let files = if pins == 0 { Vec::new() } else { pending_paths(volume)? };
@@ -83,7 +85,7 @@ impl Pending {
         let text = format!(
             "{} still waiting for copies: {}.{}",
             counted(self.pins, "file is", "files are"),
-            reasons(&self.backends, &self.errors),
+            explain_wait(&self.backends, &self.errors),
             self.files_suffix(),
         );
         Error::new(ErrorCode::Degraded, text).with_hint(
@@ -99,11 +101,12 @@ impl Pending {
         Some(format!(
             "{} queued, waiting for copies: {}.{} The next mount resumes replication",
             counted(self.pins, "file stays", "files stay"),
-            reasons(&self.backends, &self.errors),
+            explain_wait(&self.backends, &self.errors),
             self.files_suffix(),
         ))
     }
 
+    /// Returns the sentence that lists the sample paths, or an empty string if there are none.
     fn files_suffix(&self) -> String {
         if self.files.is_empty() {
             return String::new();
@@ -125,7 +128,7 @@ fn queue_errors(volume: &Volume) -> Result<Vec<String>> {
 }
 
 /// Explains why pins are waiting: by the unavailable backends, or else by the queue's errors.
-fn reasons(backends: &[String], errors: &[String]) -> String {
+fn explain_wait(backends: &[String], errors: &[String]) -> String {
     if backends.is_empty() && !errors.is_empty() {
         errors.join("; ")
     } else if backends.is_empty() {
@@ -171,8 +174,8 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     let start = Instant::now();
     let mut visited = 0;
     let mut found = Vec::new();
-    let mut stack = vec![Unvisited { ino: Ino::ROOT, path: String::new() }];
-    while let Some(Unvisited { ino: directory, path }) = stack.pop() {
+    let mut stack = vec![UnvisitedDirectory { ino: Ino::ROOT, path: String::new() }];
+    while let Some(UnvisitedDirectory { ino: directory, path }) = stack.pop() {
         let mut after = 0;
         loop {
             let page =
@@ -190,7 +193,7 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
                 let text = String::from_utf8_lossy(name.as_bytes());
                 let path = format!("{path}/{}", printable(&text));
                 match dentry.kind {
-                    FileKind::Directory => stack.push(Unvisited { ino: dentry.ino, path }),
+                    FileKind::Directory => stack.push(UnvisitedDirectory { ino: dentry.ino, path }),
                     FileKind::File if has_content_in(volume, dentry.ino, &roots) => {
                         found.push(path);
                     }
@@ -265,7 +268,10 @@ fn drain_with_progress(
             stall_label = Some(waiting_label(&format!(
                 "{} not replicated yet: {}; --force leaves the work to the next mount",
                 counted(replication.pending, "file is", "files are"),
-                reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
+                explain_wait(
+                    &unavailable_backends(volume),
+                    &queue_errors(volume).unwrap_or_default()
+                ),
             )));
         }
 
@@ -291,12 +297,16 @@ pub(super) fn umount(
     let drained = drain_with_progress(volume, initial_pins, deadline, progress);
 
     let has_timed_out = deadline.is_some_and(|limit| started.elapsed() >= limit);
-    let pending =
-        if volume.follower.is_some() { Pending::default() } else { Pending::collect(volume)? };
+    // A follower, which shows a volume that another machine writes, has nothing to upload.
+    let pending = if volume.follower.is_some() {
+        PendingPins::default()
+    } else {
+        PendingPins::collect(volume)?
+    };
     let mut commit_warning = None;
     match drained {
         Ok(true) => {}
-        // A session without ownership cannot upload, however long it waits.
+        // Waiting is useless if this mount may not write to the backends.
         Ok(false) if force || volume.registry.write_refusal().is_some() => {}
         // The absence of a removable disk is routine, and the note says what waits for it.
         Ok(false) if volume.replicator.awaits_only_disks() && !has_timed_out => {}
@@ -340,6 +350,7 @@ pub(super) fn umount(
 /// Writes a checkpoint, and returns its sequence number. A failure is only logged: the metadata is
 /// durable, and the next mount writes a checkpoint.
 fn write_final_checkpoint(volume: &Volume, force: bool) -> Option<u64> {
+    // A delta is enough: do not force a base checkpoint, which has all of the metadata.
     let as_base = false;
     let written = if force {
         volume.checkpointer.checkpoint_within(as_base, FORCED_CHECKPOINT_TIMEOUT)

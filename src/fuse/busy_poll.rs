@@ -27,6 +27,7 @@ const MAX_MISSES: u32 = 7;
 pub(super) struct BusyPoll {
     /// Duration of one poll. Zero disables polling, so that all threads sleep in the kernel.
     poll_time: Duration,
+    /// The FUSE device, once the filesystem is mounted.
     device: OnceLock<OwnedFd>,
     state: Mutex<State>,
     streak_ended: Condvar,
@@ -124,7 +125,7 @@ impl BusyPoll {
 }
 
 impl RequestGuard<'_> {
-    /// Wakes all threads, because this caller sends concurrent requests.
+    /// Wakes the parked threads. Use it when the caller is known to send concurrent requests.
     pub fn wake_all(&self) {
         self.busy_poll.end_streak(&mut self.busy_poll.state.lock());
     }
@@ -147,6 +148,7 @@ impl Drop for RequestGuard<'_> {
             return;
         }
 
+        // The first thread to get here during a streak becomes the polling one. The others park.
         let this_thread = std::thread::current().id();
         if *state.serving.get_or_insert(this_thread) != this_thread {
             busy_poll.park(state);

@@ -4,9 +4,11 @@ use fuser::{InitFlags, KernelConfig};
 
 /// Maximum size of a write request, in bytes.
 const MAX_WRITE: u32 = 1 << 20;
-/// Background requests in flight. Readahead is one, and keeps its slot while it waits for a
-/// backend; when all slots are taken, the kernel blocks reads of local files too. A sequential
-/// reader uses about a dozen. For an ordinary user the kernel caps this at `max_user_bgreq`.
+/// Maximum number of background requests in flight. A readahead request counts as one, even while
+/// it waits for a backend. At the limit, the kernel blocks reads of local files too. A sequential
+/// reader uses about a dozen.
+///
+/// For an ordinary user the kernel caps this at `max_user_bgreq`.
 const MAX_BACKGROUND: u16 = 4096;
 
 /// The features that every mount requests. These others are left off on purpose:
@@ -30,7 +32,7 @@ const WANTED: [InitFlags; 7] = [
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
 ];
 
-/// The features of a mount that forwards its calls, whose locks the cluster's leader manages.
+/// The features of a mount that forwards its calls to a cluster's leader, which manages the locks.
 const FORWARDING: [InitFlags; 2] = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
 /// The features of every other mount. A mount that forwards caches no names of files, so these
 /// would save it no lookup.

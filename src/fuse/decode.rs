@@ -34,6 +34,7 @@ pub(super) fn position(ino: INodeNo, handle: FileHandle, offset: u64) -> Positio
     Position { ino: inode(ino), handle: handle_id(handle), offset }
 }
 
+/// Describes an inode to create. Its time is a placeholder, which the filesystem replaces.
 pub(super) fn new_node(kind: FileKind, mode: u32, umask: u32, owner: Owner) -> NewNode {
     let Owner { uid, gid } = owner;
     let now = Timestamp::default();

@@ -3,6 +3,9 @@
 //! Each handler decodes a request, calls one of the [`Operations`] and encodes the reply. Most go
 //! through `CairnFs::serve`. An operation that has to wait returns its remaining steps, which
 //! [`Requests`] completes later, so that the handler's thread can read the next request.
+//!
+//! A mount is *shared* if another machine may change its files. A *forwarding* mount is a shared
+//! one that sends its calls to the leader of a cluster. Only such a mount handles file locks.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -24,15 +27,15 @@ use super::decode::{
     write_mode,
 };
 use super::ioctl::Ioctl;
+use super::listing::{ReaddirplusPage, add_entry, send_entries};
 use super::locks::{decode_lock, send_conflict};
 use super::owners::Owners;
 use super::pages::StalePages;
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;
 use super::reply::{
-    GENERATION, NEGATIVE_ENTRY, Reply, attributes, file_handle, file_type, inode_number,
-    kind_of_mode, open_flags, send_attributes, send_empty, send_entry, send_statfs, send_xattr,
-    set_time,
+    GENERATION, NEGATIVE_ENTRY, Reply, attributes, file_handle, kind_of_mode, open_flags,
+    send_attributes, send_empty, send_entry, send_statfs, send_xattr, set_time,
 };
 use super::requests::{Call, Requests, timed};
 use crate::metadata::{InodeFlags, NewNode};
@@ -44,7 +47,7 @@ use crate::vfs::interface::{Entry, Lookup, Operations, Response};
 use crate::vfs::{ActiveVfs, DirEntry, HandleId, SetAttr};
 
 /// Reads of at least this size are kernel readahead, which sends several requests concurrently.
-const READ_AHEAD: u32 = 128 << 10;
+const MIN_READAHEAD_BYTES: u32 = 128 << 10;
 /// The thread ID of a request that is attributed to no calling thread.
 const NO_THREAD: u32 = 0;
 
@@ -52,37 +55,44 @@ const NO_THREAD: u32 = 0;
 pub(super) struct CairnFs {
     /// Serves the requests: `forwarding` if the mount forwards its calls, and otherwise `active`.
     pub fs: Arc<dyn Operations>,
+    /// This machine's own filesystem, which is replaced when its role in a cluster changes.
     pub active: Arc<ActiveVfs>,
     pub forwarding: Option<Arc<ForwardingVfs>>,
+    /// Completes the requests that have to wait.
     pub requests: Arc<Requests>,
+    /// Lets one thread poll for the requests of a lone busy caller, while the others sleep.
+    /// A handler registers its request with `enter`, and holds the guard until it returns.
     pub busy_poll: Arc<BusyPoll>,
     pub readdirplus: ReaddirplusHeuristic,
+    /// Lets the kernel read immutable files directly. `None` if that is off or unsupported.
     pub passthrough: Option<Passthrough>,
+    /// Translates between stored user and group IDs and those that the kernel sees.
     pub owners: Owners,
+    /// Makes the kernel drop its cached pages of files that another machine has changed.
     pub stale_pages: Arc<StalePages>,
 }
 
 impl CairnFs {
-    /// Decodes a request and starts it with `call`, then replies with `send`.
+    /// Decodes a request and starts it with `start`, then replies with `send`.
     fn serve<T: Send + 'static, R: Reply>(
         &self,
         operation: &'static str,
         request: &Request,
         reply: R,
         send: impl FnOnce(R, T) + Send + 'static,
-        call: impl FnOnce() -> Result<Response<T>, Errno>,
+        start: impl FnOnce() -> Result<Response<T>, Errno>,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
-        let started = Call::new(operation, request);
-        match call() {
-            Ok(response) => self.requests.complete(started, response, reply, send),
+        let call = Call::new(operation, request);
+        match start() {
+            Ok(response) => self.requests.complete(call, response, reply, send),
             Err(error) => reply.fail(error),
         }
     }
 
-    /// Serves a `flush` or `fsync`, which blocks this thread if another one remains for other
-    /// requests.
-    fn sync(
+    /// Serves a `flush` or `fsync`, which may block on the disk. It runs on this thread if a parked
+    /// thread can take over the other requests, and otherwise on the thread pool.
+    fn serve_sync(
         &self,
         mut call: Call,
         id: HandleId,
@@ -94,10 +104,8 @@ impl CairnFs {
         call.on_interrupt = Some(Box::new(move || fs.interrupted(id)));
 
         let response = start(id);
-        let permit = match response {
-            Response::Blocking(_) => guard.try_flush_permit(),
-            _ => None,
-        };
+        let may_block = matches!(response, Response::Blocking(_));
+        let permit = if may_block { guard.try_flush_permit() } else { None };
         let response = match response {
             Response::Blocking(steps) if permit.is_some() => Response::start(steps),
             other => other,
@@ -119,7 +127,8 @@ impl CairnFs {
         reply: ReplyEmpty,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
-        // Any signal ends the wait for a lock, so FUSE interrupts replace the watch on the caller.
+        // Other requests watch the calling thread for signals while they wait. Any signal must end
+        // the wait for a lock, so it names no thread, and is cancelled by `interrupt` instead.
         let call = Call { tid: NO_THREAD, ..Call::new("setlk", request) };
         match (self.forwarding(), lock) {
             (Ok(fs), Ok(lock)) => {
@@ -172,16 +181,18 @@ impl Filesystem for CairnFs {
         let call = Call::new("lookup", request);
         let owners = self.owners;
         let send = move |reply: ReplyEntry, found| match found {
-            Lookup::Found(entry) => send_entry(reply, owners.shown(entry)),
-            Lookup::Absent(lease) => reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION),
+            Lookup::Found(entry) => send_entry(reply, owners.entry_for_kernel(entry)),
+            Lookup::Absent(ttl) => reply.entry(&ttl, &NEGATIVE_ENTRY, GENERATION),
         };
 
         let response = self.fs.lookup(inode(parent), os_name.as_bytes());
         match &response {
-            Response::Ready(Ok(Lookup::Absent(lease))) => {
+            // The reply is a success, so that the kernel can cache the absence for `ttl`. The
+            // metrics count it as the `ENOENT` that the program gets, which `complete` would not.
+            Response::Ready(Ok(Lookup::Absent(ttl))) => {
                 let succeeded = false;
                 telemetry::metrics().fuse_request("lookup", succeeded, call.start.elapsed());
-                return send(reply, Lookup::Absent(*lease));
+                return send(reply, Lookup::Absent(*ttl));
             }
             Response::Ready(Ok(Lookup::Found(entry)))
                 if entry.record.kind != FileKind::Directory =>
@@ -194,8 +205,9 @@ impl Filesystem for CairnFs {
     }
 
     fn getattr(&self, request: &Request, ino: INodeNo, file: Option<FileHandle>, reply: ReplyAttr) {
+        // The kernel passes a handle when it checks its cached pages before a read.
         let is_for_read = file.is_some() && self.fs.is_shared();
-        self.serve("getattr", request, reply, self.owners.sending(send_attributes), || {
+        self.serve("getattr", request, reply, self.owners.map_reply(send_attributes), || {
             Ok(if is_for_read { self.fs.revalidate(inode(ino)) } else { self.stat(ino) })
         });
     }
@@ -215,7 +227,7 @@ impl Filesystem for CairnFs {
             extended.btime = Some(attr.crtime);
             reply.statx(&entry.times.attributes, &extended);
         };
-        self.serve("getattr", request, reply, self.owners.sending(send), || Ok(self.stat(ino)));
+        self.serve("getattr", request, reply, self.owners.map_reply(send), || Ok(self.stat(ino)));
     }
 
     fn setattr(
@@ -241,15 +253,15 @@ impl Filesystem for CairnFs {
         let mtime = set_time(mtime);
         let handle = handle.map(handle_id);
 
-        // An empty request is a chown that keeps both IDs. It clears setuid and setgid like any
-        // other.
+        // `no_privileges` clears setuid and setgid. An empty request is a chown that keeps both
+        // IDs, and clears those bits like any other chown.
         let is_empty =
             mode.or(uid).or(gid).is_none() && size.is_none() && atime.or(mtime).is_none();
         let no_privileges = is_empty || (size.is_some() && kill_suid_gid);
         let uid = uid.map(|uid| self.owners.map.stored_uid(uid));
         let gid = gid.map(|gid| self.owners.map.stored_gid(gid));
         let set = SetAttr { mode, uid, gid, size, handle, atime, mtime, no_privileges };
-        self.serve("setattr", request, reply, self.owners.sending(send_attributes), || {
+        self.serve("setattr", request, reply, self.owners.map_reply(send_attributes), || {
             Ok(self.fs.set_attributes(inode(ino), set))
         });
     }
@@ -270,9 +282,9 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.serve("create", request, reply, self.owners.sending(send_entry), || {
+        self.serve("create", request, reply, self.owners.map_reply(send_entry), || {
             let kind = kind_of_mode(mode).ok_or(Errno::EINVAL)?;
-            let node = new_node(kind, mode, umask, self.owners.stored(owner));
+            let node = new_node(kind, mode, umask, self.owners.owner_to_store(owner));
             Ok(self.fs.make(inode(parent), &name(os_name)?, NewNode { rdev, ..node }))
         });
     }
@@ -287,8 +299,9 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.serve("create", request, reply, self.owners.sending(send_entry), || {
-            let node = new_node(FileKind::Directory, mode, umask, self.owners.stored(owner));
+        self.serve("create", request, reply, self.owners.map_reply(send_entry), || {
+            let node =
+                new_node(FileKind::Directory, mode, umask, self.owners.owner_to_store(owner));
             Ok(self.fs.make(inode(parent), &name(os_name)?, node))
         });
     }
@@ -302,13 +315,10 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        self.serve("create", request, reply, self.owners.sending(send_entry), || {
+        self.serve("create", request, reply, self.owners.map_reply(send_entry), || {
             let target = target.as_os_str().as_bytes().to_vec();
-            let node = NewNode {
-                target,
-                ..new_node(FileKind::Symlink, 0o777, 0, self.owners.stored(owner))
-            };
-            Ok(self.fs.make(inode(parent), &name(os_name)?, node))
+            let node = new_node(FileKind::Symlink, 0o777, 0, self.owners.owner_to_store(owner));
+            Ok(self.fs.make(inode(parent), &name(os_name)?, NewNode { target, ..node }))
         });
     }
 
@@ -336,7 +346,7 @@ impl Filesystem for CairnFs {
         reply: ReplyEmpty,
     ) {
         self.serve("rename", request, reply, send_empty, || {
-            let mode = rename_mode(flags, owner.map(|owner| self.owners.stored(owner)))?;
+            let mode = rename_mode(flags, owner.map(|owner| self.owners.owner_to_store(owner)))?;
             Ok(self.fs.rename(inode(parent), name(old)?, inode(new_parent), name(new)?, mode))
         });
     }
@@ -349,7 +359,7 @@ impl Filesystem for CairnFs {
         os_name: &OsStr,
         reply: ReplyEntry,
     ) {
-        self.serve("link", request, reply, self.owners.sending(send_entry), || {
+        self.serve("link", request, reply, self.owners.map_reply(send_entry), || {
             Ok(self.fs.link(inode(ino), inode(parent), name(os_name)?))
         });
     }
@@ -358,10 +368,11 @@ impl Filesystem for CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         let call = Call::new("open", request);
         match (self.fs.open(inode(ino), open_options(flags)), &self.passthrough) {
-            (Response::Ready(Ok(opened)), Some(files)) => {
+            // This reply borrows `self`, so it cannot be a callback of `complete`.
+            (Response::Ready(Ok(opened)), Some(passthrough)) => {
                 let succeeded = true;
                 telemetry::metrics().fuse_request("open", succeeded, call.start.elapsed());
-                files.open(self.fs.as_ref(), inode(ino), opened, reply);
+                passthrough.open(self.fs.as_ref(), inode(ino), opened, reply);
             }
             (response, _) => self.requests.complete(call, response, reply, |reply, opened| {
                 reply.opened(file_handle(opened.id), open_flags(opened));
@@ -381,8 +392,8 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.serve("create", request, reply, self.owners.sending_created(), || {
-            let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
+        self.serve("create", request, reply, self.owners.map_create_reply(), || {
+            let node = new_node(FileKind::File, mode, umask, self.owners.owner_to_store(owner));
             let options = open_options(OpenFlags(flags));
             let is_exclusive = flags & libc::O_EXCL != 0;
             Ok(self.fs.create(inode(parent), &name(os_name)?, node, options, is_exclusive))
@@ -400,8 +411,8 @@ impl Filesystem for CairnFs {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.serve("create", request, reply, self.owners.sending_created(), || {
-            let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
+        self.serve("create", request, reply, self.owners.map_create_reply(), || {
+            let node = new_node(FileKind::File, mode, umask, self.owners.owner_to_store(owner));
             let is_linkable = flags & libc::O_EXCL == 0;
             Ok(self.fs.create_unnamed(inode(parent), node, create_options(flags), is_linkable))
         });
@@ -419,14 +430,15 @@ impl Filesystem for CairnFs {
         reply: ReplyData,
     ) {
         let guard = self.busy_poll.enter(request.pid());
-        if size >= READ_AHEAD {
+        if size >= MIN_READAHEAD_BYTES {
             guard.wake_all();
         }
 
         let call = Call::new("read", request);
         let response = self.fs.read(position(ino, handle, offset), size as usize);
         let waits = !matches!(response, Response::Ready(_));
-        let waiting = waits.then(|| self.stale_pages.waiting_read(inode(ino)));
+        // The kernel locks the pages until the reply, and an invalidation would block on them.
+        let waiting = waits.then(|| self.stale_pages.postpone_invalidation(inode(ino)));
         self.requests.complete(call, response, reply, move |reply, bytes| {
             reply.data(&bytes);
             drop(waiting);
@@ -462,7 +474,7 @@ impl Filesystem for CairnFs {
         LockOwner(owner): LockOwner,
         reply: ReplyEmpty,
     ) {
-        self.sync(Call::new("flush", request), handle_id(handle), reply, |id| {
+        self.serve_sync(Call::new("flush", request), handle_id(handle), reply, |id| {
             self.fs.flush(id, owner)
         });
     }
@@ -478,15 +490,17 @@ impl Filesystem for CairnFs {
         reply: ReplyEmpty,
     ) {
         self.serve("release", request, reply, send_empty, || {
-            if let Some(files) = &self.passthrough {
-                files.release(inode(ino), handle_id(handle));
+            if let Some(passthrough) = &self.passthrough {
+                passthrough.release(inode(ino), handle_id(handle));
             }
             Ok(self.fs.release(handle_id(handle)))
         });
     }
 
     fn fsync(&self, request: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
-        self.sync(Call::new("fsync", request), handle_id(handle), reply, |id| self.fs.fsync(id));
+        self.serve_sync(Call::new("fsync", request), handle_id(handle), reply, |id| {
+            self.fs.fsync(id)
+        });
     }
 
     fn fsyncdir(&self, request: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
@@ -497,7 +511,7 @@ impl Filesystem for CairnFs {
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         if self.fs.is_shared() {
-            // The kernel would keep a listing until the directory's mtime changes.
+            // Without OPENDIR, the kernel would cache a listing until the mtime changes.
             return reply.opened(FileHandle(0), fuser::FopenFlags::empty());
         }
         // Directories need no handle. After one ENOSYS the kernel stops sending OPENDIR.
@@ -512,26 +526,14 @@ impl Filesystem for CairnFs {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let is_full = |reply: &mut ReplyDirectory, entry: &DirEntry| {
-            let os_name = OsStr::from_bytes(&entry.name);
-            reply.add(inode_number(entry.ino), entry.cookie, file_type(entry.kind), os_name)
-        };
         if let Some(forwarding) = &self.forwarding {
-            let send = move |mut reply: ReplyDirectory, entries: Vec<DirEntry>| {
-                for entry in &entries {
-                    if is_full(&mut reply, entry) {
-                        break;
-                    }
-                }
-                reply.ok();
-            };
-            return self.serve("readdir", request, reply, send, || {
+            return self.serve("readdir", request, reply, send_entries, || {
                 Ok(forwarding.list(inode(ino), offset))
             });
         }
 
         let _guard = self.busy_poll.enter(request.pid());
-        let mut add = |entry: DirEntry| is_full(&mut reply, &entry);
+        let mut add = |entry: DirEntry| add_entry(&mut reply, &entry);
         match timed("readdir", || self.active.get().list_until(inode(ino), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(error),
@@ -544,51 +546,16 @@ impl Filesystem for CairnFs {
         ino: INodeNo,
         _: FileHandle,
         offset: u64,
-        mut reply: ReplyDirectoryPlus,
+        reply: ReplyDirectoryPlus,
     ) {
+        // A forwarding mount does not negotiate READDIRPLUS, so the listing is always local.
         let _guard = self.busy_poll.enter(request.pid());
 
-        // The reply may be cut short at a file whose attributes the caller is unlikely to want. It
-        // needs one entry first, because the kernel takes an empty reply as the end of the listing.
-        // `add` returns whether the reply is complete.
-        let mut may_end = false;
-        let mut referenced = Vec::new();
-        let mut add = |entry: DirEntry| {
-            if may_end
-                && entry.kind != FileKind::Directory
-                && !self.readdirplus.grants(request.pid())
-            {
-                return true;
-            }
-
-            let Some(found) = self.active.listed_entry(inode(ino), &entry) else { return false };
-            let found = self.owners.shown(found);
-            let os_name = OsStr::from_bytes(&entry.name);
-            let attr = attributes(&found);
-            let ttl = &found.times.entry;
-            may_end = offset == 0;
-
-            let is_full =
-                reply.add(inode_number(entry.ino), entry.cookie, os_name, ttl, &attr, GENERATION);
-            // The kernel owns the reference only if the entry is in the reply.
-            if !entry.is_dot() {
-                if is_full {
-                    self.fs.forget(entry.ino, 1);
-                } else {
-                    referenced.push(entry.ino);
-                }
-            }
-            is_full
-        };
-
+        let mut page = ReaddirplusPage::new(self, request, inode(ino), offset, reply);
+        let mut add = |entry: DirEntry| page.add(&entry).is_break();
         match timed("readdirplus", || self.active.get().list_until(inode(ino), offset, &mut add)) {
-            Ok(()) => reply.ok(),
-            Err(error) => {
-                for ino in referenced {
-                    self.fs.forget(ino, 1);
-                }
-                reply.error(error);
-            }
+            Ok(()) => page.send(),
+            Err(error) => page.fail(error),
         }
     }
 

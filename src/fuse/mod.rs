@@ -2,14 +2,16 @@
 //!
 //! This layer has no filesystem logic: each handler decodes a request, calls one method and encodes
 //! the reply. Several threads read requests concurrently, and none blocks on a backend. A request
-//! that must wait (close, fsync, a CID, a missing block) continues without a thread, and fails with
-//! `EINTR` if its caller is signalled. See `src/docs/design/interfaces.md`.
+//! that must wait (for a close, an fsync, the hashing of a file or a download) continues without a
+//! thread, and fails with `EINTR` if its caller is signalled.
+//! See `src/docs/design/interfaces.md`.
 
 mod busy_poll;
 mod capabilities;
 mod decode;
 mod filesystem;
 mod ioctl;
+mod listing;
 mod locks;
 mod owners;
 mod pages;

@@ -14,24 +14,26 @@ pub(super) struct Owners {
 
 impl Owners {
     /// Returns the owner to store for a file that `caller` creates.
-    pub fn stored(self, caller: Owner) -> Owner {
+    pub fn owner_to_store(self, caller: Owner) -> Owner {
         Owner { uid: self.map.stored_uid(caller.uid), gid: self.map.stored_gid(caller.gid) }
     }
 
     /// Returns `entry` with the owner and group that the kernel is to see.
-    pub fn shown(self, mut entry: Entry) -> Entry {
+    pub fn entry_for_kernel(self, mut entry: Entry) -> Entry {
         entry.record.uid = self.map.shown_uid(entry.record.uid);
         entry.record.gid = self.map.shown_gid(entry.record.gid);
         entry
     }
 
-    /// Returns a function that passes an entry to `send` as the kernel is to see it.
-    pub fn sending<R>(self, send: impl FnOnce(R, Entry)) -> impl FnOnce(R, Entry) {
-        move |reply, entry| send(reply, self.shown(entry))
+    /// Wraps the reply function `send`, so that it gets the entry with the kernel's IDs.
+    pub fn map_reply<R>(self, send: impl FnOnce(R, Entry)) -> impl FnOnce(R, Entry) {
+        move |reply, entry| send(reply, self.entry_for_kernel(entry))
     }
 
-    /// Like [`Self::sending`], for the reply to a creation.
-    pub fn sending_created(self) -> impl FnOnce(ReplyCreate, OpenedEntry) {
-        move |reply, OpenedEntry { entry, opened }| send_created(reply, &self.shown(entry), opened)
+    /// Like [`Self::map_reply`], for the reply to a creation.
+    pub fn map_create_reply(self) -> impl FnOnce(ReplyCreate, OpenedEntry) {
+        move |reply, OpenedEntry { entry, opened }| {
+            send_created(reply, &self.entry_for_kernel(entry), opened);
+        }
     }
 }

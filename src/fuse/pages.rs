@@ -1,4 +1,5 @@
-//! Drops the kernel's pages of files that another machine has changed, for memory mappings.
+//! Tells the kernel to drop its cached pages of files that another machine has changed, so that
+//! memory mappings of those files show the change.
 //!
 //! The notification waits for each page that a read has locked, and cannot be killed. If the daemon
 //! were killed meanwhile, that read would get no reply, and the process could not exit. So it is
@@ -24,9 +25,11 @@ pub(super) const TO_FILE_END: i64 = 0;
 struct State {
     /// The files to invalidate, oldest first. Each is open, and is listed once.
     queue: VecDeque<Ino>,
+    /// The files in `queue`, for finding duplicates.
     queued: HashSet<Ino>,
     /// The number of reads that wait, by file.
     waiting_reads: HashMap<Ino, usize>,
+    /// Whether the notifying thread runs. It exits when no queued file can be invalidated.
     has_thread: bool,
 }
 
@@ -37,18 +40,19 @@ pub(super) struct StalePages {
     state: Mutex<State>,
 }
 
-/// Postpones the invalidation of a file until it is dropped.
+/// A guard that postpones the invalidation of a file for as long as it exists.
 pub(super) struct WaitingRead {
     pages: Arc<StalePages>,
     ino: Ino,
 }
 
 impl StalePages {
+    /// Sets the channel to the kernel, once the filesystem is mounted.
     pub fn connect(&self, notifier: Notifier) {
         self.notifier.get_or_init(|| notifier);
     }
 
-    /// Has a file's pages dropped soon. Never blocks.
+    /// Queues a file for invalidation. Never blocks.
     pub fn invalidate(self: &Arc<Self>, ino: Ino) {
         let mut state = self.state.lock();
         if state.queued.insert(ino) {
@@ -57,8 +61,9 @@ impl StalePages {
         self.start_thread(&mut state);
     }
 
-    /// Notes that a read of `ino` waits for a backend, until the result is dropped.
-    pub fn waiting_read(self: &Arc<Self>, ino: Ino) -> WaitingRead {
+    /// Postpones invalidations of `ino` while a read of it waits for a backend. The read holds the
+    /// returned guard until it has replied.
+    pub fn postpone_invalidation(self: &Arc<Self>, ino: Ino) -> WaitingRead {
         *self.state.lock().waiting_reads.entry(ino).or_default() += 1;
         WaitingRead { pages: Arc::clone(self), ino }
     }

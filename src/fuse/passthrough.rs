@@ -1,4 +1,5 @@
-//! FUSE passthrough: the kernel reads a file directly from its segment, without sending requests.
+//! FUSE passthrough: the kernel reads a file directly from a *backing file*, without sending
+//! requests. The backing file is the segment file of the local store that holds the same bytes.
 //! See `src/docs/design/interfaces.md`.
 //!
 //! All concurrent opens of an inode must use the same mode and the same backing file, or the open
@@ -23,13 +24,14 @@ use crate::vfs::interface::{Opened, Operations};
 struct OpenInode {
     handles: HashSet<HandleId>,
     /// The backing file, or `None` for ordinary read requests. Resolved outside the table's lock,
-    /// because that looks up every leaf.
+    /// because that looks up every block of the file.
     backing: Arc<OnceLock<Option<BackingId>>>,
 }
 
 /// Chooses the backing file of each open inode, and keeps it until the last release.
 pub(super) struct Passthrough {
     opened: Mutex<HashMap<Ino, OpenInode>>,
+    /// Limits the warning about a failed passthrough to one per mount.
     warned: Once,
 }
 
@@ -74,6 +76,7 @@ impl Passthrough {
     /// to the reader: ordinary read requests find another replica or report the problem.
     fn open_backing(&self, fs: &dyn Operations, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
         let mut backing = None;
+        // `lend` calls the closure only if an immutable local file has the same bytes.
         let lent = fs.lend(ino, &mut |file| {
             backing = Some(reply.open_backing(file)?);
             Ok(())
@@ -92,6 +95,7 @@ impl Passthrough {
         backing
     }
 
+    /// Forgets a handle. The last one of an inode also releases its backing file.
     pub fn release(&self, ino: Ino, id: HandleId) {
         if let Entry::Occupied(mut opened) = self.opened.lock().entry(ino) {
             opened.get_mut().handles.remove(&id);

@@ -14,7 +14,9 @@ const CREDIT: u32 = 4096;
 /// The state of the heuristic. A wrong guess, as after a race, only costs time.
 #[derive(Default)]
 pub(super) struct ReaddirplusHeuristic {
+    /// The ID of the thread that last asked for credit.
     lister: AtomicU32,
+    /// The number of files whose attributes are still sent before a reply is cut short.
     credit: AtomicU32,
 }
 
@@ -24,8 +26,9 @@ impl ReaddirplusHeuristic {
         self.credit.store(CREDIT, Relaxed);
     }
 
-    /// Returns whether thread `lister` gets the attributes of one more file.
-    pub fn grants(&self, lister: u32) -> bool {
+    /// Spends the credit for one file, and returns whether there was any left. The credit is
+    /// renewed first if `lister` is another thread than the last time.
+    pub fn take_credit(&self, lister: u32) -> bool {
         if self.lister.swap(lister, Relaxed) != lister {
             self.note_lookup();
         }

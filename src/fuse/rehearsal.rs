@@ -9,9 +9,9 @@ use rustix::mount::UnmountFlags;
 use super::root_mount;
 use super::session::MountOptions;
 
-struct Empty;
+struct EmptyFs;
 
-impl Filesystem for Empty {}
+impl Filesystem for EmptyFs {}
 
 /// Mounts on an empty directory, and unmounts. A container or a security module can refuse that
 /// even where `/dev/fuse` opens.
@@ -26,5 +26,5 @@ pub(crate) fn rehearse_mount(directory: &Path) -> io::Result<()> {
     config.mount_options =
         vec![MountOption::FSName("cairn".into()), MountOption::Subtype("cairn".into())];
     // The end of a session unmounts it.
-    fuser::Session::new(Empty, directory, &config).map(drop)
+    fuser::Session::new(EmptyFs, directory, &config).map(drop)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use fuser::{Errno, Request};
-use rustix::io::Errno as Os;
+use rustix::io::Errno as OsErrno;
 
 use super::reply::{Reply, errno};
 use super::thread_pool::ThreadPool;
@@ -53,14 +53,17 @@ pub(super) fn timed<T>(
 /// Drives requests through their steps to the reply.
 pub(super) struct Requests {
     pool: ThreadPool,
+    /// Watches the threads whose requests wait, and cancels a wait if its thread is signalled.
     callers: Callers,
+    /// The handle of the async runtime.
     bridge: Bridge,
-    /// The mount forwards its calls to a cluster's leader.
+    /// Whether the mount forwards its calls to a cluster's leader.
     forwards: bool,
 }
 
 /// The parts of a request that outlast its first step.
 pub(super) struct Call {
+    /// The name of the operation in metrics and logs.
     pub operation: &'static str,
     pub start: Instant,
     /// The caller's thread ID, as reported by the kernel.
@@ -138,7 +141,7 @@ impl Requests {
 
         // A request whose caller cannot be watched could never be interrupted, so it fails instead.
         let Some(cancel) = job.watched.as_ref().map(|watched| watched.cancel().clone()) else {
-            return (job.reply)(Err(Os::NOMEM.into()));
+            return (job.reply)(Err(OsErrno::NOMEM.into()));
         };
 
         let this = Arc::clone(self);
@@ -152,7 +155,7 @@ impl Requests {
                     }
                     let may_have_run = this.forwards && UNREPEATABLE.contains(&job.call.operation);
                     // `EINTR` would make the program repeat a call that the leader may have run.
-                    Err(if may_have_run { Os::IO } else { Os::INTR }.into())
+                    Err(if may_have_run { OsErrno::IO } else { OsErrno::INTR }.into())
                 }
             };
 

@@ -27,13 +27,14 @@ pub(crate) fn restrictions_of(path: &Path) -> io::Result<Vec<&'static str>> {
     Ok(in_effect.map(|restriction| restriction.option).collect())
 }
 
-/// Returns the kernel's options: the user's, and each of `kept` that the user has not lifted.
-pub(crate) fn with_restrictions(options: &[String], kept: &[&str]) -> Vec<String> {
+/// Returns the mount options for the kernel: the user's `options`, plus each restriction in
+/// `defaults` that the user has not lifted. The lifting options, such as `suid`, are removed.
+pub(crate) fn with_restrictions(options: &[String], defaults: &[&str]) -> Vec<String> {
     let has = |word: &str| options.iter().any(|option| option == word);
     let mut merged = options.to_vec();
     for Restriction { option: flag, opposite, .. } in RESTRICTIONS {
         merged.retain(|option| option != opposite);
-        if kept.contains(&flag) && !has(flag) && !has(opposite) {
+        if defaults.contains(&flag) && !has(flag) && !has(opposite) {
             merged.push(flag.to_owned());
         }
     }

@@ -16,7 +16,7 @@ use crate::runtime::Directory;
 /// The filesystem type in /proc/mounts.
 const TYPE: &str = "fuse.cairn";
 
-fn flags(options: &MountOptions) -> MountFlags {
+fn mount_flags(options: &MountOptions) -> MountFlags {
     let mut flags = MountFlags::empty();
     if options.read_only {
         flags |= MountFlags::RDONLY;
@@ -57,7 +57,7 @@ pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<Own
     let data = CString::new(data)?;
     let source = if options.source.is_empty() { "cairn" } else { options.source.as_str() };
     let directory = Directory::open(mountpoint)?;
-    rustix::mount::mount(source, directory.itself(), TYPE, flags(options), data.as_c_str())?;
+    rustix::mount::mount(source, directory.itself(), TYPE, mount_flags(options), data.as_c_str())?;
     Ok(device)
 }
 
@@ -65,7 +65,7 @@ pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<Own
 /// several requests in flight. FUSE negotiation can only lower the limit (`process_init_reply` in
 /// fs/fuse/inode.c), so this uses sysfs (Documentation/ABI/testing/sysfs-class-bdi). It needs root;
 /// other users get slower reads.
-pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
+pub(super) fn set_readahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
     // Avoid sending a request to the mount itself; see `session::mount`.
     let flags = AtFlags::STATX_DONT_SYNC;
     let nothing = StatxFlags::empty();
@@ -82,14 +82,15 @@ pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
 /// remount while files are open for writing.
 pub fn remount(mountpoint: &Path, options: &MountOptions) -> io::Result<()> {
     // Without any atime flag, a remount would keep the previous ones.
-    let flags = flags(options) | MountFlags::RELATIME;
+    let flags = mount_flags(options) | MountFlags::RELATIME;
     Ok(rustix::mount::mount_remount(Directory::open(mountpoint)?.itself(), flags, "")?)
 }
 
 /// Unmounts through the open parent directory. An open mountpoint would keep the mount busy.
 pub(super) fn unmount(mountpoint: &Path, flags: UnmountFlags) -> io::Result<()> {
-    // Without a final slash, which would follow a link.
+    // Collecting the components removes a final slash, which would make the kernel follow a link.
     let mut path: PathBuf = std::path::absolute(mountpoint)?.components().collect();
+    // A symbolic link, or a path that ends in `..`, does not name the mount point in its parent.
     if path.file_name().is_none() || path.read_link().is_ok() {
         path = Directory::open(&path)?.canonical_path()?;
     }

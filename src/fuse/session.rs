@@ -1,7 +1,7 @@
 //! Mounts and unmounts a filesystem, and checks the prerequisites of a mount.
 //!
 //! Root mounts and unmounts with the system calls, and any other user goes through `fusermount3`.
-//! Before a mount, one that a dead daemon has left at the mount point is detached. The mounted
+//! If a dead daemon has left its mount at the mount point, that is detached first. The mounted
 //! filesystem gets a [`KernelCache`], through which it invalidates what the kernel has cached.
 
 use std::os::fd::AsFd;
@@ -85,12 +85,12 @@ impl Session {
 }
 
 /// Invalidates the kernel's caches through the notifications of one mount.
-struct Kernel {
+struct CacheInvalidator {
     notifier: Notifier,
     stale_pages: Arc<StalePages>,
 }
 
-impl KernelCache for Kernel {
+impl KernelCache for CacheInvalidator {
     fn invalidate_attributes(&self, ino: Ino) {
         // A file's pages may be locked by a read that is waiting for this daemon.
         self.invalidate(ino, ATTRIBUTES_ONLY);
@@ -107,7 +107,7 @@ impl KernelCache for Kernel {
     }
 }
 
-impl Kernel {
+impl CacheInvalidator {
     fn invalidate(&self, ino: Ino, offset: i64) {
         // ENOENT means that the kernel has not cached the inode.
         if let Err(error) = self.notifier.inval_inode(inode_number(ino), offset, TO_FILE_END) {
@@ -229,7 +229,8 @@ pub fn mount(
     mount_active(&active, forwarding, mountpoint, options, OwnerMap::default())
 }
 
-/// Like [`mount`], for a filesystem that may be replaced while it is mounted.
+/// Like [`mount`], for a filesystem that may be replaced while it is mounted. With `forwarding`,
+/// the requests go to a cluster's leader. `owners` translates the stored user and group IDs.
 pub(crate) fn mount_active(
     active: &Arc<ActiveVfs>,
     forwarding: Option<Arc<ForwardingVfs>>,
@@ -268,12 +269,15 @@ pub(crate) fn mount_active(
 
     let background = spawn_session(filesystem, &busy_poll, mountpoint, options)?;
     stale_pages.connect(background.notifier());
-    vfs.set_kernel_cache(Arc::new(Kernel { notifier: background.notifier(), stale_pages }));
+    vfs.set_kernel_cache(Arc::new(CacheInvalidator {
+        notifier: background.notifier(),
+        stale_pages,
+    }));
 
     // INIT is complete and the threads are serving requests. No call here may wait for a reply from
     // this mount. If the process were killed meanwhile, it could neither reply nor exit, because
     // the kernel waits for requests that were already read.
-    if let Err(error) = super::root_mount::read_ahead(mountpoint, READ_AHEAD_KIB) {
+    if let Err(error) = super::root_mount::set_readahead(mountpoint, READ_AHEAD_KIB) {
         tracing::debug!(%error, "cannot raise the kernel's readahead; keeping the default");
     }
     Ok(Session { background, mountpoint: mountpoint.to_owned() })

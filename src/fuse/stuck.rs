@@ -24,6 +24,7 @@ const FUSE_WAITS: [&str; 4] = ["request_wait", "folio_wait", "wait_on_page", "lo
 /// Returns whether the daemon of `volume` has been killed, and one of its threads waits for FUSE.
 /// Returns `None` if its process cannot be found.
 fn is_stuck(volume: &Path) -> Option<bool> {
+    // The lock file begins with the process ID of the daemon.
     let lock = fs::read_to_string(volume.join("lock")).ok()?;
     let pid: u32 = lock.split_whitespace().next()?.parse().ok()?;
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -38,6 +39,7 @@ fn is_stuck(volume: &Path) -> Option<bool> {
     Some(is_killed && threads.any(waits))
 }
 
+/// Returns the topmost Cairn mount at `mountpoint`.
 fn mount_at(mountpoint: &Path) -> Option<Mount> {
     Mount::all().ok()?.into_iter().rfind(|mount| mount.is_cairn() && mount.point == mountpoint)
 }

@@ -22,7 +22,7 @@ pub(super) struct ThreadPool {
 #[derive(Default)]
 struct Queue {
     jobs: VecDeque<Job>,
-    /// Idle threads, woken in LIFO order to keep CPU caches warm.
+    /// The condition variable of each idle thread. They wake in LIFO order to keep CPU caches warm.
     idle: Vec<Arc<Condvar>>,
     closed: bool,
 }

@@ -25,7 +25,7 @@ fn backend_key(id: &BackendId) -> Vec<u8> {
 }
 
 /// Parses the output of [`backend_key`].
-fn backend_in(key: &[u8]) -> Option<BackendId> {
+fn parse_backend_key(key: &[u8]) -> Option<BackendId> {
     std::str::from_utf8(keys::without_table(key)).ok()?.parse().ok()
 }
 
@@ -33,7 +33,7 @@ fn backend_in(key: &[u8]) -> Option<BackendId> {
 pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince> {
     let mut since = TrustedSince::new();
     reader.each(&[keys::BACKEND], |key, value| {
-        if let Some(id) = backend_in(key)
+        if let Some(id) = parse_backend_key(key)
             && let Ok(record) = decode::<BackendRecord>(key, value)
         {
             since.insert(id, record.trusted_since);
@@ -42,7 +42,9 @@ pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince> {
     Ok(since)
 }
 
-/// Updates the counters for a changed content record. Reads the backend rows in this
+/// Updates the volume's counters for a content record that changes from `before` to `after`.
+///
+/// The counters depend on which replicas are trusted. The backend rows are read in this
 /// transaction, so that a concurrent change of trust conflicts with a change of replicas.
 pub(crate) fn count_content(
     tx: &mut Tx<'_>,
@@ -74,7 +76,8 @@ impl BackendRows {
         let rows = self.db.snapshot()?.below(&[keys::BACKEND])?;
         let mut records = Vec::with_capacity(rows.len());
         for (key, value) in &rows {
-            let id = backend_in(key).ok_or_else(|| damaged(key, "the key has no backend ID"))?;
+            let id =
+                parse_backend_key(key).ok_or_else(|| damaged(key, "the key has no backend ID"))?;
             records.push((id, decode(key, value)?));
         }
         Ok(records)
@@ -119,6 +122,8 @@ impl BackendRows {
             let before: Option<BackendRecord> = tx.get(&backend_key(id))?;
             let old_since = before.map(|record| record.trusted_since).unwrap_or_default();
             let new_since = record.map(|record| record.trusted_since).unwrap_or_default();
+            // `tx.delta` is this transaction's change to the volume's counters, and `touched` makes
+            // the commit store them. Here the backend's count of trusted replicas is reset.
             if old_since != new_since {
                 tx.delta.distrusted.push(id.clone());
                 tx.delta.touched = true;

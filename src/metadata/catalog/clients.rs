@@ -97,6 +97,7 @@ fn number_in(key: &[u8], index: usize) -> Option<u64> {
     Some(u64::from_be_bytes(*bytes))
 }
 
+/// Returns whether `key` belongs to one of the rows of this module.
 pub(in crate::metadata) fn is_client_row(key: &[u8]) -> bool {
     key.starts_with(PREFIX)
 }
@@ -104,6 +105,7 @@ pub(in crate::metadata) fn is_client_row(key: &[u8]) -> bool {
 /// A receipt that is written in the same transaction as the change that it confirms.
 #[derive(Clone)]
 pub(crate) struct PendingReceipt {
+    /// The key of the [`Receipt`] row.
     key: Vec<u8>,
     serial: u64,
     /// The row that the change writes or removes.
@@ -128,15 +130,15 @@ impl PendingReceipt {
 
     /// Runs `operation`, and adds the receipt to those of its transactions that make the change.
     pub fn during<T>(&self, operation: impl FnOnce() -> T) -> T {
-        struct Disarm;
-        impl Drop for Disarm {
+        struct ClearOnDrop;
+        impl Drop for ClearOnDrop {
             fn drop(&mut self) {
                 PENDING_RECEIPT.take();
             }
         }
 
         PENDING_RECEIPT.set(Some(self.clone()));
-        let _disarm = Disarm;
+        let _clear = ClearOnDrop;
         operation()
     }
 }
@@ -145,10 +147,12 @@ impl PendingReceipt {
 pub(in crate::metadata) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
     PENDING_RECEIPT.with_borrow(|pending| {
         let Some(pending) = pending else { return Ok(()) };
+        // `tx.marked` has the keys of the rows that the transaction marks as changed.
         if !tx.marked.contains(&pending.changed_row) {
             return Ok(());
         }
 
+        // The result is the inode that the directory entry now names, or 0 if there is none.
         let is_entry = pending.changed_row.first() == Some(&keys::DENTRY);
         let entry = if is_entry { tx.get::<DentryRecord>(&pending.changed_row)? } else { None };
         let result = entry.map_or(0, |entry| entry.ino.0);
@@ -165,6 +169,7 @@ component! {
 }
 
 impl ClientRows {
+    /// Returns every registered client.
     pub fn clients(&self) -> Result<Vec<(ClientId, ClientRecord)>> {
         let mut clients = Vec::new();
         for (key, value) in self.db.snapshot()?.below(&row_key(CLIENT, &[]))? {
@@ -188,6 +193,7 @@ impl ClientRows {
         self.remove(&rows)
     }
 
+    /// Returns the receipt that was last stored for a client's slot.
     pub fn receipt(&self, client: ClientId, slot: u16) -> Result<Option<Receipt>> {
         self.db.row(&row_key(RECEIPT, &[client.0, slot.into()]))
     }
@@ -215,6 +221,7 @@ impl ClientRows {
         Ok(rows.iter().filter_map(|key| number_in(key, 1)).map(Ino).collect())
     }
 
+    /// Returns whether [`Self::keep`] is in effect for an inode.
     pub fn is_kept(&self, ino: Ino) -> Result<bool> {
         Ok(self.db.engine().get(&row_key(KEPT, &[ino.0]))?.is_some())
     }

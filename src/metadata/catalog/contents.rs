@@ -24,7 +24,7 @@ use crate::types::macros::component;
 use crate::types::{BackendId, Cid, Ino, cid};
 
 /// Maximum number of rows per transaction in a bulk update.
-const PAGE: usize = 512;
+const ROWS_PER_TRANSACTION: usize = 512;
 
 component! {
     /// The content records, their indexes and the replication queue.
@@ -40,8 +40,9 @@ component! {
 }
 
 impl Catalog {
-    /// Returns whether a snapshot, a restore or a hold has queued an unreferenced content since the
-    /// last call. Unlike a written file's, such a content is not submitted to the scheduler.
+    /// Returns whether a content that had no references has been queued for replication since the
+    /// last call, as by a snapshot or a restore. The replication scheduler is told about written
+    /// files, but must poll this flag to learn of such contents.
     pub(crate) fn take_requeued(&self) -> bool {
         self.db.take_requeued()
     }
@@ -52,7 +53,7 @@ impl Catalog {
     /// was deleted, or shared content has lost its last reference.
     pub fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>> {
         let mut committed = Vec::with_capacity(commits.len());
-        for page in commits.chunks(PAGE) {
+        for page in commits.chunks(ROWS_PER_TRANSACTION) {
             let flags: Result<Vec<bool>, _> =
                 self.db.run(|tx| page.iter().map(|commit| commit_content(tx, commit)).collect());
             committed.extend(flags?);
@@ -62,13 +63,14 @@ impl Catalog {
 
     /// Records the content of `commits` without attaching it to their files.
     pub fn record_unreferenced(&self, commits: &[ContentCommit]) -> Result<()> {
-        commits.chunks(PAGE).try_for_each(|page| {
+        commits.chunks(ROWS_PER_TRANSACTION).try_for_each(|page| {
             self.db.run(|tx| page.iter().try_for_each(|commit| put_unreferenced(tx, commit)))
         })
     }
 
-    /// Attaches the block file of an imported directory, or without `commit`, detaches it together
-    /// with the directory's origin. The commit's size and time are not used.
+    /// Sets the content of an imported directory, which holds the directory's original blocks.
+    /// Without `commit`, removes that content together with the directory's record of the import
+    /// (its *origin*). The commit's size and time are not used.
     pub fn set_directory_blocks(&self, ino: Ino, commit: Option<&ContentCommit>) -> Result<()> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
@@ -93,6 +95,7 @@ impl Catalog {
     pub fn settle_empty(&self, ino: Ino) -> Result<()> {
         self.inodes.update_inode(ino, &mut |inode| {
             if inode.content.is_none() {
+                // `former` is the content that a recovery falls back on.
                 inode.former = Some(cid::of_nothing());
             }
             Ok(())
@@ -129,7 +132,7 @@ impl Catalog {
     /// Missing records are skipped, `refs` is never changed, and unreferenced content gets no queue
     /// row. After a conflict, `change` may run again for the same root with the current rows.
     pub fn update_contents(&self, roots: &[Cid], change: &mut ContentChange<'_>) -> Result<()> {
-        for page in roots.chunks(PAGE) {
+        for page in roots.chunks(ROWS_PER_TRANSACTION) {
             self.db.run(|tx| {
                 for root in page {
                     let key = keys::of_cid(keys::CONTENT, root);
@@ -150,7 +153,7 @@ impl Catalog {
         let mut after = None;
         let mut count = 0;
         loop {
-            let page = self.contents_page(after.as_ref(), PAGE)?;
+            let page = self.contents_page(after.as_ref(), ROWS_PER_TRANSACTION)?;
             let Some((last, _)) = page.last() else { return Ok(count) };
             after = Some(*last);
             count += page.len() as u64;
@@ -165,7 +168,7 @@ impl Catalog {
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
     ) -> Result<()> {
         self.db.snapshot()?.try_scan(&[keys::CONTENT], &[keys::CONTENT + 1], |key, value| {
-            Ok(visit(&cid_in(key)?, &decode(key, value)?))
+            Ok(visit(&parse_cid_key(key)?, &decode(key, value)?))
         })
     }
 
@@ -173,10 +176,10 @@ impl Catalog {
     /// it.
     ///
     /// Deletes the record if no backend holds a replica, or if it has had no local replica since
-    /// before `oldest_s`. Returns the number of deleted records.
+    /// before `oldest_s`. Both times are in Unix seconds. Returns the number of deleted records.
     pub fn remove_unreferenced(&self, roots: &[Cid], now_s: i64, oldest_s: i64) -> Result<u64> {
         let mut removed = 0;
-        for page in roots.chunks(PAGE) {
+        for page in roots.chunks(ROWS_PER_TRANSACTION) {
             removed += self.db.run(|tx| {
                 let mut count = 0;
                 for root in page {
@@ -238,7 +241,8 @@ fn remove_if_unreferenced(tx: &mut Tx<'_>, root: &Cid, now_s: i64, oldest_s: i64
 
     let is_local = record.copies.iter().any(|copy| copy.backend.is_local());
     let is_expired = !is_local && record.accessed_s < oldest_s;
-    if !record.is_elsewhere() || is_expired {
+    let is_on_backend = record.is_elsewhere();
+    if !is_on_backend || is_expired {
         tx.remove(key);
         return Ok(true);
     }
@@ -247,6 +251,7 @@ fn remove_if_unreferenced(tx: &mut Tx<'_>, root: &Cid, now_s: i64, oldest_s: i64
         // Drop the local replica. The content can still be restored from a backend for a while.
         let mut after = record.clone();
         after.copies.retain(|copy| !copy.backend.is_local());
+        // From here on, `accessed_s` is the time from which the record expires.
         after.accessed_s = now_s;
         put_content(tx, root, Some(&record), &after)?;
     }
@@ -254,7 +259,7 @@ fn remove_if_unreferenced(tx: &mut Tx<'_>, root: &Cid, now_s: i64, oldest_s: i64
 }
 
 /// Parses the CID in a key of a table that is keyed by CID.
-fn cid_in(key: &[u8]) -> Result<Cid> {
+fn parse_cid_key(key: &[u8]) -> Result<Cid> {
     Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()))
 }
 
@@ -274,7 +279,7 @@ fn cid_page<T: Stored>(
         if rows.len() == limit {
             return ControlFlow::Break(());
         }
-        rows.push(cid_in(key).and_then(|cid| Ok((cid, decode(key, value)?))));
+        rows.push(parse_cid_key(key).and_then(|cid| Ok((cid, decode(key, value)?))));
         ControlFlow::Continue(())
     })?;
     rows.into_iter().collect()

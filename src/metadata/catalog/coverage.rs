@@ -6,7 +6,8 @@
 //! after a crash, so it adds no write to a transaction.
 //!
 //! A *location* is a backend or the local store. A *pin* is a content to which at least one file
-//! refers; identical files share one pin.
+//! refers; identical files share one pin. A *good* copy is one that its location is recorded as
+//! holding, whether or not it has been verified.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
@@ -141,6 +142,7 @@ impl Coverage {
         self.sum(matches, |tally| tally.pins)
     }
 
+    /// Adds up one `field` over the rows whose holders match. A negative total counts as 0.
     fn sum(&self, matches: impl Fn(&Holders) -> bool, field: fn(&Tally) -> i64) -> u64 {
         let rows = self.rows.iter().filter(|(holders, _)| matches(holders));
         rows.map(|(_, tally)| field(tally)).sum::<i64>().try_into().unwrap_or(0)
@@ -155,10 +157,12 @@ pub(crate) struct FileCoverage {
 }
 
 impl FileCoverage {
-    /// Returns the number of files whose holders match, which is 0 only if there is none.
+    /// Returns the number of files whose holders match. It may be an estimate, but it is 0 only if
+    /// no file matches.
     ///
-    /// Snapshots and restore points add references of their own. If the references outnumber the
-    /// current files, files with equal content count as one.
+    /// The table counts references, and snapshots and restore points add references of their own.
+    /// If the references outnumber the current files, pins are counted instead, so that files with
+    /// equal content count as one.
     pub fn files(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
         let references = self.table.sum(|_| true, |tally| tally.files);
         if references <= self.current_files {

@@ -47,7 +47,8 @@ impl Holdings {
         }
     }
 
-    /// Returns the replica count and occupied bytes of each location. Holes occupy no space.
+    /// Returns `(replicas, occupied bytes)` for each backend and the local store. The holes of
+    /// sparse files occupy no space.
     pub fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
         let commit_state = self.db.lock();
         let mut stored = commit_state.stats().backends.clone();
@@ -99,6 +100,7 @@ impl Holdings {
         Ok(())
     }
 
+    /// Builds the table by scanning every content record.
     fn count_coverage(&self) -> Result<Coverage> {
         let snapshot = self.db.snapshot()?;
         let since = backends::trusted_since(snapshot.as_ref())?;

@@ -1,5 +1,7 @@
 //! Tracks the earlier contents of a file that lagging backends still have as their newest version.
 //!
+//! A *content* is one version of a file's bytes, named by its root CID.
+//!
 //! If a recovery cannot find a file's present content, it uses a *fallback*: an earlier content
 //! that did reach a backend. The newest fallback is [`InodeRecord::former`], which is replaced as
 //! soon as any backend has a newer content. Another backend may have only the content that was
@@ -26,7 +28,7 @@ use crate::types::{BackendId, Cid, Ino};
 /// The key prefix of a [`FallbackRow`]. The file's inode number follows it.
 const FALLBACKS: &[u8] = b"X\0\0\0\0\0\0\0\0f";
 /// Rows examined per transaction.
-const PAGE: usize = 512;
+const ROWS_PER_TRANSACTION: usize = 512;
 
 /// The older fallbacks of one file, newest first. Each is on a backend that has none of the newer
 /// ones.
@@ -62,7 +64,7 @@ fn backends_with(tx: &Tx<'_>, root: &Cid) -> Result<BTreeSet<BackendId>> {
     Ok(copies.map(|copy| copy.backend.clone()).filter(|id| !id.is_local()).collect())
 }
 
-/// Lists the previous fallbacks of the file `ino` that some backend still depends on. It must be
+/// Stores the previous fallbacks of the file `ino` that some backend still depends on. It must be
 /// called when `former` becomes the file's newest fallback.
 ///
 /// `earlier_ino` and `earlier` are the number and the last record of the file whose history `ino`
@@ -79,13 +81,13 @@ pub(in crate::metadata) fn keep_displaced(
 
     // Going from the newest to the oldest, keep a content only if it is on a backend that has none
     // of the newer ones.
-    let mut served = backends_with(tx, former)?;
+    let mut covered_backends = backends_with(tx, former)?;
     let mut kept = Vec::new();
     for root in [displaced].iter().chain(&listed) {
         let holders = backends_with(tx, root)?;
-        if !holders.is_subset(&served) {
+        if !holders.is_subset(&covered_backends) {
             kept.push(*root);
-            served.extend(holders);
+            covered_backends.extend(holders);
         }
     }
 
@@ -108,15 +110,17 @@ component! {
 }
 
 impl Fallbacks {
-    /// Returns the contents that a file had before its [`InodeRecord::former`] one, as far as its
-    /// row and the restore points know them. Each of the two lists has the newest first.
+    /// Returns the contents that a file had before its [`InodeRecord::former`] one: those in its
+    /// [`FallbackRow`], followed by those in restore points. Each group has the newest first.
     pub fn earlier_contents(&self, ino: Ino) -> Result<Vec<Cid>> {
         let rows = self.db.snapshot()?;
         let mut roots = fallbacks_in(rows.as_ref(), ino)?;
 
-        let row = keys::inode(ino);
-        for (key, value) in rows.below(&[VERSIONS, &row, &[0]].concat())?.iter().rev() {
-            roots.extend(Version::decode(key, value)?.content(&row));
+        // Restore points keep earlier versions of the inode's row.
+        let inode_key = keys::inode(ino);
+        let versions = rows.below(&[VERSIONS, &inode_key, &[0]].concat())?;
+        for (key, value) in versions.iter().rev() {
+            roots.extend(Version::decode(key, value)?.content(&inode_key));
         }
         Ok(roots)
     }
@@ -127,7 +131,7 @@ impl Fallbacks {
         let end = keys::end_of(FALLBACKS);
         let mut start = FALLBACKS.to_vec();
         loop {
-            let page = self.db.snapshot()?.key_page(&start, &end, PAGE)?;
+            let page = self.db.snapshot()?.key_page(&start, &end, ROWS_PER_TRANSACTION)?;
             let Some(last) = page.last() else { return Ok(()) };
             start = keys::successor(last);
 
@@ -139,6 +143,7 @@ impl Fallbacks {
         }
     }
 
+    /// Returns those of `row_keys` whose file is gone, or has no content that is still waiting.
     fn find_obsolete(
         &self,
         row_keys: Vec<Vec<u8>>,

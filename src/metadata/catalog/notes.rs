@@ -2,6 +2,10 @@
 //! inodes and directory entries. Notes share the tree's write-ahead log, so after a crash they are
 //! exactly as old as the tree. They describe this machine's volume directory, and are not part of
 //! checkpoints.
+//!
+//! A *checkpoint* is a copy of the metadata on the backends, whose parts a *manifest* lists. A
+//! *journal record* holds recent changes until a checkpoint has them. A *following* tree applies
+//! both to mirror the tree of another machine. A *content* is one version of a file's bytes.
 
 use std::sync::Arc;
 
@@ -59,6 +63,7 @@ pub(crate) enum Note<'a> {
 }
 
 impl Note<'_> {
+    /// Returns the key of the note's row in the metadata database.
     pub(crate) fn key(&self) -> Vec<u8> {
         match self {
             Self::Lineage => b"Flineage".to_vec(),
@@ -102,7 +107,7 @@ impl Notes {
     /// Reads a note; `None` if it was never written.
     pub fn read<T: DeserializeOwned>(&self, note: &Note<'_>) -> Result<Option<T>> {
         let key = note.key();
-        let value = self.stored_note(&key)?.map(|json| serde_json::from_slice(&json));
+        let value = self.read_json(&key)?.map(|json| serde_json::from_slice(&json));
         value.transpose().map_err(|error| damaged(&key, error.to_string()))
     }
 
@@ -110,7 +115,7 @@ impl Notes {
     pub fn write(&self, note: &Note<'_>, value: &impl Serialize) -> Result<()> {
         let key = note.key();
         let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
-        self.store_note(&key, &json)
+        self.write_json(&key, &json)
     }
 
     /// Deletes notes in one transaction.
@@ -121,7 +126,7 @@ impl Notes {
         })
     }
 
-    fn store_note(&self, key: &[u8], json: &[u8]) -> Result<()> {
+    fn write_json(&self, key: &[u8], json: &[u8]) -> Result<()> {
         let record = encode(&NoteRecord { json: json.to_vec() });
         self.db.run(|tx| {
             tx.inner.put(key, &record);
@@ -129,25 +134,25 @@ impl Notes {
         })
     }
 
-    fn stored_note(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    fn read_json(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.db.row::<NoteRecord>(key)?.map(|note| note.json))
     }
 
     /// Stores the active alarms for the volume's next writer session.
     pub fn store_alarms(&self, json: &[u8]) -> Result<()> {
-        self.store_note(keys::ALARMS, json)
+        self.write_json(keys::ALARMS, json)
     }
 
     pub fn stored_alarms(&self) -> Result<Option<Vec<u8>>> {
-        self.stored_note(keys::ALARMS)
+        self.read_json(keys::ALARMS)
     }
 
     /// Stores the current month's totals of backend reads and requests.
     pub fn store_spending(&self, json: &[u8]) -> Result<()> {
-        self.store_note(keys::SPENT, json)
+        self.write_json(keys::SPENT, json)
     }
 
     pub fn stored_spending(&self) -> Result<Option<Vec<u8>>> {
-        self.stored_note(keys::SPENT)
+        self.read_json(keys::SPENT)
     }
 }

@@ -4,6 +4,9 @@
 //! queue and the listings find pins in a useful order without scanning every record. They are
 //! updated in the same transaction as the record.
 //!
+//! A pin is *at its target* if it has the replicas that its policy requires. A *released* replica
+//! is one that is no longer kept, so that garbage collection can delete it.
+//!
 //! An index row has an empty value, and its key ends with the pin's root CID. In the layouts below,
 //! a number after a colon is a length in bytes, and a backend id ends with a zero byte.
 //!
@@ -259,9 +262,17 @@ fn prefix_range(prefix: &[u8]) -> Range<Vec<u8>> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IndexEntry<'r> {
     Damaged(CopyState, &'r BackendId),
-    AtRisk { section: u8, state: Option<PinState>, risk: Risk },
+    /// `state` is `None` in the section `QUEUED`, whose keys have no state.
+    AtRisk {
+        section: u8,
+        state: Option<PinState>,
+        risk: Risk,
+    },
     Held(&'r BackendId),
-    Sorted { section: u8, rank: u64 },
+    Sorted {
+        section: u8,
+        rank: u64,
+    },
 }
 
 impl<'r> IndexEntry<'r> {

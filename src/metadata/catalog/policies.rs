@@ -1,5 +1,7 @@
 //! Stores replication policies, and the pending tree walks that apply them.
 //!
+//! A *policy* says how many copies of a file to keep, and where.
+//!
 //! A user sets a policy on an inode, and it applies to everything below. Content records refer to
 //! policies by number, and a table maps each number to its expression. After a change, a *walk*
 //! must visit the affected files to update their records. The request for it is stored in the same
@@ -71,6 +73,7 @@ impl PolicyRows {
         })
     }
 
+    /// Calls [`request_walk`] in a transaction of its own.
     pub fn request_walk(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| {
             request_walk(tx, ino);
@@ -110,6 +113,7 @@ impl PolicyRows {
     pub fn note_policies(&self, fingerprint: u64) -> Result<()> {
         self.db.run(|tx| {
             tx.inner.put(keys::POLICIES, &encode(&fingerprint));
+            // Marking any row as changed makes a checkpoint due.
             tx.marked.push(keys::inode(Ino::ROOT));
             Ok(())
         })
