@@ -1,4 +1,8 @@
 //! The format versions of a volume's keys and records.
+//!
+//! A *leaf* is a block of file data, and a *pin* is a content with the replicas that it must have.
+//! *Staged* bytes are writes that are on the local disk but not in blocks yet. A *restore point* is
+//! an earlier state of the tree that the volume keeps.
 
 /// The format version of a volume's keys and records.
 ///
@@ -9,7 +13,7 @@
 /// - 6: the queue is ordered by verified replicas.
 /// - 7: replicas are counted by state.
 /// - 8: snapshots; an index of pins by backend.
-/// - 9: `former` in inodes.
+/// - 9: `former` in inodes: the earlier content that a recovery can fall back on.
 /// - 10: indexes of pins by size and by age.
 /// - 11: small synced files are stored inline in their staged records.
 /// - 12: small appends are stored inline too.

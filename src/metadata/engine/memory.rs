@@ -18,6 +18,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// An in-memory engine for tests.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
+    /// The committed rows. Snapshots share the map, and a commit copies it if it is shared.
     rows: RwLock<Arc<Map>>,
     commits: AtomicU64,
 }
@@ -50,7 +51,7 @@ impl Engine for MemoryEngine {
     }
 
     fn snapshot(&self) -> Result<Box<dyn Reader + '_>> {
-        Ok(Box::new(View(self.rows.read().clone())))
+        Ok(Box::new(MemorySnapshot(self.rows.read().clone())))
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction + '_>> {
@@ -67,9 +68,9 @@ impl Engine for MemoryEngine {
     }
 }
 
-struct View(Arc<Map>);
+struct MemorySnapshot(Arc<Map>);
 
-impl Reader for View {
+impl Reader for MemorySnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.0.get(key).cloned())
     }
@@ -108,7 +109,9 @@ struct Reads {
 
 struct MemoryTransaction<'e> {
     engine: &'e MemoryEngine,
+    /// The rows as they were when the transaction began.
     base: Arc<Map>,
+    /// The pending writes, where `None` is a deletion.
     writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     reads: Mutex<Reads>,
 }

@@ -62,8 +62,9 @@ pub(super) fn rows_in(bytes: &[u8]) -> impl Iterator<Item = Row<'_>> {
         .map(|(row, _)| row)
 }
 
-/// Visits all rows of `tables` while another thread reads ahead. Each batch uses a new snapshot,
-/// because an open snapshot keeps memtables and replaced tables alive.
+/// Visits all rows whose keys start with one of the bytes in `tables`, while another thread reads
+/// ahead. Each batch uses a new snapshot, because an open snapshot keeps the engine's memtables and
+/// replaced files alive.
 pub(crate) fn scan_in_batches(
     engine: &dyn Engine,
     tables: &[u8],
@@ -78,8 +79,9 @@ pub(crate) fn scan_in_batches(
         }
         Ok(())
     };
-    let (visited, read) = crate::runtime::side_by_side(consume, read)?;
-    visited.and(read)
+    // `consume` runs on this thread, and `read` on another.
+    let (visit_result, read_result) = crate::runtime::side_by_side(consume, read)?;
+    visit_result.and(read_result)
 }
 
 /// Sends all rows of `tables` in batches. Stops early if the receiver is dropped.

@@ -1,10 +1,14 @@
 //! The traits of a storage engine: point reads, snapshots and optimistic transactions.
+//!
+//! An engine holds all the metadata of a volume as *rows*, which are pairs of a key and a value. It
+//! also holds the *block index*, the rows that locate data blocks in the local store. A commit is
+//! atomic and visible at once, but is only guaranteed to be durable after [`Engine::persist`].
 
 use std::ops::ControlFlow;
 
 use crate::metadata::error::{MetadataError, Result};
 
-/// How often `transact` tries a transaction that keeps conflicting.
+/// How many times [`transact`] tries a transaction that keeps conflicting.
 const MAX_ATTEMPTS: usize = 64;
 
 /// An ordered key-value store. Keys are compared as bytes.
@@ -75,7 +79,8 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// Returns a guard under which any commit may use the disk space that is kept for deletions.
+    /// Returns a guard. While it exists, any commit may use the disk space that is otherwise
+    /// reserved for deletions.
     #[doc(hidden)]
     fn reclaiming(&self) -> Box<dyn Send> {
         Box::new(())

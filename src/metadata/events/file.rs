@@ -1,4 +1,4 @@
-//! Reads and writes event files, into which the event log moves its older events.
+//! Reads and writes event files, into which the event log moves (*seals*) its older events.
 //!
 //! Each is an immutable Parquet file named `events-<first>-<last>.parquet`, with 20-digit event
 //! numbers. The columns are described in `src/docs/reference/formats.md`, "Event files".
@@ -57,6 +57,7 @@ pub struct EventFile {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub kinds: BTreeSet<String>,
+    /// The backend ids, including the empty string if some event has no backend.
     pub backends: BTreeSet<String>,
     pub max_severity: Severity,
     pub earliest: Timestamp,
@@ -125,7 +126,7 @@ fn from_micros(micros: i64) -> Timestamp {
     }
 }
 
-fn summary_of(events: &[NumberedEvent]) -> Summary {
+fn summarize(events: &[NumberedEvent]) -> Summary {
     let records = || events.iter().map(|numbered| &numbered.event);
     // Truncate to microseconds, the precision of the stored rows.
     let times = || records().map(|event| from_micros(to_micros(event.at)));
@@ -138,7 +139,7 @@ fn summary_of(events: &[NumberedEvent]) -> Summary {
     }
 }
 
-fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
+fn encode_batch(events: &[NumberedEvent]) -> Result<RecordBatch> {
     let texts = |field: &dyn Fn(&EventRecord) -> &str| -> ArrayRef {
         let mut column = StringBuilder::new();
         events.iter().for_each(|numbered| column.append_value(field(&numbered.event)));
@@ -175,13 +176,13 @@ pub(super) fn write(dir: &Path, events: &[NumberedEvent]) -> Result<Option<Event
     let Some(first) = events.first() else { return Ok(None) };
     let last = events.last().unwrap_or(first);
     let mut file = EventFile { first: first.number, last: last.number, bytes: 0 };
-    let properties = writer_properties(&summary_of(events));
+    let properties = writer_properties(&summarize(events));
 
     let path = dir.join(file.name());
     replace_file_with(&path, FILE_MODE, |out| {
         let mut writer =
             ArrowWriter::try_new(out, schema(), Some(properties)).map_err(write_error)?;
-        writer.write(&batch_of(events)?).map_err(write_error)?;
+        writer.write(&encode_batch(events)?).map_err(write_error)?;
         file.bytes = writer.into_inner().map_err(write_error)?.metadata()?.len();
         Ok(Some(file))
     })
@@ -206,7 +207,7 @@ fn writer_properties(summary: &Summary) -> WriterProperties {
 }
 
 /// Reads the summary from a file's footer.
-pub(super) fn summary(path: &Path) -> Result<Summary> {
+pub(super) fn read_summary(path: &Path) -> Result<Summary> {
     let metadata = ArrowReaderMetadata::load(&File::open(path)?, ArrowReaderOptions::default())
         .map_err(|e| damaged(path, e))?;
     let pairs = metadata.metadata().file_metadata().key_value_metadata();
@@ -221,11 +222,11 @@ pub(super) fn summary(path: &Path) -> Result<Summary> {
         return Err(MetadataError::TooNew { found: format, supported: FORMAT });
     }
 
-    let set = |text: String| text.split(',').map(str::to_owned).collect();
+    let parse_set = |text: String| text.split(',').map(str::to_owned).collect();
     let time = |key| value(key)?.parse().map(from_micros).map_err(|e| damaged(path, e));
     Ok(Summary {
-        kinds: set(value("cairn.kinds")?),
-        backends: set(value("cairn.backends")?),
+        kinds: parse_set(value("cairn.kinds")?),
+        backends: parse_set(value("cairn.backends")?),
         // Treat an unknown severity from a newer version as the highest, so that the file is not
         // skipped.
         max_severity: Severity::from_name(&value("cairn.most_severe")?).unwrap_or(Severity::Alarm),
@@ -245,11 +246,11 @@ impl Summary {
     }
 }
 
-fn text<'b>(batch: &'b RecordBatch, name: &str) -> Option<&'b StringArray> {
+fn string_column<'b>(batch: &'b RecordBatch, name: &str) -> Option<&'b StringArray> {
     batch.column_by_name(name)?.as_string_opt::<i32>()
 }
 
-fn primitive<'b, T: ArrowPrimitiveType>(
+fn primitive_column<'b, T: ArrowPrimitiveType>(
     batch: &'b RecordBatch,
     name: &str,
 ) -> Option<&'b PrimitiveArray<T>> {
@@ -263,7 +264,7 @@ enum Columns {
     SubjectOnly,
 }
 
-fn batches(
+fn read_batches(
     path: &Path,
     columns: Columns,
 ) -> Result<impl Iterator<Item = Result<RecordBatch>> + use<>> {
@@ -279,12 +280,12 @@ fn batches(
     Ok(reader.map(move |batch| batch.map_err(|e| damaged(&path, e))))
 }
 
-fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
+fn decode_batch(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
     let missing = || damaged(path, "a column is missing");
-    let column = |name| text(batch, name).ok_or_else(missing);
-    let numbers = primitive::<UInt64Type>(batch, "number").ok_or_else(missing)?;
-    let counts = primitive::<UInt64Type>(batch, "count").ok_or_else(missing)?;
-    let times = primitive::<TimestampMicrosecondType>(batch, "time").ok_or_else(missing)?;
+    let column = |name| string_column(batch, name).ok_or_else(missing);
+    let numbers = primitive_column::<UInt64Type>(batch, "number").ok_or_else(missing)?;
+    let counts = primitive_column::<UInt64Type>(batch, "count").ok_or_else(missing)?;
+    let times = primitive_column::<TimestampMicrosecondType>(batch, "time").ok_or_else(missing)?;
     let kinds = column("kind")?;
     let severities = column("severity")?;
     let subjects = column("subject")?;
@@ -313,8 +314,8 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
     }
 
     let mut events = Vec::new();
-    for batch in batches(path, Columns::All)? {
-        let decoded = decode(path, &batch?)?;
+    for batch in read_batches(path, Columns::All)? {
+        let decoded = decode_batch(path, &batch?)?;
         events.extend(decoded.into_iter().filter(|numbered| {
             query.after.is_none_or(|after| numbered.number > after) && query.wants(&numbered.event)
         }));
@@ -325,10 +326,10 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
 /// Returns whether the subject of any event matches `query`, without decoding the other columns.
 fn has_matching_subject(path: &Path, query: &EventQuery) -> Result<bool> {
     let mut has_match = false;
-    for batch in batches(path, Columns::SubjectOnly)? {
+    for batch in read_batches(path, Columns::SubjectOnly)? {
         let batch = batch?;
         let subjects =
-            text(&batch, "subject").ok_or_else(|| damaged(path, "a column is missing"))?;
+            string_column(&batch, "subject").ok_or_else(|| damaged(path, "a column is missing"))?;
         has_match |= subjects.iter().flatten().any(|subject| query.matches_subject(subject));
     }
     Ok(has_match)
@@ -352,7 +353,8 @@ pub fn check_event_file(path: &Path) -> Result<EventFile> {
 /// # Errors
 /// Same as [`check_event_file`].
 pub fn check_events_of(path: &Path, file: &EventFile) -> Result<()> {
-    summary(path)?;
+    // The summary is read only to verify the footer.
+    read_summary(path)?;
     let events = read(path, &EventQuery::default())?;
     let sorted = events.is_sorted_by(|a, b| a.number < b.number);
     let first = events.first().map(|event| event.number);

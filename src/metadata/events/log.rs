@@ -21,11 +21,11 @@ use crate::metadata::open::Namespace;
 use crate::runtime::if_exists;
 use crate::types::Timestamp;
 
-/// Number of unsealed events that triggers sealing. A trade-off: every base repeats all unsealed
-/// rows, while each file costs an object and a name on every backend.
-const SEAL_ROWS: u64 = 8192;
+/// Number of unsealed events that triggers sealing. A trade-off: every full checkpoint of the
+/// metadata repeats all unsealed rows, while each file costs an object and a name on every backend.
+const SEAL_THRESHOLD_ROWS: u64 = 8192;
 /// Maximum number of events per file.
-const FILE_ROWS: usize = 65_536;
+const MAX_EVENTS_PER_FILE: usize = 65_536;
 /// Age at which events are sealed regardless of their number.
 const SEAL_AGE: Duration = Duration::from_hours(24);
 
@@ -44,6 +44,7 @@ pub struct Retention {
 /// whole seal operation.
 pub struct EventLog {
     dir: PathBuf,
+    /// The metadata of the volume, which holds the unsealed rows.
     namespace: Arc<Namespace>,
     files: Mutex<Files>,
     sealing: Mutex<()>,
@@ -81,8 +82,9 @@ impl EventLog {
         }
 
         let sealed = file::list(dir)?;
-        if let Some(last) = sealed.last() {
-            namespace.events_sealed(last.last.saturating_add(1))?;
+        // A crash may have left the rows of events that are already in a file. Delete them.
+        if let Some(newest) = sealed.last() {
+            namespace.events_sealed(newest.last.saturating_add(1))?;
         }
 
         let files = Mutex::new(Files { sealed, summaries: HashMap::new() });
@@ -112,7 +114,7 @@ impl EventLog {
 
     fn is_seal_due(&self, now: Timestamp) -> Result<bool> {
         let numbers = self.namespace.event_numbers();
-        if self.namespace.event_rows() >= SEAL_ROWS {
+        if self.namespace.event_rows() >= SEAL_THRESHOLD_ROWS {
             return Ok(true);
         }
         if numbers.is_empty() {
@@ -139,7 +141,7 @@ impl EventLog {
             self.namespace.event_numbers().start,
             &mut |number, event| {
                 events.push(NumberedEvent { number, event });
-                continue_if(events.len() < FILE_ROWS)
+                continue_if(events.len() < MAX_EVENTS_PER_FILE)
             },
         )?;
 
@@ -181,11 +183,12 @@ impl EventLog {
         Ok(removed)
     }
 
+    /// Returns the summary from a file's footer, which is cached after the first read.
     fn summary(&self, file: &EventFile) -> Result<Arc<Summary>> {
         if let Some(cached) = self.files.lock().summaries.get(&file.first) {
             return Ok(Arc::clone(cached));
         }
-        let summary = Arc::new(file::summary(&self.dir.join(file.name()))?);
+        let summary = Arc::new(file::read_summary(&self.dir.join(file.name()))?);
         self.files.lock().summaries.insert(file.first, Arc::clone(&summary));
         Ok(summary)
     }
@@ -200,15 +203,17 @@ impl EventLog {
         // missed.
         let UnsealedMatches { events: mut rows, end } = self.query_unsealed(query)?;
         let files = self.files();
+        // An event that was sealed in between is in both, so drop its row.
         if let Some(newest) = files.last() {
             rows.retain(|row| row.number > newest.last);
         }
 
         let mut page = PageBuilder::new(query);
-        let wanted = files.iter().filter(|file| query.after.is_none_or(|after| file.last > after));
+        let candidates =
+            files.iter().filter(|file| query.after.is_none_or(|after| file.last > after));
         if query.after.is_some() {
             // Page forward from the cursor: the files are older than the rows.
-            for file in wanted {
+            for file in candidates {
                 if page.more {
                     break;
                 }
@@ -218,7 +223,7 @@ impl EventLog {
         } else {
             // Page backward from the newest event.
             page.add(rows);
-            for file in wanted.rev() {
+            for file in candidates.rev() {
                 if page.more {
                     break;
                 }
@@ -242,6 +247,8 @@ impl EventLog {
         Ok(EventPage { events, next, more })
     }
 
+    /// Returns the events in `file` that match `query`. A file that was deleted, is corrupt or has
+    /// a newer format yields none.
     fn read_file(&self, file: &EventFile, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
         let path = self.dir.join(file.name());
         let matches = self.summary(file).and_then(|summary| {

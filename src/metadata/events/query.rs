@@ -1,4 +1,7 @@
 //! Event filters and result pages.
+//!
+//! A query without `after` pages *backward*: it returns the newest matching events. A query with
+//! `after` pages *forward*: it returns the oldest matching events after that number.
 
 use std::collections::VecDeque;
 
@@ -82,7 +85,7 @@ impl EventQuery {
 /// Collects the first or last matching events, up to the page limit.
 pub(super) struct PageBuilder {
     /// Whether the page holds the first matching events. Otherwise, it holds the last ones.
-    from_start: bool,
+    is_forward: bool,
     limit: usize,
     pub events: VecDeque<NumberedEvent>,
     /// Whether a matching event did not fit.
@@ -91,9 +94,9 @@ pub(super) struct PageBuilder {
 
 impl PageBuilder {
     pub fn new(query: &EventQuery) -> Self {
-        let from_start = query.after.is_some();
+        let is_forward = query.after.is_some();
         let limit = query.limit();
-        Self { from_start, limit, events: VecDeque::new(), more: false }
+        Self { is_forward, limit, events: VecDeque::new(), more: false }
     }
 
     pub fn is_full(&self) -> bool {
@@ -103,7 +106,7 @@ impl PageBuilder {
     /// Adds events that are sorted by number. They are appended when paging forward, and prepended
     /// otherwise.
     pub fn add(&mut self, events: Vec<NumberedEvent>) {
-        if self.from_start {
+        if self.is_forward {
             for event in events {
                 if self.is_full() {
                     self.more = true;

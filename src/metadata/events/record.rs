@@ -8,7 +8,8 @@ use crate::types::Timestamp;
 
 impl Stored for EventRecord {
     const VERSION: u8 = 2;
-    /// Version 2 adds `severity` (info), `backend` (none) and `count` (1).
+    /// The encoded defaults of the fields that version 2 adds, for reading older records:
+    /// `severity` (info), `backend` (none) and `count` (1).
     const ADDED: &'static [&'static [u8]] = &[&[0, 0, 1]];
 }
 

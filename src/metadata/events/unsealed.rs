@@ -1,8 +1,9 @@
 //! Stores recent events as rows in the engine, until they are *sealed*: moved into an immutable
 //! Parquet file.
 //!
-//! Each event gets the next number of a rising sequence. Checkpoints include these rows, so a
-//! recovery restores the events that no file has yet.
+//! Each event gets the next number of a rising sequence. Checkpoints, the copies of the metadata
+//! from which a volume is recovered, include these rows. A recovery therefore restores the events
+//! that are not in a file yet.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::metadata::records::{decode, encode};
 /// acceptable for an audit trail.
 const MAX_UNSEALED: u64 = 65_536;
 /// Events deleted or loaded per transaction.
-const PAGE: u64 = 4096;
+const EVENTS_PER_TRANSACTION: u64 = 4096;
 /// Event numbers skipped after a recovery. The numbers assigned since the checkpoint are unknown,
 /// and a client with a saved cursor would miss events that reused them.
 const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
@@ -56,8 +57,9 @@ struct Counters {
     /// The number that the next event gets.
     next: u64,
     /// The first event that is not sealed into a file.
-    sealed: u64,
-    /// The number of unsealed events, which may be less than `next - sealed` after a recovery.
+    first_unsealed: u64,
+    /// The number of unsealed events, which may be less than `next - first_unsealed` after a
+    /// recovery.
     rows: u64,
 }
 
@@ -71,20 +73,23 @@ pub(crate) struct EventRows {
 impl EventRows {
     /// Counts the rows. The next number is never one that a checkpoint or a file has used.
     pub fn open(db: &Arc<Database>, format: u32) -> Result<Arc<Self>> {
+        // The first event that no checkpoint contains.
         let checkpointed: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
-        let legacy_sealed = if format < FORMAT_WITH_SEALED_EVENTS { checkpointed } else { 0 };
+        let legacy_first_unsealed =
+            if format < FORMAT_WITH_SEALED_EVENTS { checkpointed } else { 0 };
         // Event numbers start at 1.
-        let sealed = db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_sealed).max(1);
-        let mut next = checkpointed.max(sealed);
+        let first_unsealed =
+            db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_first_unsealed).max(1);
+        let mut next = checkpointed.max(first_unsealed);
         let mut rows = 0;
-        let start = keys::number(keys::EVENT, sealed);
+        let start = keys::number(keys::EVENT, first_unsealed);
         db.snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
             next = keys::number_in(key).map_or(next, |number| next.max(number.saturating_add(1)));
             rows += 1;
             ControlFlow::Continue(())
         })?;
 
-        let counters = Mutex::new(Counters { next, sealed, rows });
+        let counters = Mutex::new(Counters { next, first_unsealed, rows });
         Ok(Arc::new(Self { counters, db: Arc::clone(db) }))
     }
 
@@ -112,19 +117,19 @@ impl EventRows {
         // them.
         let rows = counters.rows + events.len() as u64;
         let excess = rows.saturating_sub(MAX_UNSEALED).min(counters.rows);
-        let dropped = oldest_keys(self.db.snapshot()?.as_ref(), counters.sealed, excess)?;
+        let dropped = oldest_keys(self.db.snapshot()?.as_ref(), counters.first_unsealed, excess)?;
         dropped.iter().for_each(|key| transaction.delete(key));
 
-        let mut sealed = counters.sealed;
+        let mut first_unsealed = counters.first_unsealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
-            sealed = last.saturating_add(1);
-            transaction.put(keys::EVENTS_SEALED, &encode(&sealed));
+            first_unsealed = last.saturating_add(1);
+            transaction.put(keys::EVENTS_SEALED, &encode(&first_unsealed));
         }
 
         transaction.commit()?.require()?;
         let dropped = dropped.len() as u64;
         counters.next = next;
-        counters.sealed = sealed;
+        counters.first_unsealed = first_unsealed;
         counters.rows = rows - dropped;
         self.db.count_commit();
         Ok(dropped)
@@ -134,10 +139,10 @@ impl EventRows {
     pub fn event_numbers(&self) -> Range<u64> {
         let counters = self.counters.lock();
         debug_assert!(
-            counters.sealed <= counters.next,
+            counters.first_unsealed <= counters.next,
             "an event was sealed before it had a number"
         );
-        counters.sealed..counters.next
+        counters.first_unsealed..counters.next
     }
 
     /// Returns the number of unsealed events.
@@ -152,8 +157,8 @@ impl EventRows {
         visit: &mut dyn FnMut(u64, EventRecord) -> ControlFlow<()>,
     ) -> Result<()> {
         let snapshot = self.db.snapshot()?;
-        let sealed = self.event_numbers().start;
-        let start = keys::number(keys::EVENT, from.max(sealed));
+        let first_unsealed = self.event_numbers().start;
+        let start = keys::number(keys::EVENT, from.max(first_unsealed));
         snapshot.try_scan(&start, &[keys::EVENT + 1], |key, value| {
             Ok(visit(keys::number_in(key).unwrap_or(0), decode(key, value)?))
         })
@@ -163,17 +168,18 @@ impl EventRows {
     pub fn events_sealed(&self, end: u64) -> Result<()> {
         let start = {
             let mut counters = self.counters.lock();
-            // If the tree was rolled back, skip ahead so that no number is reused.
+            // If the metadata was rolled back, the files can be ahead of it. Skip
+            // ahead so that no number is reused.
             counters.next = counters.next.max(end);
-            let start = counters.sealed;
-            counters.sealed = start.max(end);
+            let start = counters.first_unsealed;
+            counters.first_unsealed = start.max(end);
             start
         };
 
         let start_key = keys::number(keys::EVENT, start);
         let end_key = keys::number(keys::EVENT, end);
-        let page = self.db.snapshot()?.key_page(&start_key, &end_key, usize::MAX)?;
-        for keys in page.chunks(PAGE as usize) {
+        let sealed_keys = self.db.snapshot()?.key_page(&start_key, &end_key, usize::MAX)?;
+        for keys in sealed_keys.chunks(EVENTS_PER_TRANSACTION as usize) {
             self.db.run(|tx| {
                 keys.iter().for_each(|key| tx.inner.delete(key));
                 Ok(())
@@ -191,24 +197,25 @@ impl EventRows {
         Ok(())
     }
 
-    /// Loads the unsealed events of a recovered checkpoint. `sealed` is the first number after the
-    /// sealed files. Subsequent events get unused numbers. Returns the number of events loaded.
+    /// Loads the unsealed events of a recovered checkpoint. `first_unsealed` is the first number
+    /// after the sealed files. Subsequent events get unused numbers. Returns the number of events
+    /// loaded.
     pub fn load_events(
         &self,
-        sealed: u64,
+        first_unsealed: u64,
         events: &mut dyn Iterator<Item = Result<(u64, EventRecord)>>,
     ) -> Result<u64> {
-        let sealed = sealed.max(1);
-        let mut next = sealed;
+        let first_unsealed = first_unsealed.max(1);
+        let mut next = first_unsealed;
         let mut count = 0;
         loop {
             let page: Vec<(u64, EventRecord)> =
-                events.take(PAGE as usize).collect::<Result<_, _>>()?;
+                events.take(EVENTS_PER_TRANSACTION as usize).collect::<Result<_, _>>()?;
             if page.is_empty() {
                 break;
             }
 
-            let unsealed = || page.iter().filter(|(number, _)| *number >= sealed);
+            let unsealed = || page.iter().filter(|(number, _)| *number >= first_unsealed);
             self.db.run(|tx| {
                 for (number, event) in unsealed() {
                     tx.inner.put(&keys::number(keys::EVENT, *number), &encode(event));
@@ -222,12 +229,12 @@ impl EventRows {
         let next = next.saturating_add(RECOVERY_NUMBER_GAP);
         // The next number is persisted by the first event that uses it; see `open`.
         self.db.run(|tx| {
-            tx.inner.put(keys::EVENTS_SEALED, &encode(&sealed));
+            tx.inner.put(keys::EVENTS_SEALED, &encode(&first_unsealed));
             Ok(())
         })?;
 
         let mut counters = self.counters.lock();
-        counters.sealed = sealed;
+        counters.first_unsealed = first_unsealed;
         counters.next = counters.next.max(next);
         counters.rows = count;
         Ok(count)

@@ -31,7 +31,8 @@ use crate::runtime::{if_exists, replace_file_with};
 const FORMAT: u32 = 1;
 /// The footer key that holds the format version.
 const FORMAT_KEY: &str = "cairn.format";
-
+/// The permissions of the file, before the umask is applied.
+const FILE_MODE: u32 = 0o666;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
 fn file_error(error: impl std::fmt::Display) -> MetadataError {
@@ -39,14 +40,17 @@ fn file_error(error: impl std::fmt::Display) -> MetadataError {
 }
 
 fn schema() -> Arc<Schema> {
+    const REQUIRED: bool = false;
+    const NULLABLE: bool = true;
+
     let time = DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into()));
     Arc::new(Schema::new(vec![
-        Field::new("metric", DataType::Utf8, false),
-        Field::new("backend", DataType::Utf8, true),
-        Field::new("step_s", DataType::UInt32, false),
-        Field::new("time", time, false),
-        Field::new("value", DataType::Float64, false),
-        Field::new("samples", DataType::UInt32, false),
+        Field::new("metric", DataType::Utf8, REQUIRED),
+        Field::new("backend", DataType::Utf8, NULLABLE),
+        Field::new("step_s", DataType::UInt32, REQUIRED),
+        Field::new("time", time, REQUIRED),
+        Field::new("value", DataType::Float64, REQUIRED),
+        Field::new("samples", DataType::UInt32, REQUIRED),
     ]))
 }
 
@@ -86,7 +90,7 @@ pub(super) fn write(path: &Path, series_by_key: &BTreeMap<SeriesKey, Series>) ->
         .set_key_value_metadata(Some(vec![format]))
         .build();
 
-    replace_file_with(path, 0o666, |out| {
+    replace_file_with(path, FILE_MODE, |out| {
         let mut writer =
             ArrowWriter::try_new(out, schema(), Some(properties)).map_err(file_error)?;
         for (key, series) in series_by_key {

@@ -60,6 +60,8 @@ impl Point {
 /// The points of one series at each resolution, oldest first.
 type Series = [VecDeque<Point>; RESOLUTIONS.len()];
 
+/// Adds a sample to the point whose interval contains `time_s`, in Unix seconds. Drops the oldest
+/// points beyond the limit of `resolution`.
 fn add_sample(points: &mut VecDeque<Point>, resolution: Resolution, time_s: i64, value: f64) {
     let Resolution { step, max_points } = resolution;
     let start = time_s - time_s.rem_euclid(step);

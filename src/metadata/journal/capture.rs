@@ -1,10 +1,12 @@
 //! Numbers journal records, and reads the rows that changed since the previous one.
 //!
-//! Changed rows reach the backends in a journal record sooner than in the next checkpoint. This
-//! module supplies the rows, and the replication layer builds and uploads the record.
+//! A *checkpoint* is a periodic copy of the metadata. A journal *record* is a small upload that
+//! takes changed rows to the backends sooner than the next checkpoint would. This module supplies
+//! the rows, and the replication layer builds and uploads the record.
 //!
-//! The records of one writer form a *stream*, in which each record names its predecessor. Records
-//! and checkpoints take their sequence numbers from one counter.
+//! The records of one writer session form a *stream*, in which each record names its predecessor.
+//! Records and checkpoints take their sequence numbers from one counter. The metadata is *covered*
+//! while some record or checkpoint contains every file change so far.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +27,7 @@ use crate::types::macros::component;
 const MAX_ROW_BYTES: usize = 2 << 20;
 
 /// The metadata for one journal record.
-pub(crate) struct Capture {
+pub(crate) struct CapturedRecord {
     /// The number of the record.
     pub sequence: u64,
     /// The record before this one, or 0. Equals `sequence` if no new record is needed.
@@ -75,13 +77,18 @@ impl RecordSource {
     ///
     /// If only the locations of replicas have changed, no record is made unless `force` is set. The
     /// caller must persist the engine before it uploads the record, and calls must not overlap.
-    pub fn capture_record(&self, checkpoint: u64, force: bool) -> Result<Capture, MetadataError> {
+    pub fn capture_record(
+        &self,
+        checkpoint: u64,
+        force: bool,
+    ) -> Result<CapturedRecord, MetadataError> {
         self.db.engine().admit()?;
         let commit_state = self.db.lock();
         let mut journal = self.db.journal();
         let NextRecord { sequence, previous, anchor, keys } =
             journal.next_record(checkpoint, force);
-        let mut capture = Capture { sequence, previous, anchor, rows: Vec::new() };
+        let mut capture = CapturedRecord { sequence, previous, anchor, rows: Vec::new() };
+        // An unchanged sequence means that no record is needed.
         if sequence == previous {
             return Ok(capture);
         }
@@ -101,7 +108,7 @@ impl RecordSource {
             }
             if capture.rows.len() > MAX_ROW_BYTES {
                 self.db.journal().require_checkpoint(sequence);
-                return Ok(Capture { anchor: sequence, rows: Vec::new(), ..capture });
+                return Ok(CapturedRecord { anchor: sequence, rows: Vec::new(), ..capture });
             }
         }
 

@@ -1,5 +1,6 @@
 //! The row that ties a file to its *patches*: the acknowledged writes that are stored in journal
 //! records and not yet in replicated blocks. A recovery replays them onto the file's base content.
+//! (Journal records are the small, numbered uploads that take recent changes to the backends.)
 //!
 //! A file's patches, in order, form its *chain*. The rows are stored as extended attributes of
 //! inode 0, which no file uses, so that checkpoints include them.
@@ -51,7 +52,8 @@ impl Chain {
         serde_json::from_slice(value).map_err(|error| damaged(key, error.to_string()))
     }
 
-    /// Returns whether the file has been committed since the chain began.
+    /// Returns whether the file has been committed since the chain began, that is, whether its
+    /// writes were hashed into a new content. An inherited chain always counts as sealed.
     pub fn is_sealed(&self, inode: &InodeRecord) -> bool {
         self.version != Some(inode.version)
     }

@@ -35,6 +35,7 @@ pub(super) fn set_chain(tx: &mut Tx<'_>, ino: Ino, chain: Option<Chain>) -> Resu
         }
         None => tx.inner.delete(&key),
     }
+    // Mark the row dirty for the next checkpoint, and have the commit update the mirror.
     tx.marked.push(key);
     tx.journal.chains.push((ino, chain));
     Ok(())
@@ -55,9 +56,11 @@ pub(crate) fn inherit_chain(tx: &mut Tx<'_>, ino: Ino, replaced: Ino) -> Result<
     Ok(())
 }
 
-/// Prepares for the end of `chain`, so that a recovery cannot fall back on a content that is older
-/// than its patches. A newer content replaces the fallback by itself once it is replicated. A file
-/// that was committed as empty has no content, so its fallback is set to the empty content here.
+/// Updates the file's fallback before `chain` is removed or replaced, so that a recovery cannot
+/// fall back on a content that is older than the chain's patches.
+///
+/// A newer content replaces the fallback by itself once it is replicated. But a file that was
+/// committed as empty has no content, so its fallback is set to the empty content here.
 pub(super) fn supersede_chain(tx: &mut Tx<'_>, ino: Ino, chain: &Chain) -> Result<()> {
     let Some(inode) = tx.get::<InodeRecord>(&keys::inode(ino))? else { return Ok(()) };
     if inode.content.is_none() && chain.is_sealed(&inode) {

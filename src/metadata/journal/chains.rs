@@ -5,6 +5,9 @@
 //!
 //! On the machine that wrote them, the same bytes are *staged*: kept in a local staging file until
 //! the file is committed. Once the file has been committed, its chain is *sealed*.
+//!
+//! A *patch* is one write in a chain. A *session* is one run of the writer, and numbers its journal
+//! records in a *stream* of its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,11 +74,11 @@ impl Chains {
         self.db.journal().chains().len()
     }
 
-    /// Returns the journal record after which this session's patches must be kept, for a backend
-    /// whose metadata ends at the record or checkpoint `copied`. Returns `None` if a recovery from
-    /// that metadata needs no patches.
+    /// Returns the sequence number after which this session's journal records must be kept for
+    /// their patches, on a backend whose metadata ends at the record or checkpoint `copied`.
+    /// Returns `None` if a recovery from that metadata needs none of those patches.
     pub fn oldest_in(&self, copied: u64) -> Option<u64> {
-        self.db.journal().oldest_chain_in(copied)
+        self.db.journal().patches_needed_after_for(copied)
     }
 
     /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.
@@ -127,7 +130,8 @@ impl Chains {
         })
     }
 
-    /// Changes the modification time that a replay or an adoption gives a journaled file.
+    /// Sets the modification time in a file's staged record and in its chain, where these exist, so
+    /// that a file that is rebuilt from either gets this time.
     pub fn set_mtime(&self, ino: Ino, mtime: Timestamp) -> Result<()> {
         self.db.run(|tx| {
             let key = keys::number(keys::STAGED, ino.0);

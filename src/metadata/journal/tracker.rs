@@ -7,6 +7,10 @@
 //!
 //! Records also carry *patches*, which are acknowledged writes to files. A file's patches form its
 //! [`Chain`], and a record must be kept for as long as any chain needs it.
+//!
+//! Each record and each checkpoint reads its rows from a *snapshot* of the engine, which this file
+//! identifies by the sequence number of that record or checkpoint. A *session* is one run of the
+//! writer, and its records form a *stream*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -36,8 +40,8 @@ pub(crate) struct JournalCover {
     pub has_inherited: bool,
 }
 
-/// The chains of this session that ended between two readings of the tree. A copy of the tree from
-/// before that still needs their patches.
+/// The chains of this session that ended between two consecutive snapshots. A copy of the metadata
+/// from before they ended still needs their patches.
 #[derive(Debug, Clone, Copy)]
 struct EndedChains {
     /// The last record or checkpoint that may have their rows.
@@ -46,10 +50,10 @@ struct EndedChains {
     after: u64,
 }
 
-/// The first change of a file after a reading of the tree.
+/// The first change of a file after a snapshot.
 #[derive(Debug, Clone, Copy)]
 struct FirstChange {
-    /// The record or checkpoint that had last read the tree.
+    /// The sequence number of that snapshot.
     after: u64,
     time: Instant,
 }
@@ -65,15 +69,16 @@ pub(crate) struct Tracker {
     /// The last record of this session, or 0.
     position: u64,
     /// The last checkpoint that was started.
-    checkpoint: u64,
-    /// The record or checkpoint that last read the tree.
+    last_checkpoint: u64,
+    /// The sequence number of the newest snapshot.
     last_snapshot: u64,
     /// The oldest checkpoint to which the next record can be applied.
     anchor: u64,
-    /// The rows changed since the last record, each with `checkpoint` as of its change. `None`
-    /// before the first record and after an overflow.
-    keys: Option<HashMap<Vec<u8>, u64>>,
-    /// The first file change after each reading of the tree, oldest first.
+    /// The keys of the rows that changed since the last record, each with the last checkpoint that
+    /// had been started when it changed. `None` if they are unknown: before the first record, and
+    /// once there are more than [`MAX_KEYS`].
+    changed_rows: Option<HashMap<Vec<u8>, u64>>,
+    /// The first file change after each snapshot, oldest first.
     first_changes: VecDeque<FirstChange>,
     /// Whether a record or checkpoint contains every file change so far. It mirrors the note
     /// `Covered`.
@@ -98,10 +103,10 @@ impl Default for Tracker {
             clock: Arc::new(SystemClock),
             stream: None,
             position: 0,
-            checkpoint: 0,
+            last_checkpoint: 0,
             last_snapshot: 0,
             anchor: 0,
-            keys: None,
+            changed_rows: None,
             first_changes: VecDeque::new(),
             is_covered: false,
             chains: BTreeMap::new(),
@@ -122,9 +127,9 @@ impl Tracker {
         self.clock = clock;
         self.stream = Some(stream);
         self.position = 0;
-        self.keys = None;
+        self.changed_rows = None;
         self.ended_chains.clear();
-        self.checkpoint = floor;
+        self.last_checkpoint = floor;
         self.last_snapshot = floor;
     }
 
@@ -150,21 +155,23 @@ impl Tracker {
 
     /// Returns the sequence for a new checkpoint: at least `lowest`, and above the last record.
     pub(super) fn reserve_checkpoint(&mut self, lowest: u64) -> u64 {
-        self.checkpoint = lowest.max(self.position + 1);
-        self.checkpoint
+        self.last_checkpoint = lowest.max(self.position + 1);
+        self.last_checkpoint
     }
 
     /// Advances to the next record, without the rows that `base_checkpoint` contains. If none is
     /// needed, its sequence equals the previous one.
     pub(super) fn next_record(&mut self, base_checkpoint: u64, force: bool) -> NextRecord {
         let previous = self.position;
-        let sequence = previous.max(self.checkpoint) + 1;
+        let sequence = previous.max(self.last_checkpoint) + 1;
         // If the changed rows are unknown, only a checkpoint after this record can supply them.
-        let anchor = if self.keys.is_some() { self.anchor.max(base_checkpoint) } else { sequence };
+        let anchor =
+            if self.changed_rows.is_some() { self.anchor.max(base_checkpoint) } else { sequence };
         self.anchor = anchor;
-        if let Some(changed) = &mut self.keys {
+        if let Some(changed) = &mut self.changed_rows {
             // A row that changed before `base_checkpoint` was started is in that checkpoint.
             changed.retain(|_, checkpoint| *checkpoint >= base_checkpoint);
+            // Content rows say where replicas are. Changes to them alone do not justify a record.
             let has_only_contents = changed.keys().all(|key| key.first() == Some(&keys::CONTENT));
             if !force && has_only_contents {
                 return NextRecord { sequence: previous, previous, anchor, keys: Vec::new() };
@@ -173,7 +180,8 @@ impl Tracker {
 
         self.position = sequence;
         self.last_snapshot = sequence;
-        let keys = self.keys.replace(HashMap::new()).unwrap_or_default().into_keys().collect();
+        let keys =
+            self.changed_rows.replace(HashMap::new()).unwrap_or_default().into_keys().collect();
         NextRecord { sequence, previous, anchor, keys }
     }
 
@@ -182,7 +190,7 @@ impl Tracker {
         self.anchor = sequence;
     }
 
-    /// Records a commit that changed the rows `marked`.
+    /// Records a commit that changed the rows whose keys are in `marked`.
     pub fn committed(&mut self, marked: &[Vec<u8>], effects: &JournalEffects) {
         for (ino, chain) in &effects.chains {
             match chain {
@@ -193,10 +201,10 @@ impl Tracker {
             }
         }
 
-        if let Some(keys) = &mut self.keys {
-            keys.extend(marked.iter().map(|key| (key.clone(), self.checkpoint)));
+        if let Some(keys) = &mut self.changed_rows {
+            keys.extend(marked.iter().map(|key| (key.clone(), self.last_checkpoint)));
             if keys.len() > MAX_KEYS {
-                self.keys = None;
+                self.changed_rows = None;
             }
         }
 
@@ -208,7 +216,7 @@ impl Tracker {
         self.note_file_change();
     }
 
-    /// Keeps the time of a change if it is the first since the tree was last read. If too many are
+    /// Keeps the time of a change if it is the first since the newest snapshot. If too many are
     /// kept, the newest time stands for this change too, which can only overstate the lag.
     fn note_file_change(&mut self) {
         let after = self.last_snapshot;
@@ -223,6 +231,8 @@ impl Tracker {
         self.clock.instant().duration_since(change.time)
     }
 
+    /// Removes the chain of `ino`. If it belongs to this session, remembers that older copies of
+    /// the metadata still need its patches.
     fn end_chain(&mut self, ino: Ino) {
         let Some(Chain { stream, after, .. }) = self.chains.remove(&ino) else { return };
         if Some(stream) != self.stream {
@@ -244,11 +254,11 @@ impl Tracker {
         }
     }
 
-    /// Like [`Self::oldest_chain`], for a copy of the tree as of the record or checkpoint `copied`,
-    /// which may have chains that have ended since.
-    pub fn oldest_chain_in(&self, copied: u64) -> Option<u64> {
+    /// Like [`Self::patches_needed_after`], for a copy of the metadata as of the record or
+    /// checkpoint `copied`. That copy may contain chains that have ended since.
+    pub fn patches_needed_after_for(&self, copied: u64) -> Option<u64> {
         let ended = self.ended_chains.iter().filter(|ended| ended.last_snapshot >= copied);
-        ended.map(|ended| ended.after).chain(self.oldest_chain()).min()
+        ended.map(|ended| ended.after).chain(self.patches_needed_after()).min()
     }
 
     /// Returns the age of the oldest file change that no record or checkpoint has.
@@ -257,26 +267,27 @@ impl Tracker {
         if newest.after == self.last_snapshot { Some(self.age_of(newest)) } else { None }
     }
 
-    /// Returns the age of the oldest file change after the record or checkpoint `replicated`.
+    /// Returns the age of the oldest file change after the record or checkpoint `replicated`, and
+    /// forgets the changes before it.
     pub fn lag(&mut self, replicated: u64) -> Duration {
         self.first_changes.retain(|change| change.after >= replicated);
         self.first_changes.front().map_or(Duration::ZERO, |oldest| self.age_of(oldest))
     }
 
-    /// Returns the record after which this session's chains have their patches, or `None` if there
-    /// is no such chain.
-    pub fn oldest_chain(&self) -> Option<u64> {
+    /// Returns the sequence of a record that precedes all patches of this session's chains, or
+    /// `None` if the session has no chains.
+    pub fn patches_needed_after(&self) -> Option<u64> {
         let own = self.chains.values().filter(|chain| Some(chain.stream) == self.stream);
         own.map(|chain| chain.after).min()
     }
 
-    /// Notes that the current checkpoint is reading the tree, and returns how much of the journal
-    /// that checkpoint makes obsolete.
+    /// Notes that the current checkpoint is taking its snapshot, and returns how much of the
+    /// journal that checkpoint makes obsolete.
     pub fn snapshot(&mut self) -> JournalCover {
-        self.last_snapshot = self.last_snapshot.max(self.checkpoint);
+        self.last_snapshot = self.last_snapshot.max(self.last_checkpoint);
         JournalCover {
             position: self.position,
-            obsolete: self.oldest_chain().unwrap_or(self.position),
+            obsolete: self.patches_needed_after().unwrap_or(self.position),
             has_inherited: self.chains.values().any(|chain| Some(chain.stream) != self.stream),
         }
     }

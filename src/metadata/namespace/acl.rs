@@ -13,13 +13,15 @@ pub(super) const PERMISSION_BITS: u32 = 0o777;
 fn read_acl(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>> {
     let key = keys::under(keys::XATTR, ino, name);
     let value = tx.inner.get(&key)?;
-    // A value that does not parse was not written by `set_acl`, and grants nothing.
+    // A value that does not parse is treated as no ACL.
     Ok(value.and_then(|value| Acl::parse(&value)).filter(|acl| !acl.is_empty()))
 }
 
+/// Stores `acl` as the extended attribute `name`. The caller maintains `has_xattrs` in the inode.
 pub(super) fn put(tx: &mut Tx<'_>, ino: Ino, name: &[u8], acl: &Acl) {
     let key = keys::under(keys::XATTR, ino, name);
     tx.inner.put(&key, &acl.to_bytes());
+    // Mark the row dirty, so that the next checkpoint includes it.
     tx.marked.push(key);
 }
 

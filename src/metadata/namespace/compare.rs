@@ -1,7 +1,7 @@
 //! Compares two trees by path.
 //!
-//! Each tree is a [`TreeView`], such as the live tree or a restore point. A [`Comparison`] walks
-//! both in name order, and yields the old and the new inode at each path.
+//! Each tree is a [`TreeView`], such as the live tree or a restore point (an earlier state of it).
+//! A [`Comparison`] walks both in name order, and yields the old and the new inode at each path.
 
 use std::cmp::Ordering;
 
@@ -16,7 +16,7 @@ use crate::types::{FileKind, Ino, Name};
 pub(crate) struct TreeNode {
     pub ino: Ino,
     pub inode: InodeRecord,
-    /// The extended attributes that users can see, and the one with the flags.
+    /// The extended attributes that users can see, and the one that stores the [`InodeFlags`].
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum Compared {
 }
 
 /// The entries of one side of a directory, in name order.
-struct Entries {
+struct EntryCursor {
     /// `None` if this side is not a directory, or once all its entries have been read.
     directory: Option<Ino>,
     /// The rest of the current page, last name first.
@@ -91,12 +91,13 @@ struct Entries {
     after: Option<Name>,
 }
 
-impl Entries {
+impl EntryCursor {
     fn new(node: Option<&TreeNode>) -> Self {
         let directory = node.filter(|node| node.is_directory()).map(|node| node.ino);
         Self { directory, page: Vec::new(), after: None }
     }
 
+    /// Returns the next name without consuming it, reading another page if needed.
     fn peek(&mut self, view: &TreeView<'_>) -> Result<Option<&Name>> {
         if self.page.is_empty()
             && let Some(directory) = self.directory
@@ -115,8 +116,8 @@ impl Entries {
 /// A directory that the walk has entered, with its remaining entries in each tree.
 struct OpenDirectory {
     pair: Pair,
-    old: Entries,
-    new: Entries,
+    old: EntryCursor,
+    new: EntryCursor,
 }
 
 /// A depth-first walk of two trees side by side. It enters only the directories that the caller
@@ -127,7 +128,7 @@ pub(crate) struct Comparison<'v> {
     /// The two starting inodes, until the first step has returned them.
     first: Option<Pair>,
     /// The directories that were entered and not yet left, outermost first.
-    open: Vec<OpenDirectory>,
+    stack: Vec<OpenDirectory>,
     /// The path of the last step, relative to the inodes at which the walk started.
     names: Vec<Name>,
 }
@@ -144,7 +145,7 @@ impl<'v> Comparison<'v> {
             old: old_top.map(|ino| TreeNode::load(old, ino)).transpose()?,
             new: new_top.map(|ino| TreeNode::load(new, ino)).transpose()?,
         };
-        Ok(Self { old, new, first: Some(first), open: Vec::new(), names: Vec::new() })
+        Ok(Self { old, new, first: Some(first), stack: Vec::new(), names: Vec::new() })
     }
 
     /// Returns the path of the last step, below the top.
@@ -152,11 +153,12 @@ impl<'v> Comparison<'v> {
         &self.names
     }
 
-    /// Continues with the entries of the last step. A side that is not a directory has none.
+    /// Descends into `pair`, which the last step returned, so that the next steps yield its
+    /// entries. A side that is not a directory has none.
     pub fn enter(&mut self, pair: Pair) {
-        let old = Entries::new(pair.old.as_ref());
-        let new = Entries::new(pair.new.as_ref());
-        self.open.push(OpenDirectory { pair, old, new });
+        let old = EntryCursor::new(pair.old.as_ref());
+        let new = EntryCursor::new(pair.new.as_ref());
+        self.stack.push(OpenDirectory { pair, old, new });
     }
 
     /// Returns the next step of the walk, or `None` at its end.
@@ -165,11 +167,12 @@ impl<'v> Comparison<'v> {
             return Ok(Some(Compared::Entry(first)));
         }
 
-        self.names.truncate(self.open.len().saturating_sub(1));
-        let Some(directory) = self.open.last_mut() else { return Ok(None) };
+        // Cut the path back to the innermost entered directory. The top one has no name.
+        self.names.truncate(self.stack.len().saturating_sub(1));
+        let Some(directory) = self.stack.last_mut() else { return Ok(None) };
         let order = match (directory.old.peek(self.old)?, directory.new.peek(self.new)?) {
             (None, None) => {
-                return Ok(self.open.pop().map(|finished| Compared::Leave(finished.pair)));
+                return Ok(self.stack.pop().map(|finished| Compared::Leave(finished.pair)));
             }
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,

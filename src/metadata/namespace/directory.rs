@@ -3,6 +3,10 @@
 //! A directory is listed in the order of its entries' *cookies*: numbers that rise with each new
 //! entry and stay fixed while the entry exists. A listing can therefore resume after any entry,
 //! even if the directory has changed.
+//!
+//! *Restore points* are earlier states of the tree, which users browse under a hidden folder. Their
+//! inodes have numbers in a reserved range, and [`Views`] supplies their rows. An *orphan* is an
+//! inode that has no name.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -24,7 +28,7 @@ use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, Name};
 
 /// Directory entries read per page.
-const PAGE: usize = 1024;
+const ENTRIES_PER_PAGE: usize = 1024;
 
 /// Callback for a tree walk. Receives the parent directory, the name and its entry.
 pub type NameVisit<'v> = dyn FnMut(Ino, &Name, &DentryRecord) -> Result<ControlFlow<()>> + 'v;
@@ -141,6 +145,7 @@ impl Tree {
             if parts.len() == MAX_DEPTH {
                 return Err(damaged(&keys::inode(ino), "its parents form a cycle"));
             }
+            // The root has no entry for the snapshots folder, so its name cannot be looked up.
             if current == Ino::SNAPSHOTS {
                 parts.push(SNAPSHOTS_FOLDER.to_vec());
                 break;
@@ -167,7 +172,8 @@ impl Tree {
         Ok(Some(if path.is_empty() { b"/".to_vec() } else { path }))
     }
 
-    /// Visits every file with content at or below `top`. Returns false if `visit` stopped the walk.
+    /// Visits every file with content at or below `top`, passing its inode number and the root CID
+    /// of its content. Returns false if `visit` stopped the walk.
     ///
     /// Holds only the pending directories and one page of entries in memory.
     pub fn each_file(
@@ -187,8 +193,10 @@ impl Tree {
             if dentry.kind == FileKind::Directory {
                 return Ok(ControlFlow::Continue(()));
             }
-            let root = self.inode_if_exists(dentry.ino)?.and_then(|inode| inode.content);
-            Ok(root.map_or(ControlFlow::Continue(()), |root| visit(dentry.ino, &root)))
+            match self.inode_if_exists(dentry.ino)?.and_then(|inode| inode.content) {
+                Some(root) => Ok(visit(dentry.ino, &root)),
+                None => Ok(ControlFlow::Continue(())),
+            }
         })
     }
 
@@ -199,7 +207,7 @@ impl Tree {
         while let Some(directory) = stack.pop() {
             let mut after = 0;
             loop {
-                let page = match self.read_directory(directory, after, PAGE) {
+                let page = match self.read_directory(directory, after, ENTRIES_PER_PAGE) {
                     Err(MetadataError::NotFound) => break,
                     other => other?,
                 };
@@ -264,12 +272,13 @@ impl Tree {
         Ok(None)
     }
 
+    /// Returns an inode's immutable and append-only flags.
     pub fn flags(&self, ino: Ino) -> Result<InodeFlags> {
         Ok(InodeFlags::from_letters(&self.views.tree_row(&flags_key(ino))?.unwrap_or_default()))
     }
 
-    /// Checks ahead of time that flags allow removing or replacing a name, or creating it if it
-    /// does not exist.
+    /// Fails with `NotPermitted` if immutable or append-only flags forbid removing or replacing
+    /// `name`, or creating it if it does not exist.
     pub fn permit_entry_change(&self, parent: Ino, name: &Name) -> Result<()> {
         match self.lookup(parent, name) {
             Err(MetadataError::NotFound) => self.flags(parent)?.permit_addition(),
@@ -296,6 +305,7 @@ impl Tree {
         Ok(orphans)
     }
 
+    /// Returns the record of the CID with which an inode was imported, if it has one.
     pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>> {
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
         Origin::decode(&key, if inode.has_xattrs { self.views.tree_row(&key)? } else { None })
@@ -306,6 +316,8 @@ impl Tree {
         Ok(self.db.engine().get(&keys::inode(Ino::SNAPSHOTS))?.is_some())
     }
 
+    /// Returns the value of an extended attribute. Fails with `NoAttribute` if it does not exist or
+    /// is one of Cairn's internal ones.
     pub fn get_xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);

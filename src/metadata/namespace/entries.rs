@@ -2,7 +2,13 @@
 //!
 //! Each entry is stored twice: by name for lookups, and by its *cookie*, its position in the
 //! directory, for listings. An inode that loses its last link becomes an *orphan*, which keeps its
-//! rows until it is *reaped* once nobody has it open.
+//! rows until it is *reaped* (deleted) once nobody has it open.
+//!
+//! A quota limits the usage below a directory. Each inode is *charged* to a *chain* of quotas,
+//! those of its ancestors. An orphan has no ancestors, so its row stores its chain.
+//!
+//! Changes are made in a transaction, [`Tx`]. Rows that are written through `tx.inner` are not
+//! marked for the next checkpoint, and `tx.delta` collects changes to the volume's counters.
 
 use std::sync::Arc;
 
@@ -210,19 +216,19 @@ pub(super) fn unlink_inode(
 ) -> Result<Removed> {
     let mut inode = tx.inode(ino)?;
     flags_of(tx, ino, &inode)?.permit_change()?;
-    let stored = inode.clone();
+    let before = inode.clone();
     inode.ctime = now;
     if inode.kind == FileKind::Directory || inode.nlink <= 1 {
         inode.nlink = 0;
-        charge_orphan(tx, ino, &stored)?;
+        charge_orphan(tx, ino, &before)?;
     } else {
         remove_hard_link(tx, ino, &mut inode, parent)?;
     }
 
-    if inode.parent != stored.parent && tx.db.has_quotas() {
+    if inode.parent != before.parent && tx.db.has_quotas() {
         // The links can be under different quotas if they predate those quotas.
         let chain = quotas_in(tx, inode.parent)?;
-        charge_move(tx, ino, &stored, chain, Limits::Ignore)?;
+        charge_move(tx, ino, &before, chain, Limits::Ignore)?;
     }
     tx.put_inode(ino, &inode);
     Ok(Removed { ino, inode })
@@ -234,7 +240,7 @@ fn remove_hard_link(tx: &mut Tx<'_>, ino: Ino, inode: &mut InodeRecord, parent: 
     let links_in_parent = count_link(tx, ino, parent, -1)?;
 
     // The recorded parent must be a directory that still has a link. An inode with a single link
-    // has no rows of parents.
+    // has no per-parent link counts, so the last of those rows is deleted.
     let first_parent = tx.first_key_with_prefix(&keys::number(keys::PARENT, ino.0))?;
     if let Some(key) = first_parent
         && (links_in_parent == 0 || inode.nlink == 1)
@@ -248,7 +254,7 @@ fn remove_hard_link(tx: &mut Tx<'_>, ino: Ino, inode: &mut InodeRecord, parent: 
 }
 
 component! {
-    /// Creates, moves and removes directory entries.
+    /// Creates and removes directory entries.
     pub(crate) struct Entries(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
@@ -344,18 +350,18 @@ impl Entries {
         Ok(removed)
     }
 
-    /// Like [`Self::unlink`], but also reaps the inode if this was its last link and `unused`
-    /// returns true. The returned flag indicates whether it was reaped. It respects the immutable
-    /// and append-only flags.
+    /// Like [`Self::unlink`], but respects the immutable and append-only flags. It also reaps the
+    /// inode if this was its last link, the volume has no quotas, and `is_unused` returns true. The
+    /// returned flag indicates whether the inode was reaped.
     ///
-    /// The result of `unused` must stay valid until this returns. It may be called again after a
-    /// conflict.
+    /// The result of `is_unused` must stay valid until this returns. It may be called again after
+    /// a conflict.
     pub fn unlink_unused(
         &self,
         parent: Ino,
         name: &Name,
         now: Timestamp,
-        unused: &mut dyn FnMut(Ino) -> bool,
+        is_unused: &mut dyn FnMut(Ino) -> bool,
     ) -> Result<(Removed, bool)> {
         self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
@@ -370,7 +376,7 @@ impl Entries {
             tx.put_inode(parent, &directory);
             let removed = unlink_inode(tx, dentry.ino, parent, now)?;
             // With quotas, unlinking and reaping must be charged in separate transactions.
-            let reaped = removed.inode.nlink == 0 && !tx.db.has_quotas() && unused(removed.ino);
+            let reaped = removed.inode.nlink == 0 && !tx.db.has_quotas() && is_unused(removed.ino);
             if reaped {
                 reap(tx, removed.ino, &removed.inode)?;
             }

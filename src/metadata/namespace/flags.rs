@@ -23,7 +23,7 @@ thread_local! {
 }
 
 /// Runs `work`, in which this thread may change names regardless of flags. It is for repairs, and
-/// for building, naming and discarding the hidden copies of imports and restores.
+/// for imports and restores, which build a hidden copy of a tree and then name or discard it.
 pub(crate) fn overriding_flags<T>(work: impl FnOnce() -> T) -> T {
     struct Reset(bool);
     impl Drop for Reset {
@@ -44,8 +44,8 @@ pub(crate) struct InodeFlags {
 }
 
 impl InodeFlags {
-    /// The extended attribute that stores the flags, as chattr's letters. No release lets a program
-    /// or an imported archive set a name with this prefix.
+    /// The extended attribute that stores the flags, as chattr's letters. No version of Cairn lets
+    /// a program or an imported archive set an attribute whose name has this prefix.
     pub const ATTRIBUTE: &str = "user.cairn.flags";
     /// The message of the error with which the flags refuse a change.
     pub const REASON: &str = "it or its directory is immutable or append-only (see `lsattr`)";
@@ -54,6 +54,7 @@ impl InodeFlags {
         name == Self::ATTRIBUTE.as_bytes()
     }
 
+    /// Parses the value of [`Self::ATTRIBUTE`]. Unknown letters are ignored.
     pub fn from_letters(letters: &[u8]) -> Self {
         Self { immutable: letters.contains(&b'i'), append_only: letters.contains(&b'a') }
     }
@@ -94,13 +95,14 @@ impl InodeFlags {
         Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::from_bits_retain(self.bits()))?)
     }
 
-    /// Checks a change that only adds: bytes at the end of a file, or a name in a directory.
+    /// Fails with `NotPermitted` if the flags forbid a change that only adds: bytes at the end of a
+    /// file, or a name in a directory. Only the immutable flag does.
     pub fn permit_addition(self) -> Result<()> {
         Self { append_only: false, ..self }.permit_change()
     }
 
-    /// Checks a change that is not an addition, which either flag forbids. A change that is being
-    /// replayed is always permitted.
+    /// Fails with `NotPermitted` if the flags forbid a change that is not an addition, which either
+    /// flag does. A change that is being replayed is always permitted.
     pub fn permit_change(self) -> Result<()> {
         if self.is_empty() || is_replaying() {
             return Ok(());
@@ -113,7 +115,7 @@ pub(super) fn flags_key(ino: Ino) -> Vec<u8> {
     keys::under(keys::XATTR, ino, InodeFlags::ATTRIBUTE.as_bytes())
 }
 
-/// Returns the flags that restrict this transaction.
+/// Returns the flags of an inode, or no flags if this thread is inside [`overriding_flags`].
 #[inline]
 pub(super) fn flags_of(tx: &Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags> {
     if !inode.has_xattrs || OVERRIDDEN.get() {

@@ -1,17 +1,21 @@
 //! Applies the log of a damaged engine to a tree that was loaded from a checkpoint.
 //!
+//! A checkpoint is a copy of the metadata outside the engine, taken from one engine snapshot. The
+//! write-ahead log can restore the changes that were made after it.
+//!
 //! Damage leaves gaps in the log, and a *run* is a sequence of commits without a gap. Commits hold
 //! whole rows, so repeating one that the checkpoint already has is harmless. Repeating a run
 //! therefore gives a state that the tree once had, provided that the run begins before the
 //! checkpoint's snapshot and ends after it.
 //!
-//! The log shows both. Before its snapshot, a checkpoint writes its number to `keys::CHECKPOINT`.
-//! After it, the checkpoint clears the marks of changed rows, which writes `keys::MARKS_TAKEN`.
+//! The log shows both. Before its snapshot, a checkpoint writes its number to [`keys::CHECKPOINT`].
+//! After it, the checkpoint clears the dirty marks, which list the rows that it had to include.
+//! That writes [`keys::MARKS_TAKEN`].
 
 use std::path::Path;
 
 use super::lsm_tree::{LOG_KEY, is_block_index_key};
-use super::wal::salvage::each_commit;
+use super::wal::salvage::for_each_intact_commit;
 use crate::metadata::engine::row_buffer::rows_in;
 use crate::metadata::engine::traits::Engine;
 use crate::metadata::error::Result;
@@ -34,10 +38,10 @@ pub(crate) enum Redone {
 struct Run {
     /// The number of gaps in the log before this run.
     number: usize,
-    /// Whether the run notes the start of the checkpoint or of an earlier one.
+    /// Whether the run contains the start of the checkpoint or of an earlier one.
     begins_before: bool,
-    /// Whether the run notes the start of the checkpoint or of a later one.
-    has_noted_checkpoint: bool,
+    /// Whether the run contains the start of the checkpoint or of a later one.
+    reaches_checkpoint: bool,
 }
 
 /// A run that begins before a checkpoint's snapshot and ends after it.
@@ -48,21 +52,21 @@ struct SpanningRun {
 }
 
 /// Returns the last run that spans the snapshot of `checkpoint`, if there is one.
-fn spanning_run(dir: &Path, checkpoint: u64) -> Result<Option<SpanningRun>> {
+fn find_spanning_run(dir: &Path, checkpoint: u64) -> Result<Option<SpanningRun>> {
     let mut run = Run::default();
     let mut spanning = None;
-    each_commit(dir, &mut |number, rows| {
+    for_each_intact_commit(dir, &mut |number, rows| {
         if number != run.number {
             run = Run { number, ..Run::default() };
         }
 
         if let Some((key, Some(value))) = rows_in(rows).find(|(key, _)| *key == keys::CHECKPOINT) {
-            let noted: u64 = decode(key, value)?;
-            run.begins_before |= noted <= checkpoint;
-            run.has_noted_checkpoint |= noted >= checkpoint;
+            let started: u64 = decode(key, value)?;
+            run.begins_before |= started <= checkpoint;
+            run.reaches_checkpoint |= started >= checkpoint;
         }
         let clears_marks = rows_in(rows).any(|(key, _)| key == keys::MARKS_TAKEN);
-        if clears_marks && run.begins_before && run.has_noted_checkpoint {
+        if clears_marks && run.begins_before && run.reaches_checkpoint {
             spanning = Some(number);
         }
         Ok(())
@@ -71,17 +75,18 @@ fn spanning_run(dir: &Path, checkpoint: u64) -> Result<Option<SpanningRun>> {
 }
 
 /// Returns whether a logged change to `key` is repeated. The log position belongs to the damaged
-/// engine, and the block index is rebuilt from the store. The rows of staged bytes make sense only
-/// together with older ones, which no checkpoint has.
+/// engine, and the block index is rebuilt from the store. The rows that describe staged bytes
+/// (writes that are not in blocks yet) make sense only together with older such rows, which no
+/// checkpoint has.
 fn should_redo(key: &[u8]) -> bool {
     key != LOG_KEY && key.first() != Some(&keys::STAGED) && !is_block_index_key(key)
 }
 
 /// Repeats the commits of the log in `dir` on `engine`, which holds `checkpoint` and is not in use.
 pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Result<Redone> {
-    let Some(spanning) = spanning_run(dir, checkpoint)? else { return Ok(Redone::Nothing) };
+    let Some(spanning) = find_spanning_run(dir, checkpoint)? else { return Ok(Redone::Nothing) };
 
-    each_commit(dir, &mut |number, rows| {
+    for_each_intact_commit(dir, &mut |number, rows| {
         if number != spanning.number {
             return Ok(());
         }

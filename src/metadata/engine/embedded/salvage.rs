@@ -1,7 +1,8 @@
 //! Checks the engine's tables for damage, and copies the intact rows into a new engine.
 //!
-//! The block index can be rebuilt from the store. If only it is damaged, a repair can therefore
-//! keep all other rows instead of going back to a checkpoint.
+//! The *block index* is the set of rows that locate data blocks in the local store, and it can be
+//! rebuilt from that store. If only it is damaged, a repair can therefore keep all other rows
+//! instead of going back to a checkpoint, which is an older copy of the metadata.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -45,8 +46,8 @@ impl EmbeddedEngine {
 
     fn is_part_intact(&self, part: Part) -> Result<bool> {
         match self.scan_part(part, &mut |_, _| ControlFlow::Continue(())) {
-            // A read that meets a damaged table records that. Other errors are not the tables'
-            // fault.
+            // A read that fails on a damaged table also sets `damage`. Without that, the error has
+            // another cause.
             Err(_) if self.damage().is_some() => Ok(false),
             Err(error) => Err(error),
             Ok(()) => Ok(true),
@@ -71,17 +72,17 @@ impl EmbeddedEngine {
     /// Copies everything but the block index into the new engine `target`.
     pub(crate) fn copy_rows(&self, target: &Self) -> Result<()> {
         let mut batch = Vec::new();
-        let mut bytes = 0;
+        let mut batch_bytes = 0;
         let mut outcome = Ok(());
         self.scan_part(Part::OtherRows, &mut |key, value| {
             // The new engine has a log of its own.
             if key != LOG_KEY && outcome.is_ok() {
-                bytes += key.len() + value.len();
+                batch_bytes += key.len() + value.len();
                 batch.push((key.to_vec(), value.to_vec()));
             }
 
-            if bytes >= BATCH_BYTES {
-                bytes = 0;
+            if batch_bytes >= BATCH_BYTES {
+                batch_bytes = 0;
                 outcome = target.put_all(&std::mem::take(&mut batch));
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -91,6 +92,7 @@ impl EmbeddedEngine {
         target.put_all(&batch)
     }
 
+    /// Writes `rows` in one transaction.
     fn put_all(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
         self.admit()?;
         let mut transaction = self.begin()?;

@@ -4,6 +4,9 @@
 //! buffer. Keys are sorted lazily, and only for the tables (first key bytes) that are scanned.
 //! Keeping all keys sorted, as fjall's skip lists do, was among the largest costs of creating a
 //! file. See "The write-ahead log" in `src/docs/design/metadata.md`.
+//!
+//! These rows are an upper *layer* over older data. [`scan_over`] merges the two in key order, and
+//! a row or tombstone (deletion) in the upper layer hides the lower layer's row with the same key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow, Deref, Range};
@@ -41,8 +44,10 @@ pub(super) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
 pub(super) struct VersionedRows {
     /// Each row is preceded by the u32 offset of its previous version.
     versions: RowBuffer,
+    /// The hash index, with one slot per key.
     newest: HashTable<Slot>,
-    order: Mutex<Order>,
+    /// The sorted index. It has a lock because scans extend it through a shared reference.
+    order: Mutex<SortedIndex>,
 }
 
 /// The entry of one key in the hash index, which points to its newest version.
@@ -54,7 +59,7 @@ struct Slot {
 
 /// The keys that scans have needed so far, in order.
 #[derive(Default)]
-struct Order {
+struct SortedIndex {
     keys: BTreeSet<SortedKey>,
     /// For each table, the watermark up to which its keys are in `keys`.
     sorted_until: BTreeMap<u8, usize>,
@@ -94,7 +99,7 @@ impl SortedKey {
 struct Version<'r> {
     offset: usize,
     /// Offset of the key's previous version, or [`NO_VERSION`].
-    older: u32,
+    previous: u32,
     row: Row<'r>,
     /// Offset of the version that follows in the buffer, of whichever key.
     next: usize,
@@ -112,14 +117,14 @@ fn hash(key: &[u8]) -> u32 {
 }
 
 /// Widens a hash to 64 bits. The hash table uses both the highest and the lowest bits.
-fn spread(hash: u32) -> u64 {
+fn widen_hash(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
 fn version_at(versions: &RowBuffer, offset: usize) -> Option<Version<'_>> {
-    let older = u32::from_le_bytes(*versions.bytes.get(offset..)?.first_chunk()?);
+    let previous = u32::from_le_bytes(*versions.bytes.get(offset..)?.first_chunk()?);
     let BufferedRow { row, next } = versions.row_at(offset + size_of::<u32>())?;
-    Some(Version { offset, older, row, next })
+    Some(Version { offset, previous, row, next })
 }
 
 impl Slot {
@@ -159,15 +164,16 @@ impl VersionedRows {
         let slot = Slot { hash: hash(key), offset: self.watermark() as u32 };
         let versions = &self.versions;
         let is_same = |other: &Slot| other.matches_key(versions, key, slot.hash);
-        let older = match self.newest.entry(spread(slot.hash), is_same, |other| spread(other.hash))
-        {
-            Entry::Occupied(mut entry) => std::mem::replace(entry.get_mut(), slot).offset,
-            Entry::Vacant(entry) => {
-                entry.insert(slot);
-                NO_VERSION
-            }
-        };
-        self.versions.bytes.extend(older.to_le_bytes());
+        let previous =
+            match self.newest.entry(widen_hash(slot.hash), is_same, |other| widen_hash(other.hash))
+            {
+                Entry::Occupied(mut entry) => std::mem::replace(entry.get_mut(), slot).offset,
+                Entry::Vacant(entry) => {
+                    entry.insert(slot);
+                    NO_VERSION
+                }
+            };
+        self.versions.bytes.extend(previous.to_le_bytes());
         self.versions.push(row);
     }
 
@@ -175,25 +181,26 @@ impl VersionedRows {
     /// there is none.
     pub fn get(&self, key: &[u8], watermark: usize) -> Option<Row<'_>> {
         let hash = hash(key);
-        let slot =
-            self.newest.find(spread(hash), |slot| slot.matches_key(&self.versions, key, hash))?;
+        let slot = self
+            .newest
+            .find(widen_hash(hash), |slot| slot.matches_key(&self.versions, key, hash))?;
         let mut version = version_at(&self.versions, slot.offset as usize)?;
         // The walk ends with `None` at `NO_VERSION`, which is beyond the buffer.
         while version.offset >= watermark {
-            version = version_at(&self.versions, version.older as usize)?;
+            version = version_at(&self.versions, version.previous as usize)?;
         }
         Some(version.row)
     }
 
     /// Iterates over the versions that `watermark` does not see, in insertion order.
-    fn since(&self, watermark: usize) -> impl Iterator<Item = Version<'_>> {
+    fn versions_since(&self, watermark: usize) -> impl Iterator<Item = Version<'_>> {
         let first = version_at(&self.versions, watermark);
         std::iter::successors(first, |version| version_at(&self.versions, version.next))
     }
 
     /// Iterates over all versions in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = Row<'_>> {
-        self.since(0).map(|version| version.row)
+        self.versions_since(0).map(|version| version.row)
     }
 
     /// Iterates over the newest version of each row in key order.
@@ -217,13 +224,14 @@ impl VersionedRows {
     }
 
     /// Adds to `order` the keys that the tables of `start..end` gained since their last scan.
-    fn sort_new_keys(&self, order: &mut Order, start: &[u8], end: &[u8]) {
+    fn sort_new_keys(&self, order: &mut SortedIndex, start: &[u8], end: &[u8]) {
         let table_of = |key: &[u8]| key.first().copied().unwrap_or(0);
         // An end of one byte excludes every key of the table that it names.
         let last_table = table_of(end).saturating_sub(u8::from(end.len() == 1));
         for table in table_of(start)..=last_table {
             let from = order.sorted_until.insert(table, self.watermark()).unwrap_or(0);
-            let first_versions = self.since(from).filter(|version| version.older == NO_VERSION);
+            let first_versions =
+                self.versions_since(from).filter(|version| version.previous == NO_VERSION);
             let keys =
                 first_versions.map(|version| version.key()).filter(|key| table_of(key) == table);
             order.keys.extend(keys.map(SortedKey::new));
@@ -235,7 +243,7 @@ impl VersionedRows {
 /// time.
 struct Cursor<'k, F> {
     /// Locks the rows and returns the guard.
-    rows: F,
+    lock_rows: F,
     watermark: usize,
     range: Range<&'k [u8]>,
     /// Start of the next page, or `None` at the end.
@@ -260,7 +268,7 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     /// Replaces the page with the visible rows of the next keys. The page stays empty if all those
     /// keys were added after the watermark.
     fn read_page(&mut self, from: Bound<SortedKey>) {
-        let rows = (self.rows)();
+        let rows = (self.lock_rows)();
         let mut order = rows.order.lock();
         // Sorting once per scan is enough, since keys that are added later are beyond the
         // watermark.
@@ -285,8 +293,8 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     }
 
     /// Visits this layer's rows up to the lower layer's row `lower_row`, then `lower_row` itself
-    /// unless this layer shadows it.
-    fn visit_to(
+    /// unless this layer shadows it. With `None`, visits all the remaining rows of this layer.
+    fn visit_through(
         &mut self,
         lower_row: Option<(&[u8], &[u8])>,
         visit: &mut Visit<'_>,
@@ -311,10 +319,11 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
     }
 }
 
-/// Scans `range` with `rows`, as of `watermark`, overlaid on the scan `lower`. The guard that
-/// `rows` returns is not held while `visit` runs.
+/// Visits `range` in key order, merging two layers: the rows behind `lock_rows` as of `watermark`,
+/// and the rows that the scan `lower` yields. The former take precedence. The guard that
+/// `lock_rows` returns is not held while `visit` runs.
 pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
-    rows: impl Fn() -> R,
+    lock_rows: impl Fn() -> R,
     watermark: usize,
     range: Range<&[u8]>,
     lower: impl FnOnce(&mut Visit<'_>) -> Result<(), MetadataError>,
@@ -322,7 +331,7 @@ pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
 ) -> Result<(), MetadataError> {
     let from = Some(Bound::Included(SortedKey::new(range.start)));
     let mut upper = Cursor {
-        rows,
+        lock_rows,
         watermark,
         range,
         from,
@@ -336,12 +345,12 @@ pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
 
     let mut flow = ControlFlow::Continue(());
     lower(&mut |key, value| {
-        flow = upper.visit_to(Some((key, value)), visit);
+        flow = upper.visit_through(Some((key, value)), visit);
         flow
     })?;
     if flow.is_continue() {
         // Visit the rows after the last one of `lower`. The scan ends here even without a break.
-        let (ControlFlow::Continue(()) | ControlFlow::Break(())) = upper.visit_to(None, visit);
+        let (ControlFlow::Continue(()) | ControlFlow::Break(())) = upper.visit_through(None, visit);
     }
     Ok(())
 }

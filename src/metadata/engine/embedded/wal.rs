@@ -5,6 +5,9 @@
 //! byte. `src/docs/reference/formats.md` describes the format. Each record stores the position up
 //! to which the stream was durable when it was written. This distinguishes corruption of
 //! acknowledged data from the torn tail that a power failure leaves.
+//!
+//! A *position* is a byte offset in the whole stream. The log is *poisoned* after a failure that
+//! makes its contents uncertain, and then rejects all appends and syncs.
 
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
@@ -25,6 +28,7 @@ use crate::metadata::engine::row_buffer::{Row, RowBuffer};
 use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{failpoint, replace_file};
 
+/// The version of the record format, which is the first byte of each record.
 const VERSION: u8 = 1;
 /// Record header: version, length of the rows and durable position.
 const HEADER_BYTES: usize = 13;
@@ -32,6 +36,8 @@ const HEADER_BYTES: usize = 13;
 const LENGTH_FIELD: Range<usize> = 1..5;
 const CHECKSUM_BYTES: usize = 8;
 const CHECKSUM_TOP_BIT: u64 = 1 << 63;
+/// The `min_durable` with which [`parse_record`] accepts every intact record.
+const ANY_DURABLE_POSITION: u64 = 0;
 /// Zeros preallocated ahead of small syncs. Those syncs then change neither the block map nor the
 /// file length, which halves their latency. See `src/docs/design/metadata.md`.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
@@ -43,7 +49,8 @@ const MAX_RETAINED_BUFFER_BYTES: usize = 1 << 20;
 /// An open write-ahead log.
 pub(super) struct Wal {
     dir: PathBuf,
-    folder: File,
+    /// An open handle of `dir`, which is synced to make the names of new files durable.
+    dir_handle: File,
     state: Mutex<State>,
     /// Notified when a sync ends.
     synced: Condvar,
@@ -60,7 +67,7 @@ struct State {
     /// End position of the last record.
     end: u64,
     /// End position of the preallocated zeros.
-    zeroed: u64,
+    zeroed_end: u64,
     /// End position of the durable data.
     durable: u64,
     /// Start position of the newest file whose directory entry is durable.
@@ -148,6 +155,7 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
 /// The unsynced data at the end of one log file.
 struct TornTail {
     path: PathBuf,
+    /// The offsets of the data within the file.
     range: Range<u64>,
     /// Whether the file follows the last complete record, so that it is removed once its data is
     /// set aside.
@@ -163,6 +171,7 @@ fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result
     for (file_start, intact_len) in later_files.chain([(start, end - start)]) {
         let path = path_of(dir, file_start);
         let bytes = std::fs::read(&path).map_err(io_error)?;
+        // Trailing zeros are preallocated space, since no record ends in a zero byte.
         let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
 
         // A record whose durable position is past `end` shows that the bytes at `end` were synced.
@@ -191,9 +200,10 @@ fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result
 /// after the last one.
 fn replay_file(path: &Path, start: u64, replay: &mut dyn FnMut(Replayed<'_>)) -> Result<u64> {
     let bytes = std::fs::read(path).map_err(io_error)?;
-    let min_durable = 0;
     let mut end = start;
-    while let Some(record) = parse_record(&bytes[(end - start) as usize..], end, min_durable) {
+    while let Some(record) =
+        parse_record(&bytes[(end - start) as usize..], end, ANY_DURABLE_POSITION)
+    {
         end += record.len as u64;
         replay(Replayed::Commit(record.rows));
     }
@@ -201,8 +211,9 @@ fn replay_file(path: &Path, start: u64, replay: &mut dyn FnMut(Replayed<'_>)) ->
 }
 
 impl Wal {
-    /// Replays the commits from position `from` and makes them durable. `None` means that nothing
-    /// has been flushed to tables yet; the log is then created if it does not exist.
+    /// Replays the commits from position `from` and makes them durable. Earlier commits are already
+    /// in the engine's on-disk tables, so their files are deleted. `None` means that nothing has
+    /// been flushed to tables yet; the log is then created if it does not exist.
     ///
     /// # Errors
     /// Fails with `Unopenable` if durable data is corrupt or missing, or with `Storage` or
@@ -221,12 +232,13 @@ impl Wal {
             return Err(MetadataError::Unopenable(format!("{} is missing", path.display())));
         }
 
-        let first = start;
+        let replay_start = start;
         let (file, end) = loop {
             starts.retain(|later| *later > start);
             let path = path_of(dir, start);
             let end = replay_file(&path, start, replay)?;
 
+            // The stream continues only if a file starts exactly where these records end.
             let has_next_file = starts.first() == Some(&end);
             if !has_next_file {
                 truncate_torn_tail(dir, start, end, &starts)?;
@@ -241,14 +253,14 @@ impl Wal {
             replay(Replayed::File(start));
         };
 
-        let folder = File::open(dir).map_err(io_error)?;
-        folder.sync_all().map_err(io_error)?;
+        let dir_handle = File::open(dir).map_err(io_error)?;
+        dir_handle.sync_all().map_err(io_error)?;
         let state = Mutex::new(State {
             file,
             start,
             unsynced: Vec::new(),
             end,
-            zeroed: end,
+            zeroed_end: end,
             durable: end,
             durable_name_start: start,
             is_syncing: false,
@@ -256,8 +268,8 @@ impl Wal {
             record: RowBuffer::default(),
         });
 
-        let log = Self { dir: dir.to_owned(), folder, state, synced: Condvar::new() };
-        log.remove_before(first);
+        let log = Self { dir: dir.to_owned(), dir_handle, state, synced: Condvar::new() };
+        log.remove_before(replay_start);
         Ok(log)
     }
 
@@ -322,7 +334,7 @@ impl Wal {
         let file = File::create_new(path_of(&self.dir, state.end)).map_err(io_error)?;
         state.unsynced.push(std::mem::replace(&mut state.file, Arc::new(file)));
         state.start = state.end;
-        state.zeroed = state.end;
+        state.zeroed_end = state.end;
         Ok(state.start)
     }
 
@@ -363,7 +375,7 @@ impl Wal {
             failpoint::reach("metadata.persist.begun");
             files.iter().try_for_each(|file| file.sync_data())?;
             failpoint::reach("metadata.persist.ended");
-            if is_name_durable { Ok(()) } else { self.folder.sync_all() }
+            if is_name_durable { Ok(()) } else { self.dir_handle.sync_all() }
         });
         match result {
             Ok(()) => {
@@ -407,13 +419,13 @@ impl State {
     /// Extends the file with [`ZEROS`], if the coming sync is small and few zeros are left.
     fn preallocate_zeros(&mut self) {
         let is_small = self.end > self.start && self.end - self.durable <= SMALL_SYNC_BYTES;
-        if !is_small || self.zeroed > self.end + SMALL_SYNC_BYTES {
+        if !is_small || self.zeroed_end > self.end + SMALL_SYNC_BYTES {
             return;
         }
 
-        let from = self.zeroed.max(self.end);
+        let from = self.zeroed_end.max(self.end);
         // Advance even if the write fails, so that it is not retried on every sync.
-        self.zeroed = from + ZEROS.len() as u64;
+        self.zeroed_end = from + ZEROS.len() as u64;
         if let Err(error) = self.file.write_all_at(&ZEROS, from - self.start) {
             tracing::debug!(%error, "cannot preallocate the metadata log; syncs will be slower");
         }

@@ -3,6 +3,10 @@
 //! The check reads one snapshot, and derives link counts, reference counts and indexes from the
 //! primary rows. It reports each difference from the stored values as a [`Problem`], and collects
 //! the corrections in [`Fixes`] for `repair` to apply.
+//!
+//! A *content record* counts the references to one file content, which is identified by its root
+//! CID. A referenced content is a *pin*, and has rows in several indexes for replication. Each
+//! directory entry has a second row, its *order row*, keyed by its position in listings (*cookie*).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -43,11 +47,12 @@ struct LinkSummary {
     names: u32,
     /// The directory that contains one of its links.
     parent: u64,
-    /// For a directory: the number of entries, their total name length, the number of
-    /// subdirectories and the first unused cookie.
+    /// For a directory, the number of its entries.
     entries: u64,
-    bytes: u64,
+    /// For a directory, the total length of its entries' names.
+    name_bytes: u64,
     subdirectories: u32,
+    /// For a directory, the first unused cookie.
     next_cookie: u64,
 }
 
@@ -89,11 +94,12 @@ struct Checker<'c> {
     report: &'c mut dyn FnMut(Problem),
     fixes: Fixes,
     /// The number of problems so far.
-    found: u64,
+    problem_count: u64,
     /// The number of those problems that `fixes` corrects.
     repairable: u64,
     /// The recount of the volume's counters.
-    delta: StatsDelta,
+    recount: StatsDelta,
+    /// The time since which each backend is trusted, which the recount of replicas needs.
     trusted_since: TrustedSince,
     /// The total number of passes.
     passes: u64,
@@ -139,9 +145,9 @@ impl Fsck {
             reader: snapshot.as_ref(),
             report,
             fixes: Fixes::default(),
-            found: 0,
+            problem_count: 0,
             repairable: 0,
-            delta: StatsDelta::default(),
+            recount: StatsDelta::default(),
             trusted_since: backends::trusted_since(snapshot.as_ref())?,
             passes: 1 + max_items / ITEMS_PER_PASS,
             pass: 0,
@@ -157,41 +163,41 @@ impl Fsck {
         checker.check_inode_numbers()?;
         checker.check_cycles()?;
         checker.check_quotas()?;
-        if !Stats::default().plus(&checker.delta).has_same_counters(stats) {
+        if !Stats::default().plus(&checker.recount).has_same_counters(stats) {
             checker.report_problem(Problem::Counters);
         }
 
-        let Checker { fixes, found, repairable, .. } = checker;
+        let Checker { fixes, problem_count, repairable, .. } = checker;
         drop(snapshot);
         if repair && repairable > 0 {
             self.repairer.repair(fixes)?;
             return Ok(repairable);
         }
-        Ok(if repair { 0 } else { found })
+        Ok(if repair { 0 } else { problem_count })
     }
 }
 
 impl Checker<'_> {
     fn report_problem(&mut self, problem: Problem) {
-        self.found += 1;
+        self.problem_count += 1;
         if problem.is_repairable() {
             self.repairable += 1;
         }
         (self.report)(problem);
     }
 
-    fn report_index(&mut self, key: &[u8], what: &'static str) {
+    fn report_index_problem(&mut self, key: &[u8], what: &'static str) {
         self.report_problem(Problem::Index { key: key.escape_ascii().to_string(), what });
     }
 
     /// Reports an index row that should not exist, and schedules its deletion.
     fn remove_stale(&mut self, key: &[u8]) {
-        self.report_index(key, "stale");
+        self.report_index_problem(key, "stale");
         self.fixes.remove(key);
     }
 
     /// Decodes a row, or reports it as damaged and returns `None`.
-    fn row<T: Stored>(&mut self, key: &[u8], value: &[u8]) -> Option<T> {
+    fn decode_or_report<T: Stored>(&mut self, key: &[u8], value: &[u8]) -> Option<T> {
         match decode(key, value) {
             Ok(row) => Some(row),
             Err(error) => {
@@ -260,11 +266,11 @@ impl Checker<'_> {
         summaries: &mut HashMap<u64, LinkSummary>,
         refs: &mut HashMap<Cid, References>,
     ) -> Result<()> {
-        let Some(inode) = self.row::<InodeRecord>(key, value) else { return Ok(()) };
+        let Some(inode) = self.decode_or_report::<InodeRecord>(key, value) else { return Ok(()) };
         let ino = Ino(keys::number_in(key).unwrap_or(0));
         // Every pass reads every inode, so only the first counts it. Snapshots are not counted.
         if self.pass == 0 && !ino.is_frozen() {
-            self.delta.inode(None, Some(&inode));
+            self.recount.inode(None, Some(&inode));
         }
 
         if let Some(root) = inode.content.filter(|root| self.is_content_in_pass(root)) {
@@ -294,8 +300,10 @@ impl Checker<'_> {
         }
 
         let found = refs.remove(&root).map_or(0, |references| references.count);
-        let Some(record) = self.row::<ContentRecord>(key, value) else { return Ok(()) };
-        self.delta.content(None, Some(&record), &self.trusted_since);
+        let Some(record) = self.decode_or_report::<ContentRecord>(key, value) else {
+            return Ok(());
+        };
+        self.recount.content(None, Some(&record), &self.trusted_since);
         if found != record.refs {
             self.report_problem(Problem::ReferenceCount { root, found, said: record.refs });
             if found == 0 {
@@ -310,7 +318,8 @@ impl Checker<'_> {
         self.check_pin_rows(&root, &ContentRecord { refs: found, ..record })
     }
 
-    /// Counts the references that earlier versions of files hold.
+    /// Counts the references that restore points hold to earlier contents of files. A damaged row
+    /// is reported as a problem instead of failing the check.
     fn check_version_references(&mut self, refs: &mut HashMap<Cid, References>) -> Result<()> {
         match self.count_version_references(refs) {
             Err(error @ MetadataError::Damaged { .. }) => {
@@ -337,6 +346,7 @@ impl Checker<'_> {
             Ok(())
         })?;
 
+        // A version that is stored as a difference from another content holds references too.
         for delta in load_deltas(self.reader)?.values() {
             for root in delta.references().filter(|root| self.is_content_in_pass(root)) {
                 count_reference(refs, root, delta.ino);
@@ -349,13 +359,14 @@ impl Checker<'_> {
     fn check_pin_rows(&mut self, root: &Cid, record: &ContentRecord) -> Result<()> {
         for key in self.pin_keys(root, record)? {
             if self.reader.get(&key)?.is_none() {
-                self.report_index(&key, "missing");
+                self.report_index_problem(&key, "missing");
                 self.fixes.put(&key, Vec::new());
             }
         }
         Ok(())
     }
 
+    /// Returns the keys of all index rows that the content `root` should have.
     fn pin_keys(&self, root: &Cid, record: &ContentRecord) -> Result<Vec<Vec<u8>>> {
         let key = keys::of_cid(keys::QUEUE, root);
         let row = self.reader.get(&key)?.and_then(|value| decode(&key, &value).ok());
@@ -364,6 +375,8 @@ impl Checker<'_> {
 
     /// Finds pin index rows that belong to no pin.
     fn check_pin_indexes(&mut self) -> Result<()> {
+        // Each `PinOrder` only selects how the keys of its table are parsed. Its arguments are
+        // unused.
         for (table, order) in [
             (keys::AT_RISK, PinOrder::ByRisk),
             (keys::DAMAGED, PinOrder::Damaged(CopyState::Corrupt, None)),
@@ -512,7 +525,7 @@ impl Checker<'_> {
         let expected = encode(&OrderRecord { name: entry.name.clone(), ino: dentry.ino, kind });
         let stored = self.reader.get(&order)?;
         if stored.as_ref() != Some(&expected) {
-            self.report_index(&order, if stored.is_some() { "wrong" } else { "missing" });
+            self.report_index_problem(&order, if stored.is_some() { "wrong" } else { "missing" });
             self.fixes.put(&order, expected);
         }
         Ok(corrected)
@@ -546,7 +559,7 @@ impl Checker<'_> {
         let has_orphan_row = self.reader.get(&orphan_key)?.is_some();
         if names == 0 && inode.nlink > 0 {
             self.report_problem(Problem::Nameless { ino, said: inode.nlink });
-            self.fixes.rescue(ino);
+            self.fixes.link_into_lost_and_found(ino);
         }
 
         let links = match names {
@@ -564,7 +577,7 @@ impl Checker<'_> {
         if has_orphan_row && links > 0 {
             self.remove_stale(&orphan_key);
         } else if !has_orphan_row && links == 0 {
-            self.report_index(&orphan_key, "missing");
+            self.report_index_problem(&orphan_key, "missing");
             self.fixes.put(&orphan_key, orphan_row(&[]));
         }
         Ok(())
@@ -584,11 +597,11 @@ impl Checker<'_> {
             parents.contains_key(&summary.parent) && parents.contains_key(&inode.parent.0);
         let is_total_right = parents.values().sum::<u64>() == u64::from(inode.nlink);
         if is_hard_linked && !(is_total_right && are_parents_listed) {
-            self.report_index(&keys::number(keys::PARENT, ino.0), "wrong");
-            self.fixes.relink(ino, &parents);
+            self.report_index_problem(&keys::number(keys::PARENT, ino.0), "wrong");
+            self.fixes.rebuild_parent_counts(ino, &parents);
         } else if !is_hard_linked && !parents.is_empty() {
-            self.report_index(&keys::number(keys::PARENT, ino.0), "stale");
-            self.fixes.relink(ino, &parents);
+            self.report_index_problem(&keys::number(keys::PARENT, ino.0), "stale");
+            self.fixes.rebuild_parent_counts(ino, &parents);
         }
 
         // A hard-linked inode may record any of its listed parents.
@@ -607,7 +620,7 @@ impl Checker<'_> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let has_xattrs = self.reader.first(&prefix, &keys::end_of(&prefix))?.is_some();
         if has_xattrs != inode.has_xattrs {
-            self.report_index(
+            self.report_index_problem(
                 &keys::inode(ino),
                 "inconsistent with the inode's extended attributes",
             );
@@ -623,19 +636,22 @@ impl Checker<'_> {
             self.report_problem(Problem::Directory { ino, reason });
         }
 
-        if summary.entries != inode.entries || summary.bytes != inode.size {
+        if summary.entries != inode.entries || summary.name_bytes != inode.size {
             self.report_problem(Problem::EntryCount {
                 ino,
                 found: summary.entries,
                 said: inode.entries,
             });
             inode.entries = summary.entries;
-            inode.size = summary.bytes;
+            inode.size = summary.name_bytes;
         }
 
         let next_cookie = summary.next_cookie.max(FIRST_COOKIE);
         if inode.next_cookie < next_cookie {
-            self.report_index(&keys::inode(ino), "wrong (the next readdir cookie is too low)");
+            self.report_index_problem(
+                &keys::inode(ino),
+                "wrong (the next readdir cookie is too low)",
+            );
             inode.next_cookie = next_cookie;
         }
     }
@@ -665,8 +681,11 @@ impl Checker<'_> {
         }
 
         self.each_row(keys::QUEUE, &mut |checker, key, value| {
-            let Some(row) = checker.row::<QueueRecord>(key, value) else { return Ok(()) };
-            checker.delta.queue(None, Some(&row));
+            let Some(row) = checker.decode_or_report::<QueueRecord>(key, value) else {
+                return Ok(());
+            };
+            checker.recount.queue(None, Some(&row));
+            // A queue row and its content record have the same key, except for the table byte.
             let mut content = key.to_vec();
             content[0] = keys::CONTENT;
             let record = checker.reader.get(&content)?;
@@ -685,13 +704,14 @@ impl Checker<'_> {
             if let Some(ino) = keys::number_in(key)
                 && !Ino(ino).is_frozen()
             {
+                // Keys are visited in ascending order.
                 highest = ino;
             }
             Ok(())
         })?;
 
         let recorded = match self.reader.get(keys::NEXT_INO)? {
-            Some(value) => self.row(keys::NEXT_INO, &value).unwrap_or(0),
+            Some(value) => self.decode_or_report(keys::NEXT_INO, &value).unwrap_or(0),
             None => Ino::ROOT.0 + 1,
         };
         if highest >= recorded {
@@ -730,6 +750,7 @@ impl Checker<'_> {
                 return Ok(());
             }
 
+            // Bound the memory of the cache.
             if rooted.len() as u64 > ITEMS_PER_PASS {
                 rooted.clear();
             }
@@ -769,7 +790,7 @@ fn count_reference(refs: &mut HashMap<Cid, References>, root: Cid, ino: Ino) {
 
 fn count_entry(directory: &mut LinkSummary, name: &Name, dentry: &DentryRecord) {
     directory.entries += 1;
-    directory.bytes += name.as_bytes().len() as u64;
+    directory.name_bytes += name.as_bytes().len() as u64;
     directory.subdirectories += u32::from(dentry.kind == FileKind::Directory);
     directory.next_cookie = directory.next_cookie.max(dentry.cookie.saturating_add(1));
 }

@@ -24,7 +24,7 @@ use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name};
 
 /// Maximum number of rows repaired per transaction.
-const PAGE: usize = 512;
+const ROWS_PER_TRANSACTION: usize = 512;
 /// Maximum number of fixes collected per run. Another run handles the rest.
 const MAX_FIXES: usize = 1 << 20;
 /// The directory that receives inodes without a name.
@@ -49,9 +49,9 @@ struct Link {
 pub(crate) struct Fixes {
     rows: Vec<RowFix>,
     /// Inodes to link into `/lost+found`.
-    rescues: Vec<Ino>,
+    nameless: Vec<Ino>,
     /// Inodes whose per-parent link counts must be rebuilt.
-    relinks: HashSet<Ino>,
+    wrong_parent_counts: HashSet<Ino>,
 }
 
 impl Fixes {
@@ -70,19 +70,19 @@ impl Fixes {
     }
 
     /// Schedules a nameless inode to be linked into `/lost+found`.
-    pub fn rescue(&mut self, ino: Ino) {
-        if self.rescues.len() < MAX_FIXES {
-            self.rescues.push(ino);
+    pub fn link_into_lost_and_found(&mut self, ino: Ino) {
+        if self.nameless.len() < MAX_FIXES {
+            self.nameless.push(ino);
         }
     }
 
     /// Schedules the link counts of `ino` to be deleted for `recorded_parents`, and then rebuilt.
-    pub fn relink(&mut self, ino: Ino, recorded_parents: &HashMap<u64, u64>) {
+    pub fn rebuild_parent_counts(&mut self, ino: Ino, recorded_parents: &HashMap<u64, u64>) {
         for parent in recorded_parents.keys() {
             self.remove(&keys::under(keys::PARENT, ino, &parent.to_be_bytes()));
         }
-        if self.relinks.len() < MAX_FIXES {
-            self.relinks.insert(ino);
+        if self.wrong_parent_counts.len() < MAX_FIXES {
+            self.wrong_parent_counts.insert(ino);
         }
     }
 }
@@ -106,9 +106,9 @@ impl Repairer {
     /// Applies `fixes`, and then recounts the volume's counters and the quotas.
     pub(super) fn repair(&self, fixes: Fixes) -> Result<()> {
         self.write_rows(&fixes.rows)?;
-        self.relink(&fixes.relinks)?;
-        for ino in &fixes.rescues {
-            self.rescue(*ino)?;
+        self.rebuild_parent_counts(&fixes.wrong_parent_counts)?;
+        for ino in &fixes.nameless {
+            self.link_into_lost_and_found(*ino)?;
         }
 
         // If a fix has raised the stored next inode number, the allocator must skip ahead too.
@@ -122,8 +122,9 @@ impl Repairer {
     }
 
     fn write_rows(&self, rows: &[RowFix]) -> Result<()> {
-        for page in rows.chunks(PAGE) {
+        for page in rows.chunks(ROWS_PER_TRANSACTION) {
             self.db.run(|tx| {
+                // This keeps restore points from saving the damaged values as earlier versions.
                 tx.is_repair = true;
                 for RowFix { key, value } in page {
                     match value {
@@ -131,6 +132,7 @@ impl Repairer {
                         None => tx.inner.delete(key),
                     }
                     if keys::is_checkpointed(key) {
+                        // Mark the row dirty, so that the next checkpoint includes it.
                         tx.marked.push(key.clone());
                     }
                 }
@@ -143,7 +145,7 @@ impl Repairer {
     }
 
     /// Rebuilds the per-parent link counts of `inodes`.
-    pub(super) fn relink(&self, inodes: &HashSet<Ino>) -> Result<()> {
+    pub(super) fn rebuild_parent_counts(&self, inodes: &HashSet<Ino>) -> Result<()> {
         if inodes.is_empty() {
             return Ok(());
         }
@@ -166,7 +168,7 @@ impl Repairer {
         // Only an inode with several links has these rows.
         counts.retain(|link, _| names.get(&link.ino).is_some_and(|names| *names > 1));
         let rows: Vec<_> = counts.into_iter().collect();
-        for page in rows.chunks(PAGE) {
+        for page in rows.chunks(ROWS_PER_TRANSACTION) {
             self.db.run(|tx| {
                 for (Link { ino, parent }, count) in page {
                     let key = keys::under(keys::PARENT, *ino, &parent.to_be_bytes());
@@ -180,7 +182,7 @@ impl Repairer {
     }
 
     /// Links a nameless inode into `/lost+found`.
-    pub(super) fn rescue(&self, ino: Ino) -> Result<()> {
+    pub(super) fn link_into_lost_and_found(&self, ino: Ino) -> Result<()> {
         let Ok(folder_name) = Name::new(LOST_AND_FOUND) else { return Ok(()) };
         let Ok(name) = Name::new(format!("#{ino}")) else { return Ok(()) };
         let folder = self.ensure_private_folder(&folder_name)?;
@@ -243,8 +245,8 @@ impl Repairer {
     }
 }
 
-/// Counts the live inodes, the content records and the queue rows. Damaged rows are not counted;
-/// `check` reports them.
+/// Counts the inodes outside snapshots, the content records and the queue rows. Damaged rows are
+/// not counted; the check reports them.
 fn count_rows(reader: &dyn Reader) -> Result<StatsDelta> {
     let since = backends::trusted_since(reader)?;
     let mut delta = StatsDelta::default();

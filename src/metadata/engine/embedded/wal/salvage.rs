@@ -3,14 +3,14 @@
 
 use std::path::Path;
 
-use super::{list_file_starts, parse_record, path_of};
+use super::{ANY_DURABLE_POSITION, list_file_starts, parse_record, path_of};
 use crate::metadata::engine::embedded::errors::io_error;
 use crate::metadata::error::Result;
 use crate::runtime::if_exists;
 
 /// Visits each intact commit of the log in `dir`. `visit` receives the number of gaps in the log
 /// before the commit, and the commit's encoded rows.
-pub(in crate::metadata::engine::embedded) fn each_commit(
+pub(in crate::metadata::engine::embedded) fn for_each_intact_commit(
     dir: &Path,
     visit: &mut dyn FnMut(usize, &[u8]) -> Result<()>,
 ) -> Result<()> {
@@ -29,7 +29,8 @@ pub(in crate::metadata::engine::embedded) fn each_commit(
         let mut offset = 0;
         while offset < bytes.len() {
             let position = start + offset as u64;
-            let Some(record) = parse_record(&bytes[offset..], position, 0) else {
+            let Some(record) = parse_record(&bytes[offset..], position, ANY_DURABLE_POSITION)
+            else {
                 offset += 1;
                 continue;
             };
