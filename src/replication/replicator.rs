@@ -1,10 +1,13 @@
 //! The entry point of the replication layer, which accepts new pins and serves reads.
 //!
-//! A *pin* is a file's content, identified by its root CID, with the record of its replicas.
+//! A *pin* is a file's content, identified by its root CID, with the record of its replicas. Its
+//! *policy* says how many replicas it needs, and the policy's *level* says how many of them a write
+//! waits for. A pin that needs work has a row in the durable replication queue.
 //!
-//! A [`Replicator`] owns the state that the layer's threads share, and starts three of them: the
-//! scheduler, the verifier and the probes. Its methods delegate to the modules that do the work:
-//! `send` for uploads and acknowledgements, `fetch` for reads, and `machine` for planning.
+//! A [`Replicator`] owns the state that the layer's threads share, and starts them. The scheduler
+//! plans the queued pins, the verifier reads replicas back, and the probes check the backends'
+//! health. Its methods delegate to the modules that do the work: `send` for uploads and
+//! acknowledgements, `fetch` for reads, and `machine` for planning.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -100,6 +103,7 @@ impl Replicator {
 
         let policies = Arc::new(PolicyBook::new(namespace.policy_expressions()?));
         let book = Arc::clone(&policies);
+        // Let the metadata limit the number of policies that one content accumulates.
         namespace.keep_strictest_by(Box::new(move |numbers| {
             book.keep_strictest(numbers);
         }));
@@ -140,6 +144,8 @@ impl Replicator {
         &self.shared.registry
     }
 
+    /// Returns what is known about the free space of a cluster's voting stores, which are the
+    /// nodes' own disks.
     pub(crate) fn voter_space(&self) -> &VoterSpace {
         &self.shared.voter_space
     }
@@ -175,6 +181,7 @@ impl Replicator {
         let registry = &self.shared.registry;
         let needs_backend =
             policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
+        // A complete backend gets a copy of every file, whatever the policy.
         (needs_backend || !registry.locations().complete.is_empty()) && !registry.is_empty()
     }
 
@@ -187,14 +194,16 @@ impl Replicator {
 
     /// Notes that a file's content `new` was made by changing `old`.
     pub(crate) fn note_edit(&self, old: Cid, new: Cid) {
+        // Edits are tracked only for contents that can have several blocks; a raw one has one.
         if new.codec() != crate::types::cid::RAW && old != new {
             self.shared.evidence.note_edit(old, new);
         }
     }
 
-    /// Starts a streaming upload of leaves from a file that has `file_bytes` so far. The targets
-    /// are the backends that accept such runs and will receive the file whatever its CID. Returns
-    /// true if no other backend will receive the file. Never blocks, and is best effort.
+    /// Starts uploading `run`, a sequence of leaf blocks of a file that is still being written and
+    /// has `file_bytes` so far. The targets are the backends that accept such runs and will receive
+    /// the file whatever its CID. Returns true if no other backend will receive the file. Never
+    /// blocks, and is best effort.
     ///
     /// `run` is held weakly, and only until every target has been tried. Dropping it cancels the
     /// uploads that have not started.
@@ -249,7 +258,8 @@ impl Replicator {
         )
     }
 
-    /// Like [`Replicator::level`], for a content that a program has just written or edited.
+    /// Like [`Replicator::level`], for a content that a program has just written or edited. It does
+    /// not wait for the unchanged part of a recovered file to be downloaded.
     pub(crate) fn level_of_write(
         &self,
         root: &Cid,
@@ -281,9 +291,12 @@ impl Replicator {
         self.shared.stop();
     }
 
-    /// Waits until the queue is empty. Returns false if work remains when the deadline expires.
-    /// Without a deadline, it ends when progress stalls because the remaining work keeps failing
-    /// or no reachable backend can accept it.
+    /// Waits until the queue is empty or every pin has its target number of replicas, and calls
+    /// `progress` at each check. Returns false if it gives up before that.
+    ///
+    /// It gives up when `deadline` expires, or when only unplugged disks are missing their copies.
+    /// Without a deadline, it also gives up when progress stalls, because the remaining work keeps
+    /// failing or no reachable backend can accept it.
     pub fn drain(&self, deadline: Option<Duration>, progress: &mut dyn FnMut(Progress)) -> bool {
         let shared = &self.shared;
         if shared.registry.write_refusal().is_some() {
@@ -291,10 +304,10 @@ impl Replicator {
         }
 
         let start = Instant::now();
-        // A sweep queues the copies that a newly plugged-in disk lacks.
+        // A sweep is a scan of all pins. It queues the copies that a newly plugged-in disk lacks.
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_hurried_scan();
-        let mut last = self.progress();
+        let mut previous = self.progress();
         let mut last_active_at = Instant::now();
 
         let stall_limit = self.stall_limit();
@@ -312,8 +325,8 @@ impl Replicator {
                 return true;
             }
 
-            if current != last || !shared.is_idle() {
-                last = current;
+            if current != previous || !shared.is_idle() {
+                previous = current;
                 last_active_at = Instant::now();
             }
 
@@ -321,10 +334,9 @@ impl Replicator {
                 Some(limit) => start.elapsed() >= limit,
                 None => last_active_at.elapsed() >= stall_limit,
             };
-            if is_late
-                || (shared.is_idle() && self.awaits_only_disks())
-                || !shared.calls.pause(DRAIN_POLL_INTERVAL)
-            {
+            let gives_up = is_late || (shared.is_idle() && self.awaits_only_disks());
+            // The sleep returns false if the replicator is stopped.
+            if gives_up || !shared.calls.pause(DRAIN_POLL_INTERVAL) {
                 return self.progress().pending == 0 || self.is_fully_replicated();
             }
         }
@@ -342,8 +354,8 @@ impl Replicator {
         if is_paused { Duration::ZERO } else { limit }
     }
 
-    /// Ends the long batching delays that `gather=` sets. A caller that waits for the whole queue
-    /// repeats this.
+    /// Starts the uploads that a backend's `gather=` setting holds back for long to form a batch. A
+    /// caller that waits for the whole queue calls this repeatedly.
     pub(crate) fn flush_batches(&self) {
         let now = self.shared.clock.now();
         let has_delayed_batches = self.shared.machine.queues().lock().flush(now);
@@ -383,8 +395,8 @@ impl Replicator {
     pub fn fetch(&self, id: &Cid) -> Result<Bytes> {
         let shared = &self.shared;
         match shared.fetcher.block(id) {
-            // The writer may still be uploading this content. Given its replica locations, the
-            // fetch waits for that.
+            // This node follows another one's changes, and that writer may still be uploading the
+            // content. A fetch that is given the replica locations waits for the upload.
             Err(_) if shared.registry.is_following() && shared.namespace.content(id)?.is_some() => {
                 shared.fetcher.wanted(&Wanted {
                     whereabouts: shared.replica_locations(id)?,
@@ -432,8 +444,9 @@ impl Replicator {
         Arc::clone(&self.shared.fetcher).await_readable(wanted)
     }
 
-    /// Returns a verified block that is still being stored. Look here before the store, so that
-    /// the block cannot move between the two lookups.
+    /// Returns a block that has been downloaded and verified, but is still being written to the
+    /// local store. Call this before reading the store: in the other order, both lookups could miss
+    /// a block that moves in between.
     pub(crate) fn downloaded(&self, id: &Cid) -> Option<Bytes> {
         self.shared.fetcher.downloaded(id)
     }
@@ -455,7 +468,8 @@ impl Replicator {
         self.shared.fetcher.is_downloading()
     }
 
-    /// See [`Fetcher::is_cut_off`].
+    /// Returns whether this node knows no leader and cannot reach a majority of its cluster's
+    /// voting stores. See [`Fetcher::is_cut_off`].
     pub(crate) fn is_cut_off(&self) -> bool {
         self.shared.fetcher.is_cut_off()
     }

@@ -1,7 +1,8 @@
 //! Assigns policies to contents as the files that reference them change.
 //!
-//! Identical files share one content, so a content can have several policies. Its record stores
-//! them as numbers, which the [`PolicyBook`] resolves and merges.
+//! A *content* is a file's data, identified by its root CID. Identical files share one content, so
+//! a content can have several policies. Its record stores them as numbers, which the [`PolicyBook`]
+//! resolves and merges.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,10 +29,11 @@ impl Replicator {
         &self.shared.policies
     }
 
-    /// Returns the number of a policy expression. A new number is persisted before it is used.
+    /// Returns the number of a policy expression, which is the list of the policy settings on a
+    /// path from the root down. A new number is persisted before it is used.
     ///
     /// # Errors
-    /// Fails with `TooManyPolicies` if the volume has no room for another expression, or if the
+    /// Fails with `TooManyPolicies` if the volume cannot store another expression, or if the
     /// metadata cannot be written.
     pub fn policy_number(&self, expression: &str) -> Result<u32, ReplicationError> {
         self.shared.policies.number_of(expression, |number, text| {
@@ -62,6 +64,7 @@ impl Replicator {
                 merge_policies(&mut record.policies, numbers);
             }
             shared.policies.keep_strictest(&mut record.policies);
+            // Bring the replica limits, the pin state and the queue row in line with the policies.
             shared.machine.reconcile(root, record, row, &moment);
         })?;
 

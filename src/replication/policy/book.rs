@@ -1,6 +1,7 @@
 //! Maps the policy numbers in content records to effective policies.
 //!
-//! A *rule* is the setting on a file or directory: a list of `key=value` parts, optionally preceded
+//! A *content* is a file's data, which identical files share. A *definition* is a named policy. A
+//! *rule* is the setting on a file or directory: a list of `key=value` parts, optionally preceded
 //! by the name of a definition. An *expression* is the `;`-separated list of rules from the root
 //! down. A rule from the mount options is listed first and starts with `@`.
 //!
@@ -29,9 +30,9 @@ const MAX_TOTAL_BYTES: usize = 8 << 20;
 /// policy overrides.
 const MAX_EXPRESSION_BYTES: usize = 8 << 10;
 /// Capacity of the cache of merged policies.
-const MAX_MERGED: usize = 4096;
+const MAX_CACHED_MERGES: usize = 4096;
 /// Maximum policy numbers per content. Beyond it, only the strictest are kept.
-pub(crate) const MAX_NUMBERS: usize = 16;
+pub(crate) const MAX_POLICIES_PER_CONTENT: usize = 16;
 /// Maximum number of rules with a problem that are logged, once each.
 const MAX_LOGGED_RULES: usize = 256;
 /// Maximum named policies per volume.
@@ -90,17 +91,20 @@ struct Inner {
     /// The volume's default policy.
     base: Arc<Policy>,
     definitions: BTreeMap<String, Definition>,
+    /// The expressions by number.
     entries: BTreeMap<u32, Entry>,
+    /// The number of each expression in `entries`.
     numbers: HashMap<String, u32>,
     /// The total size of all expressions.
     bytes: usize,
     /// A cache of the merged policy for each list of numbers.
     merged: HashMap<Vec<u32>, Arc<Policy>>,
     /// Whether any policy has a tier rule based on access time.
-    by_access: bool,
+    uses_access_time: bool,
 }
 
-fn counts_access(policy: &Policy) -> bool {
+/// Returns whether a tier rule of `policy` measures age from the last read.
+fn has_access_time_rule(policy: &Policy) -> bool {
     policy.tiers.iter().any(|rule| rule.by == TierClock::Access)
 }
 
@@ -188,8 +192,9 @@ fn shorten(sequence: &mut Vec<String>) {
         && let Some(last_named) = sequence.iter().rposition(|rule| definition_name(rule).is_some())
     {
         // A named policy overrides all earlier rules, except the mount's.
-        let first = usize::from(sequence[0].starts_with('@')).min(last_named);
-        sequence.drain(first..last_named);
+        let has_mount_rule = sequence[0].starts_with('@');
+        let first_dropped = usize::from(has_mount_rule).min(last_named);
+        sequence.drain(first_dropped..last_named);
     }
 
     while length(sequence) > MAX_EXPRESSION_BYTES && sequence.len() > 1 {
@@ -244,6 +249,7 @@ impl Inner {
         AppliedRule { policy: inherited.clone(), problem: Some(problem) }
     }
 
+    /// Returns the effective policy of an expression. The invalid parts of its rules are ignored.
     fn resolve(&self, expression: &str) -> Policy {
         let mut rules = expression.split(';').filter(|rule| !rule.is_empty()).peekable();
         let mut base = (*self.base).clone();
@@ -252,6 +258,11 @@ impl Inner {
             rules.next();
         }
         rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).policy)
+    }
+
+    /// Returns a copy of every expression, with its number.
+    fn expressions(&self) -> Vec<(u32, String)> {
+        self.entries.iter().map(|(number, entry)| (*number, entry.expression.clone())).collect()
     }
 
     fn policy_numbered(&self, number: u32) -> Option<Arc<Policy>> {
@@ -301,7 +312,7 @@ impl Inner {
     fn insert(&mut self, number: u32, expression: String) {
         let policy = Arc::new(self.resolve(&expression));
         self.bytes += expression.len();
-        self.by_access |= counts_access(&policy);
+        self.uses_access_time |= has_access_time_rule(&policy);
         self.numbers.insert(expression.clone(), number);
         self.entries.insert(number, Entry { expression, policy });
     }
@@ -348,16 +359,11 @@ impl PolicyBook {
         inner.base = Arc::new(base.clone());
         inner.definitions = checked;
         inner.merged.clear();
-        inner.by_access = counts_access(base);
+        inner.uses_access_time = has_access_time_rule(base);
 
-        let expressions: Vec<(u32, String)> = inner
-            .entries
-            .iter()
-            .map(|(number, entry)| (*number, entry.expression.clone()))
-            .collect();
-        for (number, expression) in expressions {
+        for (number, expression) in inner.expressions() {
             let policy = Arc::new(inner.resolve(&expression));
-            inner.by_access |= counts_access(&policy);
+            inner.uses_access_time |= has_access_time_rule(&policy);
             if let Some(entry) = inner.entries.get_mut(&number) {
                 entry.policy = policy;
             }
@@ -377,10 +383,8 @@ impl PolicyBook {
         base: &Policy,
         definitions: &BTreeMap<String, String>,
     ) -> Result<Self, InvalidPolicy> {
-        let entries = &self.inner.read().entries;
-        let expressions =
-            entries.iter().map(|(number, entry)| (*number, entry.expression.clone())).collect();
-        let book = Self::new(expressions);
+        let inner = self.inner.read();
+        let book = Self::new(inner.expressions());
         book.define(base, definitions)?;
         Ok(book)
     }
@@ -416,7 +420,7 @@ impl PolicyBook {
     /// Returns whether any policy depends on access times.
     #[must_use]
     pub fn counts_access(&self) -> bool {
-        self.inner.read().by_access
+        self.inner.read().uses_access_time
     }
 
     /// Returns the effective policy for a content's policy numbers. An empty list yields the
@@ -444,14 +448,14 @@ impl PolicyBook {
 
         let mut inner = self.inner.write();
         let merged = inner.merge(numbers);
-        if inner.merged.len() >= MAX_MERGED {
+        if inner.merged.len() >= MAX_CACHED_MERGES {
             inner.merged.clear();
         }
         inner.merged.insert(numbers.to_vec(), Arc::clone(&merged));
         merged
     }
 
-    /// Returns the policy of every rule that a pin has had.
+    /// Returns the effective policy of every numbered expression, even if no file uses it now.
     pub(crate) fn all(&self) -> Vec<Arc<Policy>> {
         self.inner.read().entries.values().map(|entry| Arc::clone(&entry.policy)).collect()
     }
@@ -465,16 +469,16 @@ impl PolicyBook {
         }
     }
 
-    /// Returns the number of an expression. A new number is persisted through `keep` before it
+    /// Returns the number of an expression. A new number is persisted through `persist` before it
     /// becomes visible.
     ///
     /// # Errors
     /// Fails with `TooManyPolicies` if the book is full and no existing number has the same
-    /// effective policy. Also returns any error from `keep`.
+    /// effective policy. Also returns any error from `persist`.
     pub fn number_of<E: From<TooManyPolicies>>(
         &self,
         expression: &str,
-        keep: impl FnOnce(u32, &str) -> Result<(), E>,
+        persist: impl FnOnce(u32, &str) -> Result<(), E>,
     ) -> Result<u32, E> {
         if expression.is_empty() {
             return Ok(DEFAULT_NUMBER);
@@ -485,6 +489,7 @@ impl PolicyBook {
             return Ok(number);
         }
 
+        // Another thread may have numbered the expression while this one waited for the lock.
         let _allocation = self.allocation.lock();
         if let Some(number) = existing() {
             return Ok(number);
@@ -495,13 +500,14 @@ impl PolicyBook {
             let full = inner.entries.len() >= MAX_EXPRESSIONS
                 || inner.bytes + expression.len() > MAX_TOTAL_BYTES;
             if full {
+                // Reuse the number of an expression that has the same effective policy.
                 let policy = inner.resolve(expression);
                 let same = inner.entries.iter().find(|(_, entry)| *entry.policy == policy);
                 return same.map(|(number, _)| *number).ok_or_else(|| TooManyPolicies.into());
             }
             inner.entries.last_key_value().map_or(1, |(last, _)| last + 1)
         };
-        keep(number, expression)?;
+        persist(number, expression)?;
 
         let mut inner = self.inner.write();
         debug_assert!(!inner.entries.contains_key(&number), "a policy number was given out twice");
@@ -511,11 +517,12 @@ impl PolicyBook {
 
     /// Truncates an overlong list to the strictest policies. Returns true if it was truncated.
     pub fn keep_strictest(&self, numbers: &mut Vec<u32>) -> bool {
-        if numbers.len() <= MAX_NUMBERS {
+        if numbers.len() <= MAX_POLICIES_PER_CONTENT {
             return false;
         }
         let policies = self.inner.read().by_strictness(numbers);
-        *numbers = policies.into_iter().take(MAX_NUMBERS).map(|entry| entry.number).collect();
+        *numbers =
+            policies.into_iter().take(MAX_POLICIES_PER_CONTENT).map(|entry| entry.number).collect();
         numbers.sort_unstable();
         self.log_once("", "too many policies apply to the same content; keeping the strictest");
         true

@@ -7,6 +7,7 @@
 use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
 
+/// The keys whose value is a list.
 const LIST_KEYS: [&str; 4] = ["weights", "prefer", "exclude", "tiers"];
 const SEPARATORS: [char; 3] = [',', ';', '\n'];
 
@@ -67,18 +68,22 @@ fn continue_list(previous: Option<&mut Pair>, items: &str) -> Result<()> {
 /// Returns where each key starts. The options of a tier (`ssd:1:until=30d`) are not keys.
 fn key_offsets(segment: &str) -> Vec<usize> {
     let is_word = |c: char| !c.is_whitespace() && !matches!(c, ':' | '/' | '=');
-    let offsets = segment.match_indices('=').filter_map(|(equals, _)| {
+    let mut offsets = Vec::new();
+    for (equals, _) in segment.match_indices('=') {
         let through_key = segment[..equals].trim_end();
         let before = through_key.trim_end_matches(is_word);
         // A key is a non-empty word that follows whitespace or nothing, but not a tier's colon.
         let is_key = before.len() < through_key.len()
             && before.chars().next_back().is_none_or(char::is_whitespace)
             && !before.trim_end().ends_with(':');
-        is_key.then_some(before.len())
-    });
-    offsets.collect()
+        if is_key {
+            offsets.push(before.len());
+        }
+    }
+    offsets
 }
 
+/// Trims `text`, and removes one pair of quotes that encloses it.
 fn unquoted(text: &str) -> &str {
     let text = text.trim();
     let inside = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
@@ -100,7 +105,7 @@ fn canonical_value(key: &str, value: &str) -> String {
 
 /// Fails if `text` gives one key two different values. Stored policies are exempt: there, the last
 /// value applies.
-pub(super) fn refuse_duplicates(text: &str) -> Result<()> {
+pub(super) fn ensure_no_conflicting_keys(text: &str) -> Result<()> {
     let pairs = pairs(text)?;
     for (index, Pair { key, value }) in pairs.iter().enumerate() {
         let differs = |other: &&Pair| other.key == *key && !other.value.eq_ignore_ascii_case(value);
@@ -125,12 +130,16 @@ pub(super) fn refuse_duplicates(text: &str) -> Result<()> {
 pub(crate) fn canonical_rule(rule: &str) -> String {
     let (name, rest) = split_rule(unquoted(rule));
     let Ok(pairs) = pairs(rest) else { return rule.to_owned() };
-    let effective_pairs = pairs.iter().enumerate().filter_map(|(index, Pair { key, value })| {
-        let is_last = pairs[index + 1..].iter().all(|later| later.key != *key);
-        is_last.then(|| format!("{key}={value}"))
-    });
-    let parts: Vec<String> =
-        name.map(str::to_ascii_lowercase).into_iter().chain(effective_pairs).collect();
+
+    let mut parts = Vec::new();
+    parts.extend(name.map(str::to_ascii_lowercase));
+    for (index, Pair { key, value }) in pairs.iter().enumerate() {
+        let is_overridden = pairs[index + 1..].iter().any(|later| later.key == *key);
+        if !is_overridden {
+            parts.push(format!("{key}={value}"));
+        }
+    }
+
     // Spaces after commas are part of the stored form too, so such text is kept as it was typed.
     let is_unchanged = rule.split(',').map(str::trim).eq(parts.iter().map(String::as_str));
     if is_unchanged { rule.to_owned() } else { parts.join(",") }

@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::syntax::{Pair, pairs, refuse_duplicates};
+use super::syntax::{Pair, ensure_no_conflicting_keys, pairs};
 use super::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
 };
@@ -62,6 +62,7 @@ const STRATEGIES: &[(&str, Strategy)] = &[
 ];
 const CLOCKS: &[(&str, TierClock)] = &[("age", TierClock::Age), ("access", TierClock::Access)];
 
+/// The valid keys, as an error message lists them.
 const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, strategy, weights, \
                     prefer, exclude or tiers";
 
@@ -233,7 +234,8 @@ impl TierRule {
 }
 
 impl Policy {
-    /// Checks the value of one option, whatever the others are.
+    /// Checks that `value` is valid for `key`. Does not check that it is consistent with other
+    /// keys.
     pub(crate) fn check_option(key: &str, value: &str) -> Result<()> {
         let text = format!("{key}={value}");
         pairs(&text)?.iter().try_for_each(|Pair { key, value }| Self::default().set(key, value))
@@ -257,7 +259,7 @@ impl Policy {
             policy.set(key, value).map_err(|error| invalid(error.into()))?;
         }
 
-        match policy.unordered_counts(&given).or_else(|| policy.inconsistency()) {
+        match policy.describe_unordered_counts(&given).or_else(|| policy.describe_inconsistency()) {
             Some(reason) => Err(invalid(reason)),
             None => Ok(policy),
         }
@@ -266,8 +268,9 @@ impl Policy {
     /// Like [`Self::overridden_by`], for text that a user has just entered: a key with two values
     /// is an error.
     pub(crate) fn overridden_by_input(&self, text: &str) -> Result<Self, InvalidPolicy> {
+        // Text that is too long is rejected by `overridden_by`, without being parsed.
         if text.len() <= MAX_TEXT_BYTES {
-            refuse_duplicates(text)
+            ensure_no_conflicting_keys(text)
                 .map_err(|reason| InvalidPolicy { text: printable(text), reason: reason.into() })?;
         }
         self.overridden_by(text)
@@ -298,9 +301,10 @@ impl Policy {
         Ok(())
     }
 
-    /// Explains counts that are out of order: which ones the user did not give, and the nearest
-    /// policy that keeps the given ones.
-    fn unordered_counts(&self, given: &[Pair]) -> Option<String> {
+    /// Returns an error message if `min <= target <= max` does not hold. The message marks the
+    /// counts that are inherited rather than `given` by the user. If changing only those would
+    /// restore the order, it suggests the nearest such values.
+    fn describe_unordered_counts(&self, given: &[Pair]) -> Option<String> {
         const NAMES: [&str; 3] = ["min", "target", "max"];
 
         let counts = [self.min, self.target, self.max];
@@ -336,7 +340,7 @@ impl Policy {
     }
 
     /// Returns a description of the first inconsistency and how to correct it, if there is one.
-    fn inconsistency(&self) -> Option<String> {
+    fn describe_inconsistency(&self) -> Option<String> {
         if let Some(both) = self.prefer.intersection(&self.exclude).next() {
             return Some(format!("`{both}` is both preferred and excluded"));
         }
@@ -352,12 +356,12 @@ impl Policy {
                 "level=TIERED waits for the first tier: name tiers=NAME:COPIES/...".into(),
             );
         }
-        self.inconsistent_tiers()
+        self.describe_tier_inconsistency()
     }
 
-    /// Like [`Self::inconsistency`], for the tier rules. At every age, they must require between
-    /// `min` and `max` copies.
-    fn inconsistent_tiers(&self) -> Option<String> {
+    /// Like [`Self::describe_inconsistency`], for the tier rules. At every age, they must require
+    /// between `min` and `max` copies.
+    fn describe_tier_inconsistency(&self) -> Option<String> {
         for rule in &self.tiers {
             if rule.until.is_some_and(|until| until <= rule.after) {
                 return Some(format!("tiers: {rule}: until= must be later than after="));

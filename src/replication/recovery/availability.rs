@@ -1,7 +1,8 @@
 //! Checks the replica records of a newly loaded tree against the backends.
 //!
 //! The *tree* is the volume's metadata, and a *pin* is a file's content with the record of its
-//! replicas. The *surveyed* backends are those that responded when the recovery began.
+//! replicas. The *surveyed* backends are those that responded when the recovery began. A
+//! *checkpoint* is the copy of the tree that was stored on the backends.
 //!
 //! A checkpoint records where the replicas were when it was written. Since then, a backend may have
 //! been restored from a backup, garbage collected or become unreachable.
@@ -55,7 +56,8 @@ pub(crate) struct CheckedCopies {
 enum Query {
     /// The pins that record a good replica there.
     Recorded,
-    /// The referenced pins that have not been found anywhere yet.
+    /// The referenced pins that record no good replica there or in the local store, and that no
+    /// other backend has been found to hold.
     Unrecorded,
 }
 
@@ -110,6 +112,7 @@ impl Findings {
 
         let state = match (query, response) {
             (Query::Recorded, Presence::Absent) => CopyState::Lost,
+            // A claimed replica is one that the backend reports, but that is not yet verified.
             (Query::Unrecorded, Presence::Present(_)) => CopyState::Claimed,
             // The response agrees with the record, or is inconclusive.
             _ => return,
@@ -130,8 +133,8 @@ pub(crate) fn check_copies(
     check_pins(namespace, survey, now, &|_| true)
 }
 
-/// Like [`check_copies`], but trusts the recorded replicas, and checks only the pins that have none
-/// on a backend.
+/// Like [`check_copies`], but trusts the recorded replicas, and checks only the pins that record no
+/// good replica on any backend.
 pub(crate) fn find_unrecorded_copies(
     namespace: &Namespace,
     survey: &Survey,
@@ -140,13 +143,13 @@ pub(crate) fn find_unrecorded_copies(
     check_pins(namespace, survey, now, &|record| !record.is_elsewhere())
 }
 
-/// Queries the surveyed backends for the pins that `is_wanted` selects, and corrects their replica
-/// records.
+/// Queries the surveyed backends for the pins that `should_check` selects, and corrects their
+/// replica records.
 fn check_pins(
     namespace: &Namespace,
     survey: &Survey,
     now: Timestamp,
-    is_wanted: &dyn Fn(&ContentRecord) -> bool,
+    should_check: &dyn Fn(&ContentRecord) -> bool,
 ) -> Result<CheckedCopies> {
     let mut failed = BTreeSet::new();
     let mut after = None;
@@ -157,7 +160,8 @@ fn check_pins(
             return Ok(CheckedCopies { unsent, is_conclusive: failed.is_empty() });
         };
         after = Some(*last);
-        page.retain(|(root, record)| is_wanted(record) && inline_block(root).is_none());
+        // An inline root is embedded in its CID, so no backend stores it.
+        page.retain(|(root, record)| should_check(record) && inline_block(root).is_none());
 
         // First confirm the recorded replicas. Then search the other backends for the pins that are
         // still missing.
@@ -169,7 +173,7 @@ fn check_pins(
                     continue;
                 }
 
-                let responses = presence(survey, surveyed, &roots, &mut failed);
+                let responses = query_presence(survey, surveyed, &roots, &mut failed);
                 for (root, response) in roots.into_iter().zip(responses) {
                     findings.add(root, &surveyed.id, query, response, now);
                 }
@@ -194,7 +198,7 @@ fn check_pins(
 
 /// Queries a backend for `roots`. A backend that fails is added to `failed` and not queried again;
 /// its records stay unchanged.
-fn presence<'s>(
+fn query_presence<'s>(
     survey: &Survey,
     surveyed: &'s Surveyed,
     roots: &[Cid],
@@ -217,21 +221,23 @@ fn presence<'s>(
     vec![Presence::Unknown; roots.len()]
 }
 
-/// Finds the files whose recorded replicas are all outside `reachable`. Adds the files in
-/// `awaiting`, whose latest edits are in a journal that has not been read.
+/// Reports the files that cannot be read now, and adds them to `losses`. These are the files whose
+/// good replicas are all on backends outside `reachable`, and those in `awaiting_journal`, whose
+/// latest edits are in a journal that has not been read.
 pub(crate) fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
-    awaiting: &BTreeSet<Ino>,
+    awaiting_journal: &BTreeSet<Ino>,
     losses: &mut LossList,
 ) -> Result<Unreadable> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
+    // Consult the counters first, to avoid a walk of the tree if every file is readable.
     let unreachable_files = namespace
         .holdings
         .coverage()
         .files(|holders| !holders.copies.iter().any(|copy| is_reachable(&copy.id)));
-    if unreachable_files == 0 && awaiting.is_empty() {
+    if unreachable_files == 0 && awaiting_journal.is_empty() {
         return Ok(report);
     }
 
@@ -239,13 +245,16 @@ pub(crate) fn unreadable(
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         let inode = namespace.inode(entry.ino)?;
         let backends: Vec<_> = match stored_content(namespace, inode.content)? {
-            // No record says which journal has the patches.
-            _ if awaiting.contains(&entry.ino) => Vec::new(),
+            // No record says which backend's journal has the edits, so none can be named.
+            _ if awaiting_journal.contains(&entry.ino) => Vec::new(),
             Some(record) => record.good_copies().map(|copy| copy.backend.clone()).collect(),
             None => return Ok(ControlFlow::Continue(())),
         };
-        if backends.iter().any(is_reachable) || (inode.nlink > 1 && !hard_linked.insert(entry.ino))
-        {
+        if backends.iter().any(is_reachable) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let is_already_reported = inode.nlink > 1 && !hard_linked.insert(entry.ino);
+        if is_already_reported {
             return Ok(ControlFlow::Continue(()));
         }
 

@@ -1,8 +1,12 @@
 //! Checks that the backends have every block of the files in a recovered tree.
 //!
-//! A present root does not prove that its leaves are present, for example on an incomplete copy of
-//! a backend. This check needs requests for each file of several blocks, so `cairn recover` begins
-//! it and the mount completes it.
+//! A file's *content* is a DAG of blocks, whose leaves hold the data. A backend that has the root
+//! block may still lack leaves, for example if it is an incomplete copy of another backend. This
+//! check needs requests for each file of several blocks, so `cairn recover` begins it and the mount
+//! completes it.
+//!
+//! The contents are checked in order. The CID of the last one checked is stored in the metadata as
+//! [`Note::BlockCheck`], so that the check resumes after a restart.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +21,7 @@ use crate::runtime::{Bridge, Cancel, in_parallel};
 use crate::types::{BackendId, Cid, Timestamp, cid};
 
 /// Number of contents that are read at a time.
-const PAGE: usize = 1000;
+const CONTENTS_PER_PAGE: usize = 1000;
 /// Number of files that are checked concurrently.
 const CONCURRENCY: usize = 16;
 /// Timeout of one backend call.
@@ -32,12 +36,14 @@ struct BadCopy {
     state: CopyState,
 }
 
-/// The check of one tree. Its position is stored with the tree.
+/// The check of one tree. Its cursor is stored with the tree.
 pub(crate) struct BlockCheck<'c> {
     pub namespace: &'c Namespace,
     /// The reachable backends. A copy on any other backend keeps its record.
     pub backends: &'c [(BackendId, Arc<dyn Backend>)],
+    /// Runs the async backend calls from this blocking code.
     pub bridge: &'c Bridge,
+    /// The time to record for a replica that is found to be damaged.
     pub now: Timestamp,
 }
 
@@ -57,10 +63,11 @@ impl BlockCheck<'_> {
         Ok(namespace.notes.read::<String>(&Note::BlockCheck)?.is_some())
     }
 
-    fn position(namespace: &Namespace) -> Result<Option<Cid>, MetadataError> {
-        let position = namespace.notes.read::<String>(&Note::BlockCheck)?;
-        // Without a position, the check starts at the first content.
-        Ok(position.and_then(|text| text.parse().ok()))
+    /// Returns the last content that was checked, if any.
+    fn cursor(namespace: &Namespace) -> Result<Option<Cid>, MetadataError> {
+        let cursor = namespace.notes.read::<String>(&Note::BlockCheck)?;
+        // Without a cursor, the check starts at the first content.
+        Ok(cursor.and_then(|text| text.parse().ok()))
     }
 
     /// Counts the files that have not been checked.
@@ -69,10 +76,10 @@ impl BlockCheck<'_> {
             return Ok(0);
         }
 
-        let mut after = Self::position(namespace)?;
+        let mut after = Self::cursor(namespace)?;
         let mut files = 0;
         loop {
-            let page = namespace.contents_page(after.as_ref(), PAGE)?;
+            let page = namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(files) };
             after = Some(*last);
             let unchecked = page.iter().filter(|content| needs_check(content));
@@ -80,14 +87,14 @@ impl BlockCheck<'_> {
         }
     }
 
-    /// Continues the check for about `time`, and at least one step. Returns the contents that were
-    /// found to have lost a copy.
-    pub fn run_for(&self, time: Duration) -> Result<Vec<Cid>, ReplicationError> {
+    /// Continues the check for about `time_limit`, and for at least one batch of files. Returns the
+    /// contents that were found to have lost a copy.
+    pub fn run_for(&self, time_limit: Duration) -> Result<Vec<Cid>, ReplicationError> {
         let start = Instant::now();
-        let mut after = Self::position(self.namespace)?;
+        let mut after = Self::cursor(self.namespace)?;
         let mut changed = Vec::new();
         loop {
-            let mut page = self.namespace.contents_page(after.as_ref(), PAGE)?;
+            let mut page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
             let Some((last, _)) = page.last() else {
                 self.namespace.notes.remove(&[Note::BlockCheck])?;
                 return Ok(changed);
@@ -96,11 +103,11 @@ impl BlockCheck<'_> {
             page.retain(needs_check);
 
             for (batch_index, batch) in page.chunks(CONCURRENCY).enumerate() {
-                if batch_index > 0 && start.elapsed() >= time {
+                if batch_index > 0 && start.elapsed() >= time_limit {
                     return Ok(changed);
                 }
 
-                let found = in_parallel(batch, |(root, record)| self.bad_copies(root, record));
+                let found = in_parallel(batch, |(root, record)| self.find_bad_copies(root, record));
                 for ((root, _), damaged) in batch.iter().zip(found) {
                     if self.record_bad_copies(root, &damaged?)? {
                         changed.push(*root);
@@ -112,16 +119,16 @@ impl BlockCheck<'_> {
                 }
             }
 
-            // A call checks at least one full batch, so that it makes progress however short `time`
-            // is.
-            if page.len() >= CONCURRENCY && start.elapsed() >= time {
+            // Stop only after a full batch, so that a call makes progress even if its time is
+            // short.
+            if page.len() >= CONCURRENCY && start.elapsed() >= time_limit {
                 return Ok(changed);
             }
         }
     }
 
     /// Checks the copies of a file until one is complete, and returns those that are not.
-    fn bad_copies(
+    fn find_bad_copies(
         &self,
         root: &Cid,
         record: &ContentRecord,

@@ -52,6 +52,7 @@ impl LossList {
         dir.join("lost-files.txt")
     }
 
+    /// Returns a list that appends to the file in the volume directory `dir`.
     pub fn of_volume(dir: &Path) -> Self {
         Self { path: Some(Self::path_in(dir)), file: None }
     }
@@ -70,6 +71,7 @@ impl LossList {
         self.add_path(loss, &path_of_entry(namespace, parent, name)?)
     }
 
+    /// Records the loss of the file at `path`, which starts at the root of the volume.
     pub fn add_path(&mut self, loss: Loss, path: &[u8]) -> Result<(), MetadataError> {
         let Some(list) = &self.path else { return Ok(()) };
         let cannot_write = |error: io::Error| {

@@ -3,6 +3,9 @@
 //! A *rollback* returns each file whose newest content is on no backend to an earlier content. An
 //! unreachable backend may hold that newest content, even if no replica of it is recorded. The
 //! rollback therefore waits until each backend has responded or has been removed.
+//!
+//! The state is stored in *notes*, which are keyed values in the metadata. `Note::PendingRollback`
+//! holds a number of pages, and each `Note::UnrecordedContents` holds one page of root CIDs.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
@@ -15,13 +18,12 @@ use crate::replication::error::ReplicationError;
 use crate::types::{Cid, Timestamp};
 
 /// Number of contents that are stored in one metadata note.
-const PAGE: usize = 10_000;
+const CONTENTS_PER_PAGE: usize = 10_000;
 
 /// A deferred rollback. It is stored in the metadata, so that it survives a restart.
 #[derive(Debug)]
 pub(crate) struct PendingRollback {
-    /// The number of notes, which are keyed values in the metadata, over which `unrecorded` is
-    /// stored.
+    /// The number of notes over which `unrecorded` is stored.
     pages: usize,
     /// The contents for which the loaded tree recorded no replica.
     unrecorded: BTreeSet<String>,
@@ -32,10 +34,10 @@ impl PendingRollback {
     pub(super) fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
         let roots: Vec<_> =
             contents_without_replica(namespace)?.iter().map(Cid::to_string).collect();
-        for (page, roots) in roots.chunks(PAGE).enumerate() {
+        for (page, roots) in roots.chunks(CONTENTS_PER_PAGE).enumerate() {
             namespace.notes.write(&Note::UnrecordedContents(page), &roots)?;
         }
-        namespace.notes.write(&Note::PendingRollback, &roots.len().div_ceil(PAGE))
+        namespace.notes.write(&Note::PendingRollback, &roots.len().div_ceil(CONTENTS_PER_PAGE))
     }
 
     pub fn exists(namespace: &Namespace) -> Result<bool, MetadataError> {
@@ -76,7 +78,7 @@ impl PendingRollback {
         if !found.is_conclusive {
             return Ok(None);
         }
-        Ok(Some(&found.unsent & &without_replica))
+        Ok(Some(found.unsent.intersection(&without_replica).copied().collect()))
     }
 }
 

@@ -1,12 +1,14 @@
 //! Rolls back files whose latest content was never uploaded from the lost disk.
 //!
-//! When writes do not wait for replicas, a checkpoint can reach a backend before the data that it
-//! references. Such a file is rolled back to the newest earlier content that a backend has, or to
-//! the state that its patches in the journal give.
+//! A *content* is one version of a file's data, identified by its root CID. When writes do not wait
+//! for replicas, a checkpoint of the metadata can reach a backend before the contents that it
+//! references. If the local disk is then lost, such a file is rolled back to the newest earlier
+//! content that a backend has, or to the state that its patches in the journal give.
 //!
-//! A *patch* is one edit of a file. A *chain* is the sequence of patches on top of a committed
-//! content, its *base*. The chain is *sealed* once its result has been committed as the file's new
-//! content.
+//! The *journal* is the log of recent changes that the backends store. A *patch* is one edit of a
+//! file. A *chain* is the sequence of patches on top of a committed content, its *base*. The chain
+//! is *sealed* once its result has been committed as the file's new content. The *surveyed*
+//! backends are those that responded when the recovery began.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -74,15 +76,17 @@ pub(crate) fn rewind_to_chains(
 
         if chain.is_sealed(&inode) {
             let Some(root) = inode.content else { continue };
-            let Some(sealed) = namespace.content(&root)? else { continue };
+            let Some(committed) = namespace.content(&root)? else { continue };
             let is_surveyed =
                 |id: &BackendId| survey.backends.iter().any(|surveyed| surveyed.id == *id);
-            let is_readable =
-                sealed.is_here() || sealed.good_copies().map(|copy| &copy.backend).any(is_surveyed);
+            let is_readable = committed.is_here()
+                || committed.good_copies().map(|copy| &copy.backend).any(is_surveyed);
+            // The commit may include changes that were made after the last patch.
             has_all_changes &= chain.ends_at(inode.size, inode.mtime);
 
-            // An unreachable backend that has everything is better than part of the changes.
-            let has_better_copy = is_readable || (!has_all_changes && sealed.is_elsewhere());
+            // Keep the committed content if it can be read. Also keep it if an unreachable backend
+            // has it, and replaying the chain would restore only part of its changes.
+            let has_better_copy = is_readable || (!has_all_changes && committed.is_elsewhere());
             if has_better_copy || patches.of(chain.id).is_empty() {
                 continue;
             }
@@ -93,6 +97,7 @@ pub(crate) fn rewind_to_chains(
         }
 
         if has_all_patches || has_whole_journal {
+            // Shorten the chain to the patches that were found.
             patches.settle(&namespace.chains, ino, &chain)?;
             if !has_all_changes {
                 incomplete.insert(ino);
@@ -142,6 +147,7 @@ pub(crate) fn may_be_acknowledged(
         Some(root) => namespace.content(root)?,
         None => None,
     };
+    // A replica was recorded on a backend, so the content may have been acknowledged normally.
     if record.iter().flat_map(|record| &record.copies).any(|copy| !copy.backend.is_local()) {
         return Ok(true);
     }
@@ -153,7 +159,8 @@ pub(crate) fn may_be_acknowledged(
     namespace.facts.has_unreplicated_acknowledgement(written_s)
 }
 
-/// Rolls back every file whose content is in `lost`. Reports those and the `incomplete` ones.
+/// Rolls back every file whose content is in `lost`. Reports those files, and also the `incomplete`
+/// ones, which [`rewind_to_chains`] could restore only in part.
 pub(crate) fn roll_back(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
@@ -175,16 +182,19 @@ pub(crate) fn roll_back(
         };
         let is_lost = inode.content.is_some_and(|root| lost.contains(&root));
         if is_lost && inode.kind == FileKind::Directory {
-            // Only its imported CID is lost, not its entries.
+            // A directory has a content only if it was imported. Its entries are not affected.
             namespace.catalog.set_directory_blocks(dentry.ino, None)?;
         } else if is_lost && visited.insert(dentry.ino) {
             *has_undone_acknowledged |= may_be_acknowledged(namespace, &inode)?;
             let is_restored =
                 restore_fallback(&namespace.catalog, &namespace.fallbacks, dentry.ino, &inode)?;
-            let list = if is_restored { &mut unsent.earlier } else { &mut unsent.missing };
-            list.add(namespace, parent, name)?;
-            let loss = if is_restored { Loss::RolledBack } else { Loss::Removed };
-            losses.add(loss, namespace, parent, name)?;
+            if is_restored {
+                unsent.earlier.add(namespace, parent, name)?;
+                losses.add(Loss::RolledBack, namespace, parent, name)?;
+            } else {
+                unsent.missing.add(namespace, parent, name)?;
+                losses.add(Loss::Removed, namespace, parent, name)?;
+            }
         } else if incomplete.contains(&dentry.ino) && visited.insert(dentry.ino) {
             *has_undone_acknowledged |=
                 namespace.facts.has_unreplicated_acknowledgement(inode.ctime.seconds)?;
@@ -197,8 +207,9 @@ pub(crate) fn roll_back(
     Ok(report)
 }
 
-/// Rolls back the files that a cluster's nodes still have open, if their content is in `lost`. None
-/// is removed, and one without a name is included, because a node is about to replay its writes.
+/// Rolls back the files that a cluster's nodes still have open, if their content is in `lost` and
+/// cannot have been acknowledged. A node is about to replay its writes to them, so no file is
+/// removed, and files that were unlinked while open are included.
 pub(crate) fn roll_back_open_files(namespace: &Namespace, lost: &HashSet<Cid>) -> Result<()> {
     for ino in namespace.clients.kept_files()? {
         let inode = match namespace.inode(ino) {
@@ -206,10 +217,13 @@ pub(crate) fn roll_back_open_files(namespace: &Namespace, lost: &HashSet<Cid>) -
             inode => inode?,
         };
         let is_lost = inode.content.is_some_and(|root| lost.contains(&root));
-        if is_lost
-            && !may_be_acknowledged(namespace, &inode)?
-            && !restore_fallback(&namespace.catalog, &namespace.fallbacks, ino, &inode)?
-        {
+        if !is_lost || may_be_acknowledged(namespace, &inode)? {
+            continue;
+        }
+
+        let is_restored = restore_fallback(&namespace.catalog, &namespace.fallbacks, ino, &inode)?;
+        if !is_restored {
+            // No earlier content can be restored, so the file becomes empty.
             restore_content(&namespace.catalog, ino, &inode, cid::of_nothing())?;
         }
     }
@@ -285,6 +299,7 @@ pub(crate) fn restore_fallback(
     ino: Ino,
     inode: &InodeRecord,
 ) -> Result<bool, MetadataError> {
+    // The inode itself records the most recent earlier content that a backend held.
     if let Some(former) = inode.former
         && restore_content(catalog, ino, inode, former)?
     {
@@ -309,7 +324,8 @@ pub(crate) fn restore_fallback(
     }
 }
 
-/// Gives a file the content `earlier`, if a backend has it. Returns whether that succeeded.
+/// Gives a file the content `earlier`, if a backend has it. `cid::of_nothing()` stands for the
+/// empty content, which needs no backend. Returns whether that succeeded.
 fn restore_content(
     catalog: &Catalog,
     ino: Ino,
@@ -321,7 +337,7 @@ fn restore_content(
         (Some(root), _) => catalog
             .content(&root)?
             .filter(|stored| stored.is_elsewhere() || is_self_contained(&root)),
-        // The file was last acknowledged as empty.
+        // The empty content has no record, so derive one from that of the lost content.
         (None, Some(lost)) => {
             catalog.content(&lost)?.map(|record| ContentRecord { size: 0, holes: 0, ..record })
         }

@@ -1,8 +1,13 @@
 //! Reads a volume's claims and heads from all its backends before a session starts, without copying
-//! any data. The caller uses the result to refuse, fast-forward or proceed.
+//! any data. From the result, the caller decides whether to refuse to start, to load a newer
+//! checkpoint (a *fast-forward*), or to proceed.
 //!
-//! A *claim* names the session (one mount of the volume) that owns a backend, and a *head* is the
-//! manifest of the newest checkpoint there. To *fence* a session is to stop its further writes.
+//! A *session* is one mount of the volume. A *claim* names the session that owns a backend, and the
+//! highest claim wins. To *fence* a session is to stop its further writes.
+//!
+//! A *checkpoint* is a copy of the metadata, and a *head* is the manifest of the newest checkpoint
+//! on a backend. The changes since then are records in the backend's *journal*, in which each
+//! session has its own *stream*. A *tombstone* marks a backend that was removed from the volume.
 //!
 //! The backends are read in parallel, and one that fails or stays silent is left out of the
 //! [`Survey`]. Its heads are provisional while another session owns the backends, so a takeover
@@ -44,10 +49,10 @@ pub(crate) enum Reading {
 }
 
 /// Counts each response as progress, so that a series of slow calls is not taken for silence.
-struct ReportResponses;
+struct ProgressReporter;
 
 #[async_trait]
-impl Around for ReportResponses {
+impl Around for ProgressReporter {
     async fn around<T: Send + 'static>(
         &self,
         _: Operation,
@@ -80,10 +85,11 @@ impl Surveyed {
         let source = Source { backend: &backend, bridge };
         let claims = Claims::read(&source, &volume)?;
         let heads = Heads::read(&source, &volume)?;
-        let last_record = last_record(&source, &heads, || segments::list(&source, volume))?;
+        let last_record = last_journal_record(&source, &heads, || segments::list(&source, volume))?;
         Ok(Self { id, backend, claims, heads, last_record })
     }
 
+    /// Reads only the claims and the tombstone. See [`Reading::Claims`].
     fn read_claims(
         id: BackendId,
         backend: Arc<dyn Backend>,
@@ -99,6 +105,8 @@ impl Surveyed {
         Ok(Self { id, backend, claims: Claims::parse(&volume, claims), heads, last_record: None })
     }
 
+    /// Like [`Self::read`], but reads the heads concurrently with the rest. See
+    /// [`Reading::Fenced`].
     fn read_fenced(
         id: BackendId,
         backend: Arc<dyn Backend>,
@@ -106,19 +114,19 @@ impl Surveyed {
         bridge: &Bridge,
     ) -> Result<Self> {
         let source = Source { backend: &backend, bridge };
-        let list = || (Claims::read(&source, &volume), segments::list(&source, volume));
+        let read_rest = || (Claims::read(&source, &volume), segments::list(&source, volume));
         let (heads, (claims, journal)) =
-            side_by_side(|| Heads::read(&source, &volume), progress::inherit(list))?;
+            side_by_side(|| Heads::read(&source, &volume), progress::inherit(read_rest))?;
 
         let heads = heads?;
-        let last_record = last_record(&source, &heads, || journal)?;
+        let last_record = last_journal_record(&source, &heads, || journal)?;
         Ok(Self { id, backend, claims: claims?, heads, last_record })
     }
 }
 
 /// Returns the last record in the stream of the newest head, among the segments that `list`
 /// returns.
-fn last_record(
+fn last_journal_record(
     source: &Source<'_>,
     heads: &Heads,
     list: impl FnOnce() -> Result<Vec<Segment>>,
@@ -203,12 +211,15 @@ impl Survey {
             Reading::Fenced => Surveyed::read_fenced,
         };
         let read_reporting = move |id, backend: Arc<dyn Backend>, volume, bridge: &Bridge| {
-            let reporting = Wrapped::new(Arc::clone(&backend), ReportResponses);
+            let reporting = Wrapped::new(Arc::clone(&backend), ProgressReporter);
+            // Read through the wrapper, but keep the plain backend in the result.
             Ok(Surveyed { backend, ..read(id, Arc::new(reporting), volume, bridge)? })
         };
         Self::run_with(volume, backends, bridge, silence, read_reporting)
     }
 
+    /// Runs `read` on each backend in parallel, and omits those that fail or make no progress for
+    /// `deadline`.
     fn run_with<R>(
         volume: VolumeId,
         backends: &[(BackendId, Arc<dyn Backend>)],
@@ -220,22 +231,21 @@ impl Survey {
         R: Fn(BackendId, Arc<dyn Backend>, VolumeId, &Bridge) -> Result<Surveyed>,
         R: Copy + Send + Sync + 'static,
     {
-        let survey = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
-            let id = id.clone();
+        let survey_one = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
+            let owned_id = id.clone();
             let backend = Arc::clone(backend);
             let bridge = bridge.clone();
-            let name = id.clone();
-            let read = move || read(id, backend, volume, &bridge);
+            let read = move || read(owned_id, backend, volume, &bridge);
             let error = match unless_stalled_blocking(deadline, read) {
                 Ok(Some(Ok(surveyed))) => return Some(surveyed),
                 Ok(Some(Err(error))) => error.to_string(),
                 Ok(None) => format!("no response within {deadline:?}"),
                 Err(error) => error.to_string(),
             };
-            tracing::warn!(backend = %name, error, "cannot read the volume's checkpoints");
+            tracing::warn!(backend = %id, error, "cannot read the volume's checkpoints");
             None
         };
-        let backends = in_parallel(backends, survey).into_iter().flatten().collect();
+        let backends = in_parallel(backends, survey_one).into_iter().flatten().collect();
         Self { volume, bridge: bridge.clone(), backends }
     }
 
@@ -250,7 +260,7 @@ impl Survey {
         backends.into_iter().map(|surveyed| self.source(surveyed)).collect()
     }
 
-    /// Returns the newest head of each backend, best first.
+    /// Returns the newest head of each backend, best first, in the order of [`ranked`].
     pub fn heads(&self) -> Vec<Head> {
         ranked(self.backends.iter().filter_map(|surveyed| surveyed.heads.newest.clone()).collect())
     }
@@ -263,15 +273,15 @@ impl Survey {
         })
     }
 
-    /// Returns whether the best head contains all that `history` has stored on these backends. It
-    /// may not after a forced promotion.
+    /// Returns whether the best head includes every head and last journal record on these backends
+    /// that `history` contains. That may be false after a follower was promoted by force.
     pub fn has_adopted(&self, history: &LocalHistory) -> bool {
         let Some(best) = self.heads().into_iter().next() else { return false };
         self.backends.iter().all(|surveyed| {
-            let heads = surveyed.heads.newest.iter().map(|head| Version::of(&head.manifest));
-            heads
-                .chain(surveyed.last_record.clone())
-                .all(|last| !last.is_in(&history.vector) || last.is_in(&best.manifest.versions))
+            let head = surveyed.heads.newest.iter().map(|head| Version::of(&head.manifest));
+            head.chain(surveyed.last_record.clone())
+                .filter(|version| version.is_in(&history.vector))
+                .all(|version| version.is_in(&best.manifest.versions))
         })
     }
 
@@ -321,17 +331,20 @@ impl Survey {
     }
 
     /// Returns whether a claim has an owner record that is not released. A session whose record
-    /// cannot be read may not have ended, so its claim counts as open.
-    fn is_open(&self, owned: BackendClaim<'_>) -> bool {
-        match OwnerRecord::read(&self.source(owned.surveyed), owned.claim) {
+    /// cannot be read may not have ended, so its claim counts as unreleased.
+    fn is_unreleased(&self, claimed: BackendClaim<'_>) -> bool {
+        match OwnerRecord::read(&self.source(claimed.surveyed), claimed.claim) {
             Ok(record) => record.is_some_and(|record| !record.released),
             Err(_) => true,
         }
     }
 
     /// Acquires the backends from sessions of other volume directories, or returns the owner if one
-    /// is still running. `own_sessions` were started from this directory. Afterwards the heads are
-    /// final, because the previous owner can no longer acknowledge anything.
+    /// is still running. After a takeover the heads are final, because the previous owner can no
+    /// longer acknowledge anything.
+    ///
+    /// `own_sessions` were started from this directory. `on_wait` is called with an owner's record
+    /// and the timeout, before waiting for that owner to respond.
     pub fn take_ownership(
         &mut self,
         ownership: &Ownership,
@@ -340,9 +353,15 @@ impl Survey {
         deadline: Duration,
     ) -> Result<Takeover> {
         let claims = self.writable_claims();
-        let owners = in_parallel(&claims, |owned| {
-            let source = self.source(owned.surveyed);
-            ownership.live_owner(&source, owned.claim, own_sessions, &Shutdown::default(), on_wait)
+        let owners = in_parallel(&claims, |claimed| {
+            let source = self.source(claimed.surveyed);
+            ownership.live_owner(
+                &source,
+                claimed.claim,
+                own_sessions,
+                &Shutdown::default(),
+                on_wait,
+            )
         });
 
         let mut abandoned = Vec::new();
@@ -350,25 +369,27 @@ impl Survey {
             match owner {
                 Ok(Some(owner)) => return Ok(Takeover::Refused(Box::new(owner))),
                 Ok(None) => abandoned.push(BackendClaim { surveyed, claim }),
-                // The backend's publisher checks again before it claims.
+                // The thread that publishes checkpoints there checks again before it claims.
                 Err(error) => {
                     tracing::warn!(%error, backend = %surveyed.id, "cannot check the owner");
                 }
             }
         }
 
-        for owned in &abandoned {
-            ownership.supersede(owned.claim);
+        for claimed in &abandoned {
+            ownership.supersede(claimed.claim);
         }
 
-        abandoned
-            .retain(|owned| self.is_open(*owned) && !own_sessions.contains(&owned.claim.session));
+        // Only a session of another directory that did not release its claim must be fenced.
+        abandoned.retain(|claimed| {
+            self.is_unreleased(*claimed) && !own_sessions.contains(&claimed.claim.session)
+        });
         if abandoned.is_empty() {
             return Ok(Takeover::Unowned);
         }
 
         let results =
-            in_parallel(&abandoned, |owned| self.claim_and_fence(ownership, owned.surveyed));
+            in_parallel(&abandoned, |claimed| self.claim_and_fence(ownership, claimed.surveyed));
         for (BackendClaim { surveyed, .. }, result) in abandoned.iter().zip(results) {
             match result {
                 Err(error @ ReplicationError::Fenced { .. }) => return Err(error),
@@ -383,8 +404,9 @@ impl Survey {
         Ok(Takeover::Taken)
     }
 
-    /// Like [`Survey::take_ownership`], for an elected leader: it pings nobody, and fails unless it
-    /// has fenced every surveyed backend.
+    /// Like [`Survey::take_ownership`], for a cluster's elected leader. It does not check whether
+    /// the previous owner is still running, and fails unless it has fenced every writable backend
+    /// in the survey.
     pub fn seize(&mut self, ownership: &Ownership, deadline: Duration) -> Result<()> {
         let mut writable: Vec<_> = self.backends.iter().collect();
         writable.retain(|surveyed| !surveyed.backend.capabilities().read_only);
@@ -415,7 +437,7 @@ impl Survey {
         subset
     }
 
-    /// Returns the surveyed backends.
+    /// Returns the id and the handle of each surveyed backend.
     pub fn opened(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
         self.backends
             .iter()
@@ -445,9 +467,9 @@ pub(crate) struct JournalFailure {
 
 /// The outcome of [`Survey::take_ownership`].
 pub(crate) enum Takeover {
-    /// No other folder had an open claim.
+    /// No session of another volume directory had an unreleased claim.
     Unowned,
-    /// Another folder's session was fenced. It may still have an upload in flight.
+    /// Another volume directory's session was fenced. It may still have an upload in flight.
     Taken,
     /// Ownership was not taken, because this owner is running.
     Refused(Box<OwnerRecord>),

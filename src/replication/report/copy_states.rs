@@ -1,7 +1,7 @@
 //! Derives the status of a recorded replica, so that every interface shows the same one.
 //!
 //! A record says what was last seen. Whether that still holds also depends on its backend, which
-//! may have been unreachable for too long, or be draining.
+//! may have been unreachable for too long, or be *draining*: having its replicas moved elsewhere.
 
 use std::sync::Arc;
 
@@ -25,15 +25,16 @@ impl CopyStates {
     /// Returns the status that `cairn pin status` shows. Returns `None` for a replica that was
     /// released, or whose backend has left the volume.
     pub fn status(&self, copy: &CopyRecord) -> Option<CopyStatus> {
-        let (number, standing) = self.locations.standing(copy)?;
-        let is_draining = self.locations.all.get(number)?.draining;
+        let (index, standing) = self.locations.standing(copy)?;
+        let is_draining = self.locations.all.get(index)?.draining;
         if standing == Standing::Released {
             return None;
         }
 
+        // These two affect only the reason for the status, which is not needed here.
         let job = None;
-        let stuck = "";
-        Some(recorded_status(copy, standing, job, is_draining, stuck).status)
+        let stuck_reason = "";
+        Some(recorded_status(copy, standing, job, is_draining, stuck_reason).status)
     }
 
     /// Returns the name of the status, or `released` for a replica that has none.

@@ -1,5 +1,8 @@
 //! Explains placement: why each location does or does not hold a replica.
 //!
+//! A *content* is a file's data, and a *location* (in field names, a *place*) is a backend or the
+//! local store. Replicas are *distinct* if they are in different failure domains.
+//!
 //! The explanation comes from the planner itself. A [`Forecast`] plans the content repeatedly, as
 //! if every job succeeded, and records the jobs and the reason why each location was skipped.
 
@@ -141,7 +144,7 @@ impl Replicator {
             })
             .collect();
 
-        let cost = self.cost_of(&predicted, &locations);
+        let cost = self.estimate_cost(&predicted, &locations);
         let named_backends =
             policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
         let unknown: BTreeSet<BackendId> = named_backends
@@ -167,7 +170,7 @@ impl Replicator {
     }
 
     /// Estimates the cost of the predicted replicas, and of the uploads that create them.
-    fn cost_of(&self, predicted: &Forecast, locations: &Locations) -> ExplainedCost {
+    fn estimate_cost(&self, predicted: &Forecast, locations: &Locations) -> ExplainedCost {
         let mut per_month = 0u64;
         let mut once = 0u64;
         let keeps_copy =
@@ -199,7 +202,8 @@ impl Replicator {
 }
 
 /// Explains the location with this `index`. `copies` are the content's current replicas, and
-/// `distinct` is the kind of failure domain to name.
+/// `distinct` is the kind of failure domain to name. `effective` is the merged policy of all files
+/// that share the content.
 fn explain_location(
     index: usize,
     location: &Candidate,
@@ -277,13 +281,14 @@ fn hypothetical_record(policy: &Policy, locations: &Locations, now: Timestamp) -
     }
 }
 
-/// Describes the replicas that a content lacks, and why. The text is empty if it lacks none.
+/// Describes the replicas that a content lacks, and why. It has `have` of `target` replicas, and
+/// `row` is its queue row. The text is empty if it lacks none and is not queued.
 pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> String {
     let count_text = copy_count(have.min(target), target);
     match row {
         None if have >= target => String::new(),
         None => format!("{count_text}; every eligible location has one: add a backend"),
-        // The queue stores only the text of a reason. The planner's already starts with the count.
+        // A reason that comes from the planner already starts with the count, so do not repeat it.
         Some(row) if row.last_error.starts_with(&count_text) => row.last_error.clone(),
         Some(row) if !row.last_error.is_empty() => format!("{count_text}: {}", row.last_error),
         Some(_) => format!("{count_text}; the next is queued"),

@@ -50,9 +50,9 @@ impl PinSort {
 }
 
 impl Replicator {
-    /// Builds a sorted page in memory if a more selective index yields few enough pins. Examining
-    /// all of them keeps pages full even when the query excludes most of the volume. Returns `None`
-    /// if there are too many.
+    /// Builds a sorted page in memory, if the index for the query's filter yields few enough pins.
+    /// Returns `None` if there are too many. A bounded scan of the sort index would yield mostly
+    /// empty pages when the filter excludes most of the volume.
     pub(crate) fn sort_in_memory(
         &self,
         query: &PinQuery,
@@ -61,6 +61,7 @@ impl Replicator {
         moment: &Moment<'_>,
     ) -> Result<Option<ShownPins>, ReplicationError> {
         let index = query.found_by();
+        // These ranges cover all pins, or all pins on one backend, so they are not selective.
         if matches!(index, PinOrder::At(_)) || index == PinOrder::all() {
             return Ok(None);
         }
@@ -68,12 +69,9 @@ impl Replicator {
         let mut sorted: BTreeMap<Vec<u8>, PinRow> = BTreeMap::new();
         let mut may_match = |_: &_, record: &ContentRecord| query.may_match(record, moment);
         let namespace = &self.shared.namespace;
-        let page = namespace.pins_page(
-            &index,
-            None,
-            (MAX_SORTED_IN_MEMORY, MAX_SORTED_IN_MEMORY),
-            &mut may_match,
-        )?;
+        let max_pins = MAX_SORTED_IN_MEMORY;
+        let max_examined = MAX_SORTED_IN_MEMORY;
+        let page = namespace.pins_page(&index, None, (max_pins, max_examined), &mut may_match)?;
         if page.next.is_some() {
             return Ok(None);
         }
@@ -99,7 +97,7 @@ impl Replicator {
         limit: usize,
     ) -> Result<ShownPins, ReplicationError> {
         let mut remaining = sorted.into_iter();
-        // The full filter applies only to a pin as it is shown, so a batch may not fill the page.
+        // `matches` may reject some pins of a batch, so several batches may be needed for a page.
         while list.pins.len() < limit {
             let batch: Vec<_> = remaining.by_ref().take(limit - list.pins.len()).collect();
             let Some((last_key, _)) = batch.last() else { break };

@@ -1,6 +1,8 @@
 //! Lists pins, with the status of each replica and the reason for it.
 //!
-//! A *pin* is a file's content with the record of its replicas.
+//! A *pin* is a file's content with the record of its replicas. A *location* (in field names, a
+//! *place*) is a backend or the local store. A replica's [`Standing`] says whether it counts
+//! towards the policy. The `Shown*` types are the entries of a listing, as users see them.
 //!
 //! Statuses such as `queued` and `blocked` are not stored, but derived by planning the pin. A query
 //! therefore filters in three steps of rising cost: an index range, a check of each record, and a
@@ -158,7 +160,7 @@ pub struct PinQuery {
 #[derive(Debug, Clone, Serialize)]
 pub struct ShownPin {
     /// Root CID.
-    #[serde(serialize_with = "text")]
+    #[serde(serialize_with = "serialize_cid")]
     pub cid: Cid,
     /// Logical size in bytes.
     pub size: u64,
@@ -168,7 +170,7 @@ pub struct ShownPin {
     pub created: Timestamp,
     /// State relative to the policy.
     pub pin: PinState,
-    /// Replication status, using the design document's names.
+    /// Overall replication status.
     pub status: ReplicationStatus,
     /// Number of distinct replicas that count.
     pub have: usize,
@@ -226,7 +228,7 @@ pub(crate) fn whole_seconds(time: Duration) -> Option<u64> {
     u64::try_from(time.as_millis().div_ceil(1000)).ok()
 }
 
-fn text<S: serde::Serializer>(cid: &Cid, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_cid<S: serde::Serializer>(cid: &Cid, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(cid)
 }
 
@@ -275,7 +277,8 @@ impl ShownCopy {
 }
 
 /// Returns the status of each existing, former and planned replica of a content. Statuses that are
-/// not stored are derived from the plan, the queue row and the backend queues.
+/// not stored are derived from the planner's `verdict`, the content's queue `row`, and its queued
+/// and running tasks in `work`. `moment` supplies the locations and the time.
 #[must_use]
 pub(crate) fn copy_statuses(
     content: &Content<'_>,
@@ -334,6 +337,7 @@ fn planned_status(
     now: Timestamp,
 ) -> ExplainedStatus {
     match task {
+        // A task that is "in hand" is running.
         Some(work) if work.in_hand => return CopyStatus::Sending.without_reason(),
         Some(_) => return CopyStatus::Queued.without_reason(),
         None => {}
@@ -343,6 +347,7 @@ fn planned_status(
         return CopyStatus::Blocked.because("paused (`cairn queue resume`)");
     }
 
+    // An attempt at this location has failed, and its retry delay has not yet passed.
     if let Some(row) = row
         && !row.cancelled
         && let Some(tries) = row.tried(&location.id)
@@ -351,6 +356,7 @@ fn planned_status(
         return CopyStatus::Blocked.because(tries.error.clone());
     }
 
+    // The pin as a whole may be delayed too.
     match row.filter(|row| row.not_before > now) {
         Some(row) if row.cancelled => {
             CopyStatus::Blocked.because(format!("{CANCELLED} (`cairn queue retry`)"))
@@ -407,23 +413,24 @@ impl PinQuery {
 
     /// Returns the most selective index range for the filter.
     pub(crate) fn found_by(&self) -> PinOrder {
-        use CopyStatus as Copy;
-
         if let Some((from, to)) = &self.cids {
             return PinOrder::ByCid(from.clone(), to.clone());
         }
 
         let backend = self.backend.clone().filter(|id| !id.is_local());
-        let all = || backend.map_or_else(PinOrder::all, PinOrder::At);
+        let all_on_backend = || backend.map_or_else(PinOrder::all, PinOrder::At);
         match self.state {
-            Some(PinFilter::Pin(PinState::AtTarget)) | None => all(),
+            Some(PinFilter::Pin(PinState::AtTarget)) | None => all_on_backend(),
             Some(PinFilter::Pin(state)) => PinOrder::InState(state),
             Some(PinFilter::Copy(state)) => match state {
-                Copy::Queued | Copy::Sending => PinOrder::Waiting,
-                Copy::Wanted | Copy::Blocked => PinOrder::ByRisk,
-                Copy::Corrupt => PinOrder::Damaged(CopyState::Corrupt, self.backend.clone()),
-                Copy::Lost => PinOrder::Damaged(CopyState::Lost, self.backend.clone()),
-                Copy::Claimed | Copy::Verified | Copy::Stale | Copy::Draining => all(),
+                CopyStatus::Queued | CopyStatus::Sending => PinOrder::Waiting,
+                CopyStatus::Wanted | CopyStatus::Blocked => PinOrder::ByRisk,
+                CopyStatus::Corrupt => PinOrder::Damaged(CopyState::Corrupt, self.backend.clone()),
+                CopyStatus::Lost => PinOrder::Damaged(CopyState::Lost, self.backend.clone()),
+                CopyStatus::Claimed
+                | CopyStatus::Verified
+                | CopyStatus::Stale
+                | CopyStatus::Draining => all_on_backend(),
             },
         }
     }
@@ -473,6 +480,7 @@ impl PinQuery {
                         standing(copy).and_then(|(number, _)| moment.places.all.get(number));
                     location.is_some_and(|location| location.draining)
                 }),
+                // These statuses come from the plan, so the record cannot rule them out.
                 CopyStatus::Wanted
                 | CopyStatus::Queued
                 | CopyStatus::Sending
@@ -485,10 +493,15 @@ impl PinQuery {
     #[must_use]
     pub fn matches(&self, pin: &ShownPin) -> bool {
         let is_selected = |copy: &ShownCopy| self.backend.is_none() || copy.backend == self.backend;
-        let size = self.min_size.is_none_or(|min| pin.size >= min)
+        let has_size = self.min_size.is_none_or(|min| pin.size >= min)
             && self.max_size.is_none_or(|max| pin.size <= max);
+        if !has_size {
+            return false;
+        }
+
+        // Only a replica that exists has a time.
         let exists = |copy: &ShownCopy| copy.at.is_some() && is_selected(copy);
-        size && match self.state {
+        match self.state {
             None => self.backend.is_none() || pin.copies.iter().any(exists),
             Some(PinFilter::Pin(state)) => {
                 pin.pin == state && (self.backend.is_none() || pin.copies.iter().any(exists))
@@ -580,8 +593,9 @@ impl Replicator {
 
         loop {
             debug_assert!(list.pins.len() < limit, "the page is already full");
-            let capacity = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
-            let bounds = (capacity, MAX_EXAMINED_ROWS - list.examined);
+            let max_pins = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
+            let max_examined = MAX_EXAMINED_ROWS - list.examined;
+            let bounds = (max_pins, max_examined);
             let mut may_match = |root: &Cid, record: &ContentRecord| {
                 query.is_in_cid_range(root) && query.may_match(record, &moment)
             };
@@ -620,10 +634,11 @@ impl Replicator {
                 CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending | CopyStatus::Blocked
             ))
         );
-        let counted = if is_planned { None } else { query.backend.as_ref() };
-        let at_backend = |id: &BackendId| stats.backends.get(id).map_or(0, |(copies, _)| *copies);
-        // The per-backend counters exclude bad replicas.
-        if counted.is_some_and(|id| at_backend(id) == 0) && stats.corrupt + stats.lost == 0 {
+        // The per-backend counters do not include replicas that are only planned.
+        let counted_backend = if is_planned { None } else { query.backend.as_ref() };
+        let copies_on = |id: &BackendId| stats.backends.get(id).map_or(0, |(copies, _)| *copies);
+        // Nor do they include corrupt or lost ones.
+        if counted_backend.is_some_and(|id| copies_on(id) == 0) && stats.corrupt + stats.lost == 0 {
             return true;
         }
 

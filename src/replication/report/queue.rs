@@ -78,7 +78,7 @@ impl Replicator {
         self.wake();
     }
 
-    /// Wakes the scheduler and all callers waiting for an acknowledgement level.
+    /// Wakes the scheduler, and all writes that are waiting for their replicas.
     pub fn wake(&self) {
         self.shared.scheduler.notify();
         self.shared.waiters.notify_all();

@@ -1,8 +1,12 @@
 //! Estimates when a queued content will be replicated, and describes its pending work.
 //!
+//! A *content* is a file's data. A *job* is one piece of work on it at one backend, such as an
+//! upload, and a *task* is a job that is already queued or running.
+//!
 //! Each job gets its own estimate, from its backend's backlog and throughput and from any retry
-//! delay. The content is finished with its slowest job, so its time is unknown if that of any job
-//! is, or if it waits for an unavailable backend. Nothing here performs I/O.
+//! delay. The content is finished when its slowest job is. Its time is therefore unknown if the
+//! time of any job is unknown, or if it waits for an unavailable backend. Nothing here performs
+//! I/O.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,13 +32,17 @@ pub(crate) struct QueueEstimate {
 /// The inputs of an estimate.
 pub(crate) struct EstimateInput<'s> {
     pub content: &'s Content<'s>,
+    /// The planner's result: the current number of replicas, and the jobs that are needed.
     pub verdict: &'s Verdict,
+    /// The content's row in the durable queue, with its failures and retry delays.
     pub row: &'s QueueRecord,
     /// The content's queued and running tasks.
     pub work: &'s [Work],
     /// Backlog and throughput of each backend queue.
     pub paces: &'s HashMap<BackendId, Pace>,
+    /// The current time and the state of the locations.
     pub moment: &'s Moment<'s>,
+    /// Whether the user has suspended work on the content.
     pub cancelled: bool,
 }
 
@@ -104,7 +112,8 @@ impl EstimateInput<'_> {
     fn estimate_task(work: &Work) -> JobEstimate {
         let job_name = job_noun(work.job);
         let location = &work.place;
-        let text = match (work.in_hand, work.eta) {
+        let is_running = work.in_hand;
+        let text = match (is_running, work.eta) {
             (true, _) => format!("{job_name} at {location} is under way"),
             (false, Some(_)) => format!("{job_name} at {location} is queued"),
             (false, None) => {
@@ -116,11 +125,11 @@ impl EstimateInput<'_> {
 
     /// Estimates a job that has failed and is in its retry backoff.
     fn estimate_retry(&self, job: Job, tries: &TryRecord) -> JobEstimate {
-        let pause = time_until(self.moment.now, tries.not_before);
-        let eta = self.time_after_backlog(&tries.backend).map(|transfer| transfer + pause);
+        let delay = time_until(self.moment.now, tries.not_before);
+        let eta = self.time_after_backlog(&tries.backend).map(|transfer| transfer + delay);
         let job_name = job_noun(job);
         let backend = &tries.backend;
-        let seconds = pause.as_secs() + 1;
+        let seconds = delay.as_secs() + 1;
         let times = if tries.attempts == 1 { "once" } else { "repeatedly" };
         let text = format!("{job_name} at {backend} failed {times}; retrying in {seconds} s");
         JobEstimate { eta, text }
@@ -139,15 +148,15 @@ impl EstimateInput<'_> {
             return self.estimate_retry(job, tries);
         }
 
-        let pause = time_until(now, self.row.not_before);
-        let eta = self.time_after_backlog(id).map(|transfer| transfer + pause);
+        let delay = time_until(now, self.row.not_before);
+        let eta = self.time_after_backlog(id).map(|transfer| transfer + delay);
         let caveat = if eta.is_none() { ", no throughput measured yet" } else { "" };
         let text = format!("{} at {id} is waiting to be queued{caveat}", job_noun(job));
         JobEstimate { eta, text }
     }
 
     /// Returns the unavailable backends that could hold the replicas for which no job is planned.
-    fn awaited(&self, jobs: &[(BackendId, Job)]) -> Vec<AwaitedBackend> {
+    fn awaited_backends(&self, jobs: &[(BackendId, Job)]) -> Vec<AwaitedBackend> {
         let locations = self.moment.places;
         let policy = self.content.policy;
         let planned = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
@@ -156,12 +165,12 @@ impl EstimateInput<'_> {
             return Vec::new();
         }
 
-        let held = locations.held(&self.content.record.copies, policy.distinct);
+        let covered_domains = locations.held(&self.content.record.copies, policy.distinct);
         let mut awaited = Vec::new();
-        for (number, location) in locations.all.iter().enumerate() {
+        for (index, location) in locations.all.iter().enumerate() {
             let copy = self.content.record.copies.iter().find(|copy| copy.backend == location.id);
             let standing = copy.and_then(|copy| locations.standing(copy));
-            let is_eligible = !held.contains(locations.domain(number, policy.distinct))
+            let is_eligible = !covered_domains.contains(locations.domain(index, policy.distinct))
                 && !matches!(standing, Some((_, Standing::Good)))
                 && !location.id.is_local()
                 && !policy.exclude.contains(&location.id)
@@ -193,7 +202,7 @@ impl EstimateInput<'_> {
             }
         }
 
-        let awaited = self.awaited(jobs);
+        let awaited = self.awaited_backends(jobs);
         if !awaited.is_empty() {
             let descriptions: Vec<String> = awaited
                 .iter()

@@ -1,4 +1,6 @@
-//! The replication status of one content.
+//! Derives the overall replication status of one content (a file's data), as listings show it.
+//!
+//! `min` and the target are the replica counts that the content's policy requires.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +8,7 @@ use crate::metadata::{ContentRecord, CopyState, PinState, QueueRecord};
 use crate::types::macros::named_enum;
 
 named_enum! {
-    /// Replication status of a content. The names follow the design document.
+    /// Replication status of a content.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
     #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
     pub enum ReplicationStatus {
@@ -35,7 +37,7 @@ impl ReplicationStatus {
             return Self::Conflict;
         }
 
-        // A content without a queue row waits for no first attempt.
+        // A content without a queue row has no work pending, so it counts as attempted.
         let was_attempted = row.is_none_or(|row| row.attempts > 0 || !row.last_error.is_empty());
         match record.pin {
             PinState::AtTarget | PinState::OverMax if row.is_none() => Self::Complete,

@@ -1,5 +1,7 @@
 //! Audits a replica: checks its structure and reads only a random sample of its leaves.
 //!
+//! A file is stored as a DAG of blocks: *leaves* hold the data, and *nodes* hold links.
+//!
 //! An audit downloads every node, and asks the backend for the length of each leaf. That finds any
 //! missing or truncated block at a fraction of the cost of a full verification. Only the sample can
 //! find a leaf with the right length and the wrong bytes.
@@ -25,13 +27,14 @@ struct Sample {
     leaves: Vec<Cid>,
     /// The number of leaves that the sample was drawn from.
     population: usize,
-    size: usize,
+    /// The maximum length of `leaves`.
+    capacity: usize,
 }
 
 impl Sample {
     fn add(&mut self, leaf: Cid, random: &mut fastrand::Rng) {
         self.population += 1;
-        if self.leaves.len() < self.size {
+        if self.leaves.len() < self.capacity {
             self.leaves.push(leaf);
         } else if let Some(slot) = self.leaves.get_mut(random.usize(..self.population)) {
             *slot = leaf;
@@ -40,8 +43,8 @@ impl Sample {
 }
 
 /// Reads every node of a replica, checks the presence and length of every leaf, and reads a random
-/// sample of the leaves. An intact replica is `Good` if the sample covered all leaves, and `Sound`
-/// otherwise.
+/// sample of the leaves. An intact replica is [`Found::Good`] if the sample covered all leaves, and
+/// [`Found::Sound`] otherwise.
 pub(crate) fn audit(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
@@ -67,7 +70,7 @@ pub(crate) fn audit_sample(
         return Ok(Inspection { found: Found::Sound, bytes_read: 0 });
     }
 
-    let sample = Sample { leaves: Vec::new(), population: 0, size: sample_size };
+    let sample = Sample { leaves: Vec::new(), population: 0, capacity: sample_size };
     let mut auditor = Auditor { backend, calls, random, sample, bytes_read: 0, failure: None };
     let walked = auditor.walk(root);
     if let Some(error) = auditor.failure {
@@ -101,7 +104,9 @@ impl Auditor<'_> {
         let mut visited = VisitedBlocks::default();
         walk_post_order(
             root,
+            // Enter the root, and every other node once.
             &mut |id| Ok(id == root || (id.codec() != cid::RAW && visited.insert(id))),
+            // Load a block that was entered.
             &mut |id| {
                 let data = self.read(id)?;
                 if id.codec() != cid::RAW {
@@ -109,6 +114,7 @@ impl Auditor<'_> {
                 }
                 Ok(data)
             },
+            // Nothing remains to be done after a node's children.
             &mut |_, _| Ok(()),
         )?;
 
@@ -132,7 +138,7 @@ impl Auditor<'_> {
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
                 Err(ContentError::Missing(*id))
             }
-            Err(error) => Err(self.fail(error)),
+            Err(error) => Err(self.abort_walk(error)),
         }
     }
 
@@ -142,7 +148,7 @@ impl Auditor<'_> {
         leaves.retain(Child::is_raw_leaf);
         let ids: Vec<Cid> = leaves.iter().map(|leaf| leaf.cid).collect();
         let response = self.calls.wait(self.backend.presence(&ids));
-        let presences = response.map_err(|error| self.fail(error))?;
+        let presences = response.map_err(|error| self.abort_walk(error))?;
 
         for (leaf, presence) in leaves.iter().zip(presences) {
             match presence {
@@ -154,7 +160,7 @@ impl Auditor<'_> {
                 Presence::Unknown => {
                     let message = "the backend cannot report whether a block exists";
                     let error = BackendError::new(ErrorKind::Unavailable, message);
-                    return Err(self.fail(error.into()));
+                    return Err(self.abort_walk(error.into()));
                 }
             }
         }
@@ -162,7 +168,7 @@ impl Auditor<'_> {
     }
 
     /// Saves the error of a failed call, and returns the one that ends the walk.
-    fn fail(&mut self, error: ReplicationError) -> ContentError {
+    fn abort_walk(&mut self, error: ReplicationError) -> ContentError {
         self.failure = Some(error);
         stopped()
     }

@@ -1,8 +1,9 @@
 //! Decides how much of a replica the scrub reads from a backend with an egress budget.
 //!
-//! Downloads from such a backend cost money. The scrub reads a random selection of replicas in
-//! full, as far as the month's budget allows, and for the others mostly checks that their blocks
-//! exist.
+//! The *scrub* is the periodic verification of replicas. An *egress budget* limits the bytes that
+//! it downloads per month from a backend that charges for them. The scrub reads a random selection
+//! of replicas in full, as far as the budget allows, and for the others mostly checks that their
+//! blocks exist.
 
 use super::audit::SAMPLE_LEAVES;
 use crate::backends::Scrub;
@@ -53,7 +54,7 @@ impl Budget {
 }
 
 /// Returns how thoroughly to verify the replica of `root` on backend `id`.
-pub(super) fn depth(
+pub(super) fn choose_depth(
     shared: &Shared,
     id: &BackendId,
     root: &Cid,
@@ -66,6 +67,7 @@ pub(super) fn depth(
         return Ok(Depth::Sample(SAMPLE_LEAVES));
     };
 
+    // Bring this month's usage up to date before reading it.
     registry.settle_spending();
     let spent = registry.backend_table().read().spent().get(id).map_or(0, |spent| spent.bytes_out);
     let stored = shared.namespace.stats().backends.get(id).map_or(0, |(_, bytes)| *bytes);

@@ -3,6 +3,9 @@
 //! The `verifier` thread does this work. `read_back` hashes every block of a replica, `audit`
 //! checks its structure and a sample, and `budget` chooses between the two. `suspects` holds the
 //! replicas in which a read has found damage.
+//!
+//! `edits` finds the blocks of an edited file that need no second verification. `return_check`
+//! checks a backend after a long outage, and `summary` reports the results once an hour.
 
 pub(super) mod audit;
 mod budget;

@@ -1,9 +1,9 @@
 //! Verifies a replica by downloading and hashing every block.
 //!
-//! Nodes are hashed at once, because the walk follows their links. Leaves are hashed in batches
-//! where that is faster, so a corrupt one may be noticed only some blocks later.
+//! A file is stored as a DAG of blocks: *leaves* hold the data, and *nodes* hold links. Nodes are
+//! hashed at once, because the walk follows their links. Leaves are hashed in batches where that is
+//! faster, so a corrupt one may be noticed only some blocks later.
 
-use std::cell::RefCell;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::types::{Block, Cid, cid, sha256};
 
-/// The least number of leaves for which it pays to wait for those of other workers, and hash them
-/// together.
+/// A batch of at least this many leaves is hashed together with those of other workers. For a
+/// smaller one, waiting for them costs more than it saves.
 const MIN_SHARED_BATCH: usize = 3;
 
 /// The result of verifying a replica.
@@ -46,6 +46,7 @@ struct UnhashedLeaves<'a> {
     shared: &'a Shared,
     calls: &'a BackendCalls,
     blocks: Vec<Block>,
+    /// The memory limit for one batch.
     max_bytes: usize,
 }
 
@@ -56,7 +57,8 @@ impl<'a> UnhashedLeaves<'a> {
         Self { shared, calls, blocks: Vec::new(), max_bytes }
     }
 
-    /// Returns `data`, unless this block or an earlier one has been found corrupt.
+    /// Hashes a block, or adds it to the batch and hashes that once it is full. Returns `data`,
+    /// unless this block or an earlier one of the batch has been found corrupt.
     fn check(&mut self, cid: &Cid, data: Bytes) -> Result<Option<Bytes>> {
         let batch_len = sha256::batch_len(data.len()).min(self.max_bytes / data.len().max(1));
         let block = Block { cid: *cid, data: data.clone() };
@@ -89,14 +91,17 @@ pub(in crate::replication) fn read_back(
     root: &Cid,
     verified: &HashSet<Cid>,
 ) -> Result<Inspection> {
-    let failure = RefCell::new(None);
+    // The error of a failed call, which says nothing about the replica.
+    let mut failure = None;
     let mut bytes_read = 0;
     let mut visited = VisitedBlocks::default();
     let mut leaves = UnhashedLeaves::new(shared, calls);
-    let walked = walk_post_order(
-        root,
-        &mut |id| Ok((id == root || !verified.contains(id)) && visited.insert(id)),
-        &mut |id| match calls.wait(backend.get(id, None)).and_then(|data| leaves.check(id, data)) {
+
+    let mut should_enter =
+        |id: &Cid| Ok((id == root || !verified.contains(id)) && visited.insert(id));
+    let mut load = |id: &Cid| {
+        let checked = calls.wait(backend.get(id, None)).and_then(|data| leaves.check(id, data));
+        match checked {
             Ok(Some(data)) => {
                 bytes_read += data.len() as u64;
                 Ok(data)
@@ -109,14 +114,14 @@ pub(in crate::replication) fn read_back(
                 Err(ContentError::Missing(*id))
             }
             Err(error) => {
-                *failure.borrow_mut() = Some(error);
+                failure = Some(error);
                 Err(stopped())
             }
-        },
-        &mut |_, _| Ok(()),
-    );
+        }
+    };
+    let walked = walk_post_order(root, &mut should_enter, &mut load, &mut |_, _| Ok(()));
 
-    if let Some(error) = failure.into_inner() {
+    if let Some(error) = failure {
         return Err(error);
     }
     // The last batch of leaves is still unhashed, and corruption outranks a missing block.

@@ -1,11 +1,11 @@
 //! Checks a backend that has returned after its grace period, without reading its data back.
 //!
-//! A backend may have been changed during a long outage. Its identity and its newest checkpoint are
+//! The *grace period* is the time for which the replicas on an unreachable backend still count. A
+//! backend may have been changed during a longer outage. Its identity and its newest checkpoint are
 //! compared elsewhere, by the thread that publishes checkpoints. This check searches for every
 //! recorded block in a listing, and reads a sample. If it finds damage, every replica there is
 //! suspect until it has been verified.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::audit::audit_sample;
@@ -22,25 +22,27 @@ use crate::store::MarkSet;
 use crate::types::{BackendId, Cid, cid};
 
 /// The number of blocks per listing page, and of contents per metadata page.
-const PAGE: usize = 1000;
-/// The filter of listed blocks is this many times larger than a GC's, because a false positive
-/// hides a missing block.
+const PAGE_LEN: usize = 1000;
+/// The Bloom filter of listed blocks is sized for this many times the expected number of blocks,
+/// because a false positive hides a missing block.
 const FILTER_FACTOR: u64 = 4;
-const FILTER_BYTES: u64 = 64 << 20;
+const FILTER_MAX_BYTES: u64 = 64 << 20;
+/// The least number of blocks that is expected.
 const FILTER_MIN_BLOCKS: u64 = 1 << 18;
-/// Reading the sample ends after the total bytes divided by this, but not before
-/// `SAMPLE_MIN_BYTES`.
+/// The check reads one in this many of the bytes on the backend, if the sample has that many.
 const SAMPLE_DIVISOR: u64 = 2000;
+/// The least limit on the bytes of the sample that are read.
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
 /// Maximum number of blocks in the sample.
-const SAMPLE_BLOCKS: usize = 256;
+const SAMPLE_MAX_BLOCKS: usize = 256;
 
 /// Runs the checks that are pending on reachable backends. One that fails stays pending.
-pub(super) fn check_returned(shared: &Shared) -> Result<()> {
+pub(super) fn check_returned_backends(shared: &Shared) -> Result<()> {
     let pending = shared.registry.backend_table().read().returned();
     for id in pending {
         let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
         shared.registry.activity().note();
+        // These calls fail as soon as the backend goes down again.
         let calls = shared.calls.until(down);
         let mut check = ReturnCheck { shared, id: &id, backend, calls, sample: Sample::default() };
         match check.find_problem() {
@@ -92,6 +94,7 @@ struct SampledBlock {
 #[derive(Default)]
 struct Sample {
     blocks: Vec<SampledBlock>,
+    /// The number of blocks that the sample was drawn from.
     offered: usize,
     offered_bytes: u64,
 }
@@ -100,7 +103,7 @@ impl Sample {
     fn offer(&mut self, root: &Cid, block: Cid, len: u64) {
         self.offered += 1;
         self.offered_bytes += len;
-        if self.blocks.len() < SAMPLE_BLOCKS {
+        if self.blocks.len() < SAMPLE_MAX_BLOCKS {
             self.blocks.push(SampledBlock { root: *root, block });
         } else if let Some(slot) = self.blocks.get_mut(fastrand::usize(..self.offered)) {
             *slot = SampledBlock { root: *root, block };
@@ -143,10 +146,10 @@ impl ReturnCheck<'_> {
     /// Lists the backend's blocks into a Bloom filter of their [`filter_key`]s.
     fn list_blocks(&self) -> Result<MarkSet> {
         let blocks = self.shared.namespace.stats().blocks_estimate().max(FILTER_MIN_BLOCKS);
-        let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
+        let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_MAX_BYTES);
         let mut cursor: Option<String> = None;
         loop {
-            let page = self.calls.wait(self.backend.list(cursor.as_deref(), PAGE))?;
+            let page = self.calls.wait(self.backend.list(cursor.as_deref(), PAGE_LEN))?;
             for (block, len) in &page.blocks {
                 listed.insert(&filter_key(block, *len));
             }
@@ -161,31 +164,31 @@ impl ReturnCheck<'_> {
     fn has_incomplete_content(&mut self, listed: &MarkSet) -> Result<bool> {
         let mut after = None;
         loop {
-            let page = self.shared.namespace.contents_page(after.as_ref(), PAGE)?;
+            let page = self.shared.namespace.contents_page(after.as_ref(), PAGE_LEN)?;
             let Some((last, _)) = page.last() else { return Ok(false) };
             after = Some(*last);
             for (root, record) in &page {
                 let has_copy = record.good_copies().any(|copy| copy.backend == *self.id);
-                // The listing may be stale, or older than the upload.
-                if record.refs > 0
-                    && has_copy
-                    && !is_self_contained(root)
-                    && self.walk(root, record, listed)?.is_break()
-                    && self.is_damaged(root)?
-                {
+                if record.refs == 0 || !has_copy || is_self_contained(root) {
+                    continue;
+                }
+
+                // The listing may be stale, or older than the upload, so an audit must confirm it.
+                if !self.is_fully_listed(root, record, listed)? && self.is_damaged(root)? {
                     return Ok(true);
                 }
             }
         }
     }
 
-    /// Offers a content's blocks to the sample, and breaks at one that is not listed.
-    fn walk(
+    /// Returns whether every block of a content is in `listed`, and offers those that it finds to
+    /// the sample. A content with a block that cannot be loaded counts as not listed.
+    fn is_fully_listed(
         &mut self,
         root: &Cid,
         record: &ContentRecord,
         listed: &MarkSet,
-    ) -> Result<ControlFlow<()>> {
+    ) -> Result<bool> {
         let mut stack = vec![Child::with_file_size(*root, record.size)];
         let mut visited = VisitedBlocks::default();
         while let Some(Child { cid: block, len }) = stack.pop() {
@@ -201,19 +204,19 @@ impl ReturnCheck<'_> {
                 len
             } else {
                 let data = match self.shared.fetcher.block(&block) {
-                    Err(ReplicationError::NoGoodCopy { .. }) => return Ok(ControlFlow::Break(())),
+                    Err(ReplicationError::NoGoodCopy { .. }) => return Ok(false),
                     loaded => loaded?,
                 };
                 stack.extend(children(&parse_node(&block, &data)?));
                 data.len() as u64
             };
             if !listed.contains(&filter_key(&block, len)) {
-                return Ok(ControlFlow::Break(()));
+                return Ok(false);
             }
             self.sample.offer(root, block, len);
         }
 
-        Ok(ControlFlow::Continue(()))
+        Ok(true)
     }
 
     /// Audits a replica that the listing suggests is incomplete, and returns whether it really is

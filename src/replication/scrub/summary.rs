@@ -1,7 +1,7 @@
 //! Summarizes scrub results once an hour, because one event per replica would flood the event log.
 //!
-//! The *scrub* is the periodic verification of replicas.
-//! A pending summary is dropped at unmount, so that the unmount event stays last.
+//! The *scrub* is the periodic verification of replicas. A pending summary is dropped at unmount,
+//! so that the unmount event stays last.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use crate::types::{BackendId, ByteSize, Cid};
 
 const REPORT_INTERVAL: Duration = Duration::from_hours(1);
 
+/// The numbers of good and bad replicas found at one location, and the bytes read to check them.
 #[derive(Debug, Default)]
 struct Tally {
     good: u64,
@@ -42,7 +43,8 @@ impl ScrubSummary {
         tally.bytes = tally.bytes.saturating_add(bytes);
     }
 
-    /// Returns one line for each location with new results, if a report is due.
+    /// If a report is due, returns one line for each location with new results, and resets the
+    /// counts.
     pub fn due(&mut self, now: Instant) -> Vec<(BackendId, String)> {
         if now.duration_since(self.reported_at) < REPORT_INTERVAL {
             return Vec::new();

@@ -1,6 +1,8 @@
 //! Tracks suspect replicas: those in which a read found a corrupt or missing block.
 //!
-//! Only the writer can repair them, so the other nodes of a cluster keep their findings for it.
+//! The scheduler takes the suspects in batches and has them verified. In a cluster, only the leader
+//! can repair a replica, so the other nodes keep their findings until they have reported them to
+//! it.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -15,7 +17,7 @@ const MAX_SUSPECTS: usize = 4096;
 /// Maximum number of suspects examined per scheduler tick.
 const MAX_PER_TICK: usize = 64;
 
-/// A pin's root and the backend that holds the suspect replica.
+/// A content's root CID and the backend that holds the suspect replica.
 type Suspect = (Cid, BackendId);
 
 /// A fault that a read has found on a node that is not the leader.
@@ -34,7 +36,7 @@ struct State {
     unreported: BTreeSet<Damage>,
     suspects: BTreeSet<Suspect>,
     /// Round-robin cursor, so that suspects that cannot be handled yet do not block others.
-    last: Option<Suspect>,
+    cursor: Option<Suspect>,
 }
 
 /// The suspect replicas awaiting verification. Kept in memory only; after a restart the scrub finds
@@ -43,6 +45,7 @@ struct State {
 pub(crate) struct SuspectReplicas(Mutex<State>);
 
 impl SuspectReplicas {
+    /// Adds the replica of `root` on backend `id`, unless too many suspects are tracked already.
     pub fn add(&self, root: Cid, id: &BackendId) {
         let mut state = self.0.lock();
         if state.suspects.len() < MAX_SUSPECTS {
@@ -76,12 +79,12 @@ impl SuspectReplicas {
     /// Returns the suspects after the cursor, and advances the cursor.
     fn next_batch(&self) -> Vec<Suspect> {
         let mut state = self.0.lock();
-        let after = state.last.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let after = state.cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
         let batch: Vec<Suspect> =
             state.suspects.range((after, Bound::Unbounded)).take(MAX_PER_TICK).cloned().collect();
         // After a short batch, the next one starts from the beginning.
         if batch.len() == MAX_PER_TICK {
-            state.last = batch.last().cloned();
+            state.cursor = batch.last().cloned();
         }
         batch
     }

@@ -1,8 +1,9 @@
 //! The background thread that verifies new replicas and scrubs old ones.
 //!
 //! An uploaded replica is `claimed`. This thread reads it back at the lowest priority and marks it
-//! `verified`, or else requests a repair. It also rereads replicas whose last verification is older
-//! than the scrub period. The machine selects the replicas.
+//! `verified`, or else requests a repair. It also *scrubs*: it rereads replicas whose last
+//! verification is older than the scrub period. The replication state machine (`shared.machine`)
+//! keeps the queue of replicas to verify.
 //!
 //! The thread works for half of the time, or a twentieth while the backend queues are busy. It
 //! rests after each time slice. A large file overruns its slice, so the thread rests before reading
@@ -12,10 +13,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::audit::audit_sample;
-use super::budget::{Depth, depth};
+use super::budget::{Depth, choose_depth};
 use super::edits::verified_blocks;
 use super::read_back::{Found, Inspection, read_back};
-use super::return_check::check_returned;
+use super::return_check::check_returned_backends;
 use super::summary::ScrubSummary;
 use crate::backends::Backend;
 use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
@@ -28,15 +29,16 @@ use crate::telemetry;
 use crate::types::{BackendId, Cid};
 
 /// Number of replicas taken from the machine at a time.
-const BATCH: usize = 512;
+const BATCH_LEN: usize = 512;
 /// Length of a time slice. The replica in progress is always finished.
-const SLICE: Duration = Duration::from_millis(50);
+const SLICE_DURATION: Duration = Duration::from_millis(50);
 /// Ratio of rest to work after a slice. `BUSY_REST_FACTOR` applies while the queues are busy.
 const REST_FACTOR: u32 = 1;
 const BUSY_REST_FACTOR: u32 = 19;
-/// Files above this size are large. Their read time is estimated from `LARGE_BYTES_PER_SECOND`.
-const LARGE_BYTES: u64 = 16 << 20;
-const LARGE_BYTES_PER_SECOND: u64 = 256 << 20;
+/// Files above this size are large.
+const LARGE_FILE_BYTES: u64 = 16 << 20;
+/// The throughput from which the read time of a large file is estimated.
+const ASSUMED_BYTES_PER_SECOND: u64 = 256 << 20;
 /// Delay when there is nothing to verify. `LONG_PAUSE` applies after an error or a deferral.
 const PAUSE: Duration = Duration::from_millis(50);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
@@ -61,12 +63,13 @@ impl LargeReadPacing {
     fn has_rested_for(&self, bytes: u64, now: Instant) -> bool {
         // The expected read time, multiplied by the ratio of rest to work.
         let rest_ms =
-            bytes.saturating_mul(1000 * u64::from(BUSY_REST_FACTOR)) / LARGE_BYTES_PER_SECOND;
-        bytes <= LARGE_BYTES
+            bytes.saturating_mul(1000 * u64::from(BUSY_REST_FACTOR)) / ASSUMED_BYTES_PER_SECOND;
+        bytes <= LARGE_FILE_BYTES
             || now.duration_since(self.last_large_read) >= Duration::from_millis(rest_ms)
     }
 }
 
+/// The thread's main loop, which alternates between a rest and a time slice until shutdown.
 fn run(shared: &Shared) {
     let mut summary = ScrubSummary::new(Instant::now());
     let mut pacing = LargeReadPacing { last_large_read: Instant::now(), deferred: false };
@@ -75,14 +78,15 @@ fn run(shared: &Shared) {
     while pause(shared, rest, last_slice_bytes) {
         last_slice_bytes = 0;
         let start = Instant::now();
-        let verification =
-            check_returned(shared).and_then(|()| verify_slice(shared, &mut summary, &mut pacing));
+        let verification = check_returned_backends(shared)
+            .and_then(|()| verify_slice(shared, &mut summary, &mut pacing));
         for (id, text) in summary.due(Instant::now()) {
             shared.options.events.emit(EventKind::ScrubFinished, id.as_str(), &text);
         }
 
         rest = match verification {
             Ok(SliceTotals { replicas: 0, .. }) if pacing.deferred => LONG_PAUSE,
+            // `sleep` blocks if the volume is idle, and then no further rest is needed.
             Ok(SliceTotals { replicas: 0, .. }) if shared.registry.activity().sleep() => {
                 Duration::ZERO
             }
@@ -94,6 +98,7 @@ fn run(shared: &Shared) {
             Err(ReplicationError::ShuttingDown) => return,
             Err(error) => {
                 tracing::error!(%error, "cannot verify replicas; retrying");
+                // The replicas that this slice took are no longer queued. A full scan finds them.
                 shared.machine.request_sweep();
                 LONG_PAUSE
             }
@@ -126,7 +131,9 @@ fn verify_slice(
 ) -> Result<SliceTotals> {
     let start = Instant::now();
     pacing.deferred = false;
-    let mut batch = shared.machine.take_proofs(BATCH);
+
+    // Take replicas from the verification queue, and group them by location.
+    let mut batch = shared.machine.take_proofs(BATCH_LEN);
     batch.sort_by(|(a, _), (b, _)| a.cmp(b));
 
     let mut slice =
@@ -175,11 +182,12 @@ impl Slice<'_> {
         let mut combined = Verification::default();
         for (index, (_, root)) in replicas.iter().enumerate() {
             let remaining = &replicas[index..];
-            if self.start.elapsed() >= SLICE {
+            if self.start.elapsed() >= SLICE_DURATION {
                 self.postponed.extend_from_slice(remaining);
                 break;
             }
             if self.must_defer(root)? {
+                // Move the replica to the back of the verification queue.
                 shared.machine.look_again(id, [root]);
                 self.pacing.deferred = true;
                 continue;
@@ -191,14 +199,14 @@ impl Slice<'_> {
                 // The backend is unreachable. Its replicas are verified when it returns.
                 let Some(backend) = shared.registry.get(id) else { break };
                 let Some(verification) = verify_remote(shared, id, &backend, root)? else {
-                    // Requeue these directly: a backend may fail every second, too often for a full
-                    // scan.
+                    // The call failed. Requeue the remaining replicas instead of requesting a full
+                    // scan, which would be too costly for a backend that fails every second.
                     shared.machine.look_again(id, remaining.iter().map(|(_, root)| root));
                     break;
                 };
                 verification
             };
-            if verification.bytes_read > LARGE_BYTES {
+            if verification.bytes_read > LARGE_FILE_BYTES {
                 self.pacing.last_large_read = Instant::now();
             }
 
@@ -239,7 +247,7 @@ fn verify_remote(
     let Some(copy_before) = current_copy(shared, id, root)? else {
         return Ok(Some(Verification::default()));
     };
-    let verification = match depth(shared, id, root)? {
+    let verification = match choose_depth(shared, id, root)? {
         Depth::Full => read_back(
             shared,
             backend,
@@ -255,6 +263,7 @@ fn verify_remote(
     match verification {
         Ok(Inspection { found, bytes_read }) => {
             let mut outcomes = Vec::new();
+            // Discard the result if the replica's record has changed during the read.
             if current_copy(shared, id, root)?.as_ref() == Some(&copy_before) {
                 outcomes.push((*root, outcome_of(id, root, found)));
             }
@@ -352,7 +361,7 @@ mod tests {
         let start = Instant::now();
         let pacing = LargeReadPacing { last_large_read: start, deferred: false };
         let after = |seconds| start + Duration::from_secs(seconds);
-        assert!(pacing.has_rested_for(LARGE_BYTES, start), "small content is not delayed");
+        assert!(pacing.has_rested_for(LARGE_FILE_BYTES, start), "small content is not delayed");
         let gibibyte = 1 << 30;
         assert!(!pacing.has_rested_for(gibibyte, after(75)));
         assert!(pacing.has_rested_for(gibibyte, after(76)));

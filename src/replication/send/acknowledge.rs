@@ -1,10 +1,15 @@
 //! Waits until a pin has the replicas that its policy's consistency level requires.
 //!
-//! A *pin* is a file's content with the record of its replicas.
+//! A *pin* is a file's content with the record of its replicas. The *level* is the number of
+//! replicas that a write waits for. In a cluster, the write must also be on every store of the
+//! *in-sync set*, from which a failover may load the volume.
 //!
 //! The waiter uploads nothing itself. It moves the pin ahead of the backlog, and checks the pin's
 //! record after each change and at a fixed interval. Once no further replica can arrive in time,
-//! the policy decides whether the write is degraded or fails.
+//! the policy decides whether the write fails, or succeeds with fewer replicas (is *degraded*).
+//!
+//! A backend may be configured to delay uploads, to batch them. A wait ends a long delay of that
+//! kind only if the level needs such a backend, or if the wait has lasted some seconds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,28 +28,28 @@ use crate::types::{BackendId, Cid};
 
 /// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After so many failures during a wait, the retries of an upload do not count as being under way.
+/// After an upload has failed this often during a wait, its retries no longer extend the deadline.
 const MAX_ATTEMPTS: u32 = 3;
-/// After this time, a wait also ends the long batching delays.
-const PROMPT_PATIENCE: Duration = Duration::from_secs(5);
-/// While a cluster's voting stores lack the space for a content, a wait ends this long after its
-/// last upload.
-const SPACE_PATIENCE: Duration = Duration::from_secs(2);
+/// A wait that has lasted this long also ends the backends' long batching delays.
+const END_BATCHING_AFTER: Duration = Duration::from_secs(5);
+/// While a cluster's voting stores (the nodes' own disks) lack the space for a content, a wait ends
+/// this long after its last upload.
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that moves a content ahead of the backlog for as long as a caller waits for it.
-struct BlockedCaller<'s> {
+struct PriorityGuard<'s> {
     shared: &'s Shared,
     root: Cid,
 }
 
-impl<'s> BlockedCaller<'s> {
+impl<'s> PriorityGuard<'s> {
     fn new(shared: &'s Shared, root: Cid) -> Self {
         shared.machine.queues().lock().blocking().add_caller(root);
         Self { shared, root }
     }
 }
 
-impl Drop for BlockedCaller<'_> {
+impl Drop for PriorityGuard<'_> {
     fn drop(&mut self) {
         self.shared.machine.queues().lock().blocking().remove_caller(self.root);
     }
@@ -60,6 +65,7 @@ pub(crate) async fn wait(
     measure: fn(&ContentRecord, &Policy, &Locations) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
     let mut voters = VoterWait::new(&shared.registry, &policy);
+    // Fail at once if the policy excludes a store of the in-sync set.
     voters.refuse_exclusion()?;
     let deadline = LevelDeadline::new(
         patience.adjusted_for(&shared.registry.voting),
@@ -67,13 +73,13 @@ pub(crate) async fn wait(
         &shared.clock,
     );
     let space_deadline =
-        LevelDeadline::new(Patience::WhileUploading, SPACE_PATIENCE, &shared.clock);
-    let mut lateness = Lateness { deadline, space_deadline, earlier_tries: None };
+        LevelDeadline::new(Patience::WhileUploading, NO_SPACE_TIMEOUT, &shared.clock);
+    let mut limits = WaitLimits { deadline, space_deadline, earlier_tries: None };
 
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
-    let mut blocked = None;
+    let mut priority_guard = None;
     let start = Instant::now();
     let mut has_hurried_delayed_backends = false;
     loop {
@@ -86,7 +92,7 @@ pub(crate) async fn wait(
 
         let has_aged_copy = discard_aged_copies(&shared, &mut record);
 
-        let is_late = lateness.is_late(&shared, &root, &record)?;
+        let is_late = limits.is_late(&shared, &root, &record)?;
         let needs_delayed_backends = {
             let locations = shared.registry.locations();
             let progress = measure(&record, &policy, &locations);
@@ -98,16 +104,17 @@ pub(crate) async fn wait(
                 return Ok(result);
             }
 
-            level.want > prompt_locations(&locations) || start.elapsed() >= PROMPT_PATIENCE
+            level.want > count_undelayed_locations(&locations)
+                || start.elapsed() >= END_BATCHING_AFTER
         };
 
-        blocked.get_or_insert_with(|| BlockedCaller::new(&shared, root));
-        let is_widened = needs_delayed_backends && !has_hurried_delayed_backends;
+        priority_guard.get_or_insert_with(|| PriorityGuard::new(&shared, root));
+        let first_needs_delayed_backends = needs_delayed_backends && !has_hurried_delayed_backends;
         has_hurried_delayed_backends |= needs_delayed_backends;
         // The upload is requested at the first poll. An audit is requested again at doubling
         // intervals.
         let is_retry_due = polls == 1 || (has_aged_copy && polls.is_power_of_two());
-        if is_widened || is_retry_due {
+        if first_needs_delayed_backends || is_retry_due {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.queues().lock().hurry_where_needed(&root, needs_delayed_backends);
             shared.ask_for(&[root]);
@@ -142,7 +149,9 @@ fn conclude(
     is_late: bool,
 ) -> Result<Option<WriteResult>, ReplicationError> {
     let level = Requirement::from(progress);
-    let is_on_backend = level.have > usize::from(!locations.is_local_cache());
+    // The local store counts as one replica, unless it is a cache.
+    let local_replicas = usize::from(!locations.is_local_cache());
+    let is_on_backend = level.have > local_replicas;
     let wait = WaitProgress { is_on_backend, is_late: is_late && !level.is_met() };
     let waiter = shared.registry.waiter(policy, wait);
 
@@ -159,33 +168,36 @@ fn conclude(
         }
         Decision::Fail(level) => {
             shared.registry.refuse_if_fenced()?;
-            return Err(failure(shared, level, locations));
+            return Err(level_error(shared, level, locations));
         }
     };
     Ok(Some(result))
 }
 
 /// Counts the locations that take a copy without a long batching delay.
-fn prompt_locations(locations: &Locations) -> usize {
-    let is_prompt = |location: &&Candidate| {
+fn count_undelayed_locations(locations: &Locations) -> usize {
+    let is_undelayed = |location: &&Candidate| {
         if location.id.is_local() {
             !locations.is_local_cache()
         } else {
             location.available && location.settings.gather.is_none_or(|delay| delay < LONG_DELAY)
         }
     };
-    locations.all.iter().filter(is_prompt).count()
+    locations.all.iter().filter(is_undelayed).count()
 }
 
 /// Decides when a wait must end, because no replica will come in time.
-struct Lateness {
+struct WaitLimits {
+    /// The configured timeout of the wait.
     deadline: LevelDeadline,
+    /// The shorter timeout that runs only while a cluster's voting stores lack space.
     space_deadline: LevelDeadline,
-    /// The failures before the wait, as of its first check. An outage may have left many.
+    /// The failed attempts that were recorded at the wait's first check. An outage may have left
+    /// many, and they do not count towards [`MAX_ATTEMPTS`].
     earlier_tries: Option<Vec<TryRecord>>,
 }
 
-impl Lateness {
+impl WaitLimits {
     /// Returns whether the pin was cancelled, the session cannot upload, or a deadline has expired.
     fn is_late(
         &mut self,
@@ -207,6 +219,7 @@ impl Lateness {
         let holds = |id: &BackendId| has_good_copy(record, id, &shared.registry.locations());
         let lacks_space = shared.voter_space.is_too_small_for(record.stored_bytes(), holds);
 
+        // Each deadline restarts while its closure returns true, unless it counts from the start.
         Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
             || shared.registry.write_refusal().is_some()
             || shared.is_stopped()
@@ -216,7 +229,7 @@ impl Lateness {
 }
 
 /// Returns the error for a `level` that was not reached.
-fn failure(shared: &Shared, level: Requirement, locations: &Locations) -> ReplicationError {
+fn level_error(shared: &Shared, level: Requirement, locations: &Locations) -> ReplicationError {
     if shared.is_stopped() {
         return ReplicationError::ShuttingDown;
     }

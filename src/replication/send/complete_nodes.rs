@@ -1,5 +1,7 @@
 //! Caches the nodes whose entire subtree a backend is known to hold.
 //!
+//! A file is stored as a DAG of blocks, and a *node* is a block with links to others.
+//!
 //! A node is uploaded after its children, so a present node was complete at that time. Blocks below
 //! it may since have been lost or corrupted, and that damage would spread to every new file that
 //! shares the node. An upload therefore checks below a present node again once its cache entry has
@@ -21,6 +23,7 @@ const MAX_NODES: usize = 16_384;
 /// The cache of one backend. It is invalid once the backend has been reopened.
 #[derive(Default)]
 struct NodeCache {
+    /// The opened backend to which the entries apply. Reopening it creates another handle.
     handle: Option<Weak<dyn Backend>>,
     /// When each node's subtree was found complete.
     nodes: HashMap<Cid, Instant>,
@@ -44,6 +47,8 @@ pub(crate) struct BackendNodes<'b> {
     pub id: &'b BackendId,
     pub backend: &'b Arc<dyn Backend>,
     pub complete: &'b CompleteNodes,
+    /// The recent uploads and edits, from which the sender decides whether a replica must be read
+    /// back.
     pub evidence: &'b Evidence,
     /// The time for which a cache entry stays valid.
     pub age: Duration,

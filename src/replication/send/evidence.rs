@@ -1,8 +1,10 @@
-//! Decides whether the checksums of an upload verify a whole replica.
+//! Decides whether the checksums of an upload verify a whole replica, so that it need not be read
+//! back.
 //!
-//! A store's checksum covers only the request that carried it. A block that an upload skips as
-//! present counts if this session has uploaded it recently, or if it is part of the file's previous
-//! content and that is verified on the same backend. Otherwise the replica has to be read back.
+//! A backend's checksum covers only the request that carried it, but an upload skips the blocks
+//! that the backend already has. Such a block needs other *evidence* that it is intact: either this
+//! process has uploaded it recently, or it is part of the file's previous content, and that is
+//! verified on the same backend. If any skipped block lacks evidence, the replica is read back.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -19,16 +21,17 @@ use crate::types::{BackendId, Cid, cid};
 const GENERATION_BLOCKS: usize = 1 << 17;
 /// Limit on the skipped blocks of one file that are tracked.
 const MAX_SKIPPED: usize = 1 << 18;
-/// The record of edits starts over at this size.
+/// The map of edits is cleared when it reaches this size.
 const MAX_EDITS: usize = 4096;
 /// Number of earlier contents that are searched for a verified one.
 const MAX_ANCESTORS: usize = 64;
 
-/// The hashed keys of the recently uploaded blocks, in two generations.
+/// The keys of the recently uploaded blocks. They are kept in two generations, so that old keys
+/// expire a whole generation at a time and need no timestamps.
 #[derive(Default)]
-struct Uploads {
+struct RecentUploads {
     /// When the current generation began.
-    began: Option<Instant>,
+    started_at: Option<Instant>,
     current: HashSet<u64>,
     previous: HashSet<u64>,
 }
@@ -37,7 +40,7 @@ struct Uploads {
 #[derive(Default)]
 pub(crate) struct Evidence {
     hasher: RandomState,
-    uploads: Mutex<Uploads>,
+    uploads: Mutex<RecentUploads>,
     /// The content that each new one has replaced.
     edits: Mutex<HashMap<Cid, Cid>>,
 }
@@ -46,6 +49,7 @@ pub(crate) struct Evidence {
 #[derive(Default)]
 pub(crate) struct Skipped {
     blocks: HashSet<u64>,
+    /// Whether more than [`MAX_SKIPPED`] blocks were skipped, so that `blocks` is incomplete.
     has_overflowed: bool,
 }
 
@@ -64,34 +68,38 @@ impl Skipped {
 }
 
 impl Evidence {
+    /// Returns the hash that stands for `block` on backend `id`. It takes less memory than the
+    /// pair.
     fn key(&self, id: &BackendId, block: &Cid) -> u64 {
         self.hasher.hash_one((id, block))
     }
 
-    /// Locks the uploads. Begins a new generation if the current one is full or older than `age`.
-    /// The current one is then kept as the previous one, unless it is older than twice `age`.
-    fn uploads(&self, age: Duration) -> parking_lot::MutexGuard<'_, Uploads> {
+    /// Locks the recent uploads. Begins a new generation if the current one is full or older than
+    /// `max_age`. The current one is then kept as the previous one, unless it is older than twice
+    /// `max_age`.
+    fn lock_uploads(&self, max_age: Duration) -> parking_lot::MutexGuard<'_, RecentUploads> {
         let mut uploads = self.uploads.lock();
-        let elapsed = uploads.began.map_or(Duration::MAX, |began| began.elapsed());
-        if elapsed > age || uploads.current.len() >= GENERATION_BLOCKS {
+        let elapsed = uploads.started_at.map_or(Duration::MAX, |started_at| started_at.elapsed());
+        if elapsed > max_age || uploads.current.len() >= GENERATION_BLOCKS {
             let current = std::mem::take(&mut uploads.current);
-            uploads.previous = if elapsed / 2 > age { HashSet::new() } else { current };
-            uploads.began = Some(Instant::now());
+            uploads.previous = if elapsed / 2 > max_age { HashSet::new() } else { current };
+            uploads.started_at = Some(Instant::now());
         }
         uploads
     }
 
-    /// Notes a block that the backend lacked, so that any later copy there is this session's.
-    pub fn note_upload(&self, id: &BackendId, block: &Cid, age: Duration) {
+    /// Notes that this process uploads `block` to backend `id`, which lacked it. Later uploads may
+    /// then skip the block without needing a read-back, until the note expires.
+    pub fn note_upload(&self, id: &BackendId, block: &Cid, max_age: Duration) {
         let key = self.key(id, block);
-        self.uploads(age).current.insert(key);
+        self.lock_uploads(max_age).current.insert(key);
     }
 
     /// Notes that an upload has skipped a present block. It is added to `skipped` unless this
     /// session has uploaded it recently.
-    pub fn note_skip(&self, id: &BackendId, block: &Cid, age: Duration, skipped: &mut Skipped) {
+    pub fn note_skip(&self, id: &BackendId, block: &Cid, max_age: Duration, skipped: &mut Skipped) {
         let key = self.key(id, block);
-        let uploads = self.uploads(age);
+        let uploads = self.lock_uploads(max_age);
         if !uploads.current.contains(&key) && !uploads.previous.contains(&key) {
             skipped.add(key);
         }
@@ -117,7 +125,8 @@ impl Evidence {
         std::iter::successors(predecessor(root), predecessor).take(MAX_ANCESTORS)
     }
 
-    /// Returns whether every skipped block is part of `ancestor`. `load` supplies its nodes.
+    /// Returns whether every block in `skipped` is part of `ancestor`, an earlier content of the
+    /// file. `load` supplies the nodes of `ancestor`; if one is unavailable, the result is false.
     pub fn covers(
         &self,
         id: &BackendId,
@@ -126,6 +135,7 @@ impl Evidence {
         load: impl Fn(&Cid) -> Option<Bytes>,
     ) -> bool {
         skipped.blocks.remove(&self.key(id, ancestor));
+        // Load every node of `ancestor`, and remove its children from `skipped`.
         let walked = walk_post_order(
             ancestor,
             &mut |block| Ok(block.codec() != cid::RAW),
