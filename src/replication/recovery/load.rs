@@ -4,8 +4,8 @@
 //! is an edit of a file's data that is stored in the journal.
 //!
 //! Heads are tried newest first, each with the journal records that follow it. A head whose
-//! manifest cannot be read, or whose files are damaged, is skipped and reported. A transient error
-//! while downloading its files ends the recovery, because that checkpoint may be intact.
+//! manifest or files are damaged is skipped and reported. Any other failure of a backend to return
+//! them ends the recovery, because that checkpoint may be intact.
 //! [`Loaded::check`] then compares the loaded replica records with the backends, and rolls back the
 //! files whose data never arrived there.
 
@@ -236,7 +236,13 @@ impl Loaded {
 /// A manifest that could not be read, or whose files could not be downloaded.
 struct FailedManifest {
     sequence: u64,
+    cid: Cid,
     error: ReplicationError,
+}
+
+/// Returns whether a backend has failed without showing that the data is missing or corrupt.
+fn may_be_intact(error: &ReplicationError) -> bool {
+    matches!(error, ReplicationError::Backend(_)) && !is_damage(error)
 }
 
 /// Describes the `failures` of the manifests that are newer than the sequence `after`.
@@ -258,8 +264,9 @@ struct ListedHeads {
 }
 
 impl ListedHeads {
+    /// Downloads the manifests. The survey already has the newest intact one of each backend.
     fn read(survey: &Survey) -> Self {
-        let mut listed = Self::default();
+        let mut listed = Self { heads: survey.heads(), ..Self::default() };
         for surveyed in &survey.backends {
             for (sequence, id) in &surveyed.heads.names {
                 if listed.heads.iter().any(|head| head.cid == *id) {
@@ -273,13 +280,28 @@ impl ListedHeads {
                         if is_damage(&error) && *id != cid::of_nothing() {
                             listed.newest_damaged = listed.newest_damaged.max(*sequence);
                         }
-                        listed.failures.push(FailedManifest { sequence: *sequence, error });
+                        let failure = FailedManifest { sequence: *sequence, cid: *id, error };
+                        listed.failures.push(failure);
                     }
                 }
             }
         }
 
+        // A failure does not matter if another backend has returned the same manifest.
+        let is_read = |id: &Cid| listed.heads.iter().any(|head| head.cid == *id);
+        listed.failures.retain(|failure| !may_be_intact(&failure.error) || !is_read(&failure.cid));
         listed
+    }
+}
+
+/// Fails if a manifest after the sequence `after` could not be read, but may be intact. A recovery
+/// that went past it would lose changes that the backend still has.
+fn ensure_none_unread(failures: &mut Vec<FailedManifest>, after: u64) -> Result<()> {
+    let is_unread =
+        |failure: &FailedManifest| failure.sequence > after && may_be_intact(&failure.error);
+    match failures.iter().position(is_unread) {
+        Some(index) => Err(failures.remove(index).error),
+        None => Ok(()),
     }
 }
 
@@ -302,7 +324,12 @@ pub(crate) fn load_newest(
 
     let ListedHeads { heads, mut failures, mut newest_damaged } = ListedHeads::read(survey);
 
-    for head in ranked(heads) {
+    for (rank, head) in ranked(heads).into_iter().enumerate() {
+        // The first head is the best of the survey, so no unread manifest can be better.
+        if rank > 0 {
+            ensure_none_unread(&mut failures, head.manifest.sequence)?;
+        }
+
         let tip = head.with_journal(&journal.copy)?;
         match tip.download_essentials(&survey.sources_of(&head), checkpoints) {
             Ok(()) => {
@@ -319,16 +346,18 @@ pub(crate) fn load_newest(
                 return Ok(loaded);
             }
             // The checkpoint may be intact, so an older one must not take its place.
-            Err(error @ ReplicationError::Backend(_)) if !is_damage(&error) => return Err(error),
+            Err(error) if may_be_intact(&error) => return Err(error),
             Err(error) => {
+                let sequence = head.manifest.sequence;
                 if is_damage(&error) {
-                    newest_damaged = newest_damaged.max(head.manifest.sequence);
+                    newest_damaged = newest_damaged.max(sequence);
                 }
-                failures.push(FailedManifest { sequence: head.manifest.sequence, error });
+                failures.push(FailedManifest { sequence, cid: head.cid, error });
             }
         }
     }
 
+    ensure_none_unread(&mut failures, 0)?;
     let reasons = describe_failures(&survey.volume, &failures, 0);
     let reason = if reasons.is_empty() {
         format!("none found for volume {}", survey.volume)

@@ -17,5 +17,6 @@ mod planner;
 mod policy;
 mod policy_book;
 mod reads;
+mod recovery;
 mod sources;
 mod streaming;
