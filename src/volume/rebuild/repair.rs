@@ -117,7 +117,7 @@ struct Replayed {
 /// Loads a checkpoint of the volume in `dir`, and applies the log of the damaged metadata to it.
 fn load_and_replay(dir: &Path, stage: Stage, head: &Head) -> Result<Replayed, ReplicationError> {
     let checkpoints = dir.join("checkpoints");
-    // This folder wrote the checkpoint, so its records of local replicas apply.
+    // Keep the records of local replicas. `index_blocks` corrects those that the store lacks.
     let is_own_checkpoint = true;
     load_head(head, &stage.namespace, &checkpoints, is_own_checkpoint)?;
 
