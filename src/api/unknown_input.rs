@@ -1,11 +1,15 @@
 //! Handles the query parameters and request bodies that a route's `OpenAPI` description does not
 //! declare.
 //!
-//! They are removed before the handler runs, and named in the response header [`IGNORED`]. They are
-//! refused where ignoring them could destroy data: on the [`DESTRUCTIVE`] routes, in an upload that
-//! replaces a file, and if they ask for a dry run of a change or are one of its options in the
-//! wrong place. The fields of a declared JSON body are checked by its type, which denies unknown
-//! fields.
+//! Such input is normally removed before the handler runs, and named in the response header
+//! [`IGNORED`]. The request is refused instead where ignoring the input could destroy data:
+//!
+//! - on the [`DESTRUCTIVE`] routes;
+//! - in an upload that replaces a file;
+//! - if the request changes something, and the input asks for a dry run or is a declared option in
+//!   the wrong place (the query instead of the body, or the reverse).
+//!
+//! The fields of a declared JSON body are checked by its type, which denies unknown fields.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -68,6 +72,7 @@ const OPEN_BODIES: &[&str] =
 /// The request body that a route declares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeclaredBody {
+    /// The route takes no body.
     Absent,
     /// A JSON object, from which only the declared fields reach the handler.
     Open,
@@ -75,15 +80,17 @@ enum DeclaredBody {
     Checked,
 }
 
+/// The named schemas that a route's description can refer to.
 type Schemas = [(String, RefOr<Schema>)];
 
 /// Returns the names of the fields of an object, or of all its variants.
 fn field_names(schema: &RefOr<Schema>, schemas: &Schemas) -> Vec<String> {
     let variants = match schema {
         RefOr::Ref(reference) => {
-            let wanted = reference.ref_location.rsplit('/').next();
-            let named = schemas.iter().find(|(name, _)| Some(name.as_str()) == wanted);
-            return named.map(|(_, schema)| field_names(schema, schemas)).unwrap_or_default();
+            let schema_name = reference.ref_location.rsplit('/').next();
+            let definition = schemas.iter().find(|(name, _)| Some(name.as_str()) == schema_name);
+            let Some((_, schema)) = definition else { return Vec::new() };
+            return field_names(schema, schemas);
         }
         RefOr::T(Schema::Object(object)) => return object.properties.keys().cloned().collect(),
         RefOr::T(Schema::OneOf(one_of)) => &one_of.items,
@@ -97,7 +104,21 @@ fn field_names(schema: &RefOr<Schema>, schemas: &Schemas) -> Vec<String> {
 fn body_fields(operation: &Operation, schemas: &Schemas) -> Vec<String> {
     let body = serde_json::to_value(&operation.request_body).unwrap_or_default();
     let reference = body["content"]["application/json"]["schema"]["$ref"].as_str();
-    reference.map(|to| field_names(&RefOr::Ref(Ref::new(to)), schemas)).unwrap_or_default()
+    let Some(reference) = reference else { return Vec::new() };
+    field_names(&RefOr::Ref(Ref::new(reference)), schemas)
+}
+
+/// Returns the names of an operation's query parameters.
+fn query_parameters(operation: &Operation) -> Vec<String> {
+    let mut names = Vec::new();
+    for parameter in operation.parameters.iter().flatten() {
+        if let RefOr::T(parameter) = parameter
+            && parameter.parameter_in == ParameterIn::Query
+        {
+            names.push(parameter.name.clone());
+        }
+    }
+    names
 }
 
 /// The input that one method of a route declares.
@@ -108,11 +129,11 @@ struct DeclaredInput {
     /// The names of the fields of the JSON body.
     fields: Vec<String>,
     /// Whether the method can change anything, unlike `GET`, `HEAD` and `OPTIONS`.
-    is_change: bool,
+    is_mutating: bool,
     /// Whether the route is in [`DESTRUCTIVE`].
     is_destructive: bool,
     /// Whether the route is below [`FILES_PREFIX`].
-    is_file: bool,
+    is_file_route: bool,
 }
 
 /// Returns whether `name` is `dry_run` in any spelling, or one typing error away from it.
@@ -151,13 +172,6 @@ struct UnknownInput<'a> {
 
 impl DeclaredInput {
     fn new(method: &Method, path: &str, operation: &Operation, schemas: &Schemas) -> Self {
-        let parameters =
-            operation.parameters.iter().flatten().filter_map(|parameter| match parameter {
-                RefOr::T(parameter) if parameter.parameter_in == ParameterIn::Query => {
-                    Some(parameter.name.clone())
-                }
-                _ => None,
-            });
         let body = match &operation.request_body {
             None => DeclaredBody::Absent,
             Some(_) if OPEN_BODIES.contains(&path) => DeclaredBody::Open,
@@ -165,27 +179,27 @@ impl DeclaredInput {
         };
 
         Self {
-            parameters: parameters.collect(),
+            parameters: query_parameters(operation),
             body,
             fields: body_fields(operation, schemas),
-            is_change: !method.is_safe(),
+            is_mutating: !method.is_safe(),
             is_destructive: DESTRUCTIVE.contains(&(method.clone(), path)),
-            is_file: path.starts_with(FILES_PREFIX),
+            is_file_route: path.starts_with(FILES_PREFIX),
         }
     }
 
     /// Fails if `input` must not be ignored.
     fn check_ignorable(&self, input: UnknownInput<'_>) -> Result<(), Problem> {
         let UnknownInput { name, is_false, .. } = input;
-        let is_option_in =
-            |names: &[String]| self.is_change && names.iter().any(|declared| declared == name);
-        let reason = if is_option_in(&self.fields) {
+        let is_misplaced_option =
+            |names: &[String]| self.is_mutating && names.iter().any(|declared| declared == name);
+        let reason = if is_misplaced_option(&self.fields) {
             "it belongs in the JSON body"
-        } else if is_option_in(&self.parameters) {
+        } else if is_misplaced_option(&self.parameters) {
             "it belongs in the query"
         } else if self.is_destructive {
             "this route can delete data, so it ignores nothing"
-        } else if self.is_change && !is_false && resembles_dry_run(name) {
+        } else if self.is_mutating && !is_false && resembles_dry_run(name) {
             "a request for a dry run is never ignored"
         } else {
             return Ok(());
@@ -210,15 +224,15 @@ impl DeclaredInput {
     /// Removes the unknown parameters from `uri`, and adds their names to `ignored`.
     fn filter_query(&self, uri: &mut Uri, ignored: &mut Vec<String>) -> Result<(), Problem> {
         let Some(query) = uri.query() else { return Ok(()) };
-        let is_download = self.is_file && !self.is_change;
+        let is_download = self.is_file_route && !self.is_mutating;
         let asks_to_replace = query
             .split('&')
             .map(Parameter::decode)
             .any(|parameter| parameter.name == "replace" && parameter.value == "true");
-        let replaces = self.is_file && self.is_change && asks_to_replace;
+        let replaces = self.is_file_route && self.is_mutating && asks_to_replace;
 
         // The pairs stay encoded, because a path need not be UTF-8.
-        let mut kept: Vec<&str> = Vec::new();
+        let mut known_pairs: Vec<&str> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let Parameter { name, value } = Parameter::decode(pair);
             if !self.parameters.iter().any(|declared| *declared == name) {
@@ -234,8 +248,8 @@ impl DeclaredInput {
             }
 
             // A parameter may be repeated with the same value. In a download, the last value wins.
-            match kept.iter_mut().find(|earlier| Parameter::decode(earlier).name == name) {
-                None => kept.push(pair),
+            match known_pairs.iter_mut().find(|earlier| Parameter::decode(earlier).name == name) {
+                None => known_pairs.push(pair),
                 Some(earlier) if *earlier == pair || is_download => *earlier = pair,
                 Some(_) => {
                     return Err(usage(format!("query parameter `{name}` is given more than once")));
@@ -243,10 +257,10 @@ impl DeclaredInput {
             }
         }
 
-        let kept = kept.join("&");
-        if kept != query {
-            let filtered = format!("{}?{kept}", uri.path()).parse();
-            *uri = filtered.map_err(|error| usage(format!("invalid query: {error}")))?;
+        let filtered_query = known_pairs.join("&");
+        if filtered_query != query {
+            let filtered_uri = format!("{}?{filtered_query}", uri.path()).parse();
+            *uri = filtered_uri.map_err(|error| usage(format!("invalid query: {error}")))?;
         }
         Ok(())
     }
@@ -308,6 +322,7 @@ impl DeclaredInput {
         Ok(Body::empty())
     }
 
+    /// Returns `request` without its undeclared input, whose names are added to `ignored`.
     async fn filter(
         &self,
         request: Request,
@@ -325,30 +340,31 @@ impl DeclaredInput {
 pub(super) struct UnusedParameters(pub Vec<&'static str>);
 
 /// Returns the value of the header [`IGNORED`], or `None` without names.
-fn header_value(mut names: Vec<String>) -> Option<HeaderValue> {
+fn ignored_header_value(mut names: Vec<String>) -> Option<HeaderValue> {
     names.retain(|name| !name.is_empty());
     names.sort();
     names.dedup();
 
-    let mut listed = Vec::new();
+    let mut encoded_names = Vec::new();
     let mut bytes = 0;
     for name in names {
         let encoded: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
         bytes += encoded.len() + ", ".len();
         if bytes > MAX_IGNORED_BYTES {
-            listed.push("...".to_owned());
+            encoded_names.push("...".to_owned());
             break;
         }
-        listed.push(encoded);
+        encoded_names.push(encoded);
     }
 
     // Encoded names are always a valid value.
-    HeaderValue::try_from(listed.join(", ")).ok().filter(|value| !value.is_empty())
+    HeaderValue::try_from(encoded_names.join(", ")).ok().filter(|value| !value.is_empty())
 }
 
 type InputByMethod = HashMap<Method, DeclaredInput>;
 
-async fn filter(
+/// The middleware that filters a request, and reports the ignored names in the response.
+async fn filter_request(
     State(declared): State<Arc<InputByMethod>>,
     request: Request,
     next: Next,
@@ -357,6 +373,7 @@ async fn filter(
     let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
     let input = declared.get(request.method()).or_else(|| declared.get(method));
     let Some(input) = input else { return next.run(request).await };
+
     let is_pinning = request.uri().path().starts_with(PINNING_PREFIX);
     let mut ignored = Vec::new();
     let mut response = match input.filter(request, &mut ignored).await {
@@ -367,7 +384,7 @@ async fn filter(
 
     let UnusedParameters(unused) = response.extensions_mut().remove().unwrap_or_default();
     ignored.extend(unused.into_iter().map(str::to_owned));
-    if let Some(value) = header_value(ignored) {
+    if let Some(value) = ignored_header_value(ignored) {
         response.headers_mut().insert(IGNORED, value);
     }
     response
@@ -392,7 +409,7 @@ pub(super) fn filtered((schemas, paths, handlers): DocumentedRoute) -> Documente
         }
     }
 
-    (schemas, paths, handlers.route_layer(from_fn_with_state(Arc::new(declared), filter)))
+    (schemas, paths, handlers.route_layer(from_fn_with_state(Arc::new(declared), filter_request)))
 }
 
 #[cfg(test)]
@@ -411,7 +428,8 @@ mod tests {
 
     #[test]
     fn ignored_names_are_encoded_and_bounded() {
-        let value = |names: &[&str]| header_value(names.iter().map(|n| (*n).to_owned()).collect());
+        let value =
+            |names: &[&str]| ignored_header_value(names.iter().map(|n| (*n).to_owned()).collect());
         assert_eq!(value(&[]), None);
         assert_eq!(value(&["b", "a\r\nX: 1", "b", "ä,"]).unwrap(), "a%0D%0AX%3A+1, b, %C3%A4%2C");
         assert_eq!(value(&["a", &"x".repeat(5000)]).unwrap(), "a, ...");

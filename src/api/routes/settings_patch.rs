@@ -1,4 +1,8 @@
 //! Merges the fields of a settings request, in which one setting can have several names.
+//!
+//! A setting is either a key of the replication policy or a key of `cairn.toml`. [`SettingsPatch`]
+//! collects the new values by key, rejects fields that contradict each other, and builds a single
+//! [`SetSettings`] request.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -37,6 +41,7 @@ pub(crate) fn backend_list(mut ids: Vec<String>) -> String {
 }
 
 impl SettingsPatch {
+    /// Records `value` for `key`. Fails if the key has a value that differs in more than case.
     fn insert(&mut self, field: &str, key: &str, value: String) -> Result<(), Problem> {
         if let Some(earlier) = self.0.get(key)
             && !earlier.value.eq_ignore_ascii_case(&value)
@@ -68,14 +73,15 @@ impl SettingsPatch {
         self.insert(field, key, value)
     }
 
-    /// Sets the keys in which `wanted` differs from `current`.
+    /// Sets the keys in which `requested` differs from `current`.
     pub fn set_policy(
         &mut self,
         field: &str,
-        wanted: &Policy,
+        requested: &Policy,
         current: &Policy,
     ) -> Result<(), Problem> {
-        for ((key, value), (_, current_value)) in wanted.parts().into_iter().zip(current.parts()) {
+        for ((key, value), (_, current_value)) in requested.parts().into_iter().zip(current.parts())
+        {
             if value != current_value {
                 self.insert(field, key, value)?;
             }

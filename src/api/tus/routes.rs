@@ -18,7 +18,7 @@ use cid::multibase::Base;
 
 use super::store::{UploadInfo, UploadProgress};
 use crate::api::auth::{Access, Caller, Role};
-use crate::api::error::{Problem, ProblemCode};
+use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::PathParam;
 use crate::api::provider::Provider;
 use crate::api::receive::{BodyEvent, receive};
@@ -33,14 +33,11 @@ const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 const UPLOAD_EXPIRES: HeaderName = HeaderName::from_static("upload-expires");
 const CHUNK_MEDIA_TYPE: &str = "application/offset+octet-stream";
 
-fn usage(text: impl Into<String>) -> Problem {
-    Problem::new(ProblemCode::Usage, text)
-}
-
 /// Applies the rules for all tus requests and responses. It must run before routing.
 pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Response {
     let subpath = request.uri().path().strip_prefix("/api/uploads");
-    if !subpath.is_some_and(|subpath| subpath.is_empty() || subpath.starts_with('/')) {
+    let is_tus = subpath.is_some_and(|subpath| subpath.is_empty() || subpath.starts_with('/'));
+    if !is_tus {
         return next.run(request).await;
     }
 
@@ -60,11 +57,13 @@ pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Respons
     response
 }
 
+/// Fails unless the `Tus-Resumable` header names the supported version.
 fn check_version(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.get(TUS_RESUMABLE).is_some_and(|version| version == TUS_VERSION) {
         return Ok(());
     }
     let text = format!("the Tus-Resumable header is missing or is not {TUS_VERSION}");
+    // tus requires status 412 here, which is the status of `Changed`.
     Err(Problem::new(ProblemCode::Changed, text)
         .hint("use a tus 1.0 client, or upload the whole file with PUT /api/files/PATH"))
 }
@@ -121,10 +120,10 @@ async fn append(
     offset: u64,
     body: Body,
 ) -> Result<Response, Problem> {
-    let shared = Arc::clone(provider);
+    let task_provider = Arc::clone(provider);
     let upload_id = id.clone();
     let appended = receive(provider, body.into_data_stream(), move |chunks| {
-        let mut upload = shared.partial.resume(&upload_id, offset)?;
+        let mut upload = task_provider.partial.resume(&upload_id, offset)?;
         while let Some(BodyEvent::Data(data)) = chunks.blocking_recv() {
             upload.write(&data)?;
         }
@@ -135,12 +134,12 @@ async fn append(
         }
 
         let length = upload.received();
-        let written = upload.finish(&*shared.handler(), &access)?;
+        let written = upload.finish(&*task_provider.handler(), &access)?;
         Ok(Appended::Complete { length, written })
     });
 
     let Appended::Complete { length, written } = appended.await? else {
-        return Ok(progress_response(StatusCode::NO_CONTENT, &provider.partial.offset(&id)?));
+        return Ok(progress_response(StatusCode::NO_CONTENT, &provider.partial.progress(&id)?));
     };
 
     // The response to the last chunk has no expiry time, so this placeholder is removed again.
@@ -180,26 +179,29 @@ pub(crate) async fn begin(
     let path = metadata(&headers, "path").or_else(|| metadata(&headers, "filename"));
     let path = path.ok_or_else(|| usage("Upload-Metadata has neither `path` nor `filename`"))?;
     let replaces = metadata(&headers, "replace").is_some_and(|value| value == b"true");
-    let default = if replaces { Expected::Whatever } else { Expected::Nothing };
-    let info = UploadInfo::new(path, length, expected(&headers, default)?);
-    let shared = Arc::clone(&provider);
+    let default_precondition = if replaces { Expected::Whatever } else { Expected::Nothing };
+    let info = UploadInfo::new(path, length, expected(&headers, default_precondition)?);
+
+    let task_provider = Arc::clone(&provider);
     let access = caller.access();
     let created = tokio::task::spawn_blocking(move || {
         // Check the destination now, so that the client does not upload data only to be rejected.
-        drop(shared.handler().upload(&info.path, info.expected.clone(), &access)?);
-        shared.partial.begin(&info)
+        drop(task_provider.handler().upload(&info.path, info.expected.clone(), &access)?);
+        task_provider.partial.create(&info)
     });
 
     let id =
         created.await.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??;
     let location = format!("/api/uploads/{id}");
+
+    // An empty file gets no `PATCH`, so it is completed here.
     let has_chunk = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == CHUNK_MEDIA_TYPE);
     let mut response = if has_chunk || length == 0 {
         let first_chunk = if has_chunk { body } else { Body::empty() };
         let offset = 0;
         append(&provider, caller.access(), id, offset, first_chunk).await?
     } else {
-        progress_response(StatusCode::CREATED, &provider.partial.offset(&id)?)
+        progress_response(StatusCode::CREATED, &provider.partial.progress(&id)?)
     };
 
     *response.status_mut() = StatusCode::CREATED;
@@ -220,7 +222,7 @@ pub(crate) async fn show(
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     check_version(&headers)?;
-    Ok(progress_response(StatusCode::OK, &provider.partial.offset(&id)?))
+    Ok(progress_response(StatusCode::OK, &provider.partial.progress(&id)?))
 }
 
 /// Append a chunk at `Upload-Offset` (admin). The last chunk creates the file and waits for its
@@ -256,7 +258,7 @@ pub(crate) async fn forget(
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     check_version(&headers)?;
-    provider.partial.forget(&id)?;
+    provider.partial.delete(&id)?;
     Ok(tus_response(StatusCode::NO_CONTENT))
 }
 

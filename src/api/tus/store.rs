@@ -30,7 +30,7 @@ const EXPIRY: Duration = Duration::from_hours(24);
 /// Bytes between syncs, which bounds the data that must be sent again after a crash.
 const SYNC_EVERY_BYTES: u64 = 64 << 20;
 /// Buffer size for copying a completed upload into the filesystem.
-const READ_BYTES: usize = 1 << 20;
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 
 /// The contents of `about.json`: the destination and size of an upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub(crate) struct UploadProgress {
 pub(crate) struct UploadStore {
     dir: PathBuf,
     /// IDs of the uploads that a connection has locked.
-    busy: Mutex<HashSet<String>>,
+    locked_ids: Mutex<HashSet<String>>,
 }
 
 fn not_found(id: &str) -> Error {
@@ -74,11 +74,11 @@ fn not_found(id: &str) -> Error {
     Error::new(ErrorCode::NotFound, text)
 }
 
-fn failed(error: impl std::fmt::Display) -> Error {
+fn storage_error(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::Failed, error.to_string())
 }
 
-fn write_new(path: &Path, data: &[u8]) -> io::Result<()> {
+fn write_synced(path: &Path, data: &[u8]) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(data)?;
     file.sync_all()
@@ -124,7 +124,7 @@ struct UploadDir {
     id: String,
 }
 
-/// A finished upload that is still remembered. They are ordered from oldest to newest.
+/// A finished upload that is still remembered. The derived order puts the oldest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FinishedUpload {
     last_sync: Option<SystemTime>,
@@ -150,7 +150,7 @@ fn write_sync_record(folder: &Path, length: u64) -> io::Result<()> {
 impl UploadStore {
     /// Creates a store in `dir`. The directory is created with the first upload.
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, busy: Mutex::default() }
+        Self { dir, locked_ids: Mutex::default() }
     }
 
     /// Returns an upload's directory and canonical ID. Parsing the ID as a UUID unifies its
@@ -163,14 +163,15 @@ impl UploadStore {
 
     /// Locks an upload against other connections.
     fn lock(&self, id: String) -> Result<UploadLock<'_>> {
-        if self.busy.lock().insert(id.clone()) {
-            return Ok(UploadLock { busy: &self.busy, id });
+        if self.locked_ids.lock().insert(id.clone()) {
+            return Ok(UploadLock { locked_ids: &self.locked_ids, id });
         }
         let text = "the upload is in use by another connection; retry shortly";
         Err(Error::new(ErrorCode::Busy, text))
     }
 
-    /// Removes expired uploads and returns the number of unfinished ones.
+    /// Removes the expired uploads, and the oldest finished ones beyond [`MAX_FINISHED`]. Returns
+    /// the number of unfinished uploads.
     fn remove_expired(&self) -> io::Result<usize> {
         let Some(entries) = if_exists(fs::read_dir(&self.dir))? else { return Ok(0) };
         let mut unfinished = 0;
@@ -181,19 +182,19 @@ impl UploadStore {
 
             // The record is read under the lock, so that no connection takes the upload between the
             // two observations.
-            let busy = self.busy.lock();
-            let is_busy = busy.contains(&id);
+            let locked_ids = self.locked_ids.lock();
+            let is_locked = locked_ids.contains(&id);
             let state = read_sync_record(&folder).ok();
-            drop(busy);
+            drop(locked_ids);
 
             // An upload with unreadable state is incomplete or damaged, so it is removed too.
-            if !is_busy && state.is_none_or(SyncRecord::is_expired) {
+            if !is_locked && state.is_none_or(SyncRecord::is_expired) {
                 remove_if_present(&folder)?;
-            } else if is_busy || folder.join("data").exists() {
+            } else if is_locked || folder.join("data").exists() {
                 unfinished += 1;
             } else {
-                finished
-                    .push(FinishedUpload { last_sync: state.map(|record| record.time), folder });
+                let last_sync = state.map(|record| record.time);
+                finished.push(FinishedUpload { last_sync, folder });
             }
         }
 
@@ -208,14 +209,14 @@ impl UploadStore {
     ///
     /// # Errors
     /// Returns `Busy` if there are too many uploads or too little free space.
-    pub fn begin(&self, info: &UploadInfo) -> Result<String> {
+    pub fn create(&self, info: &UploadInfo) -> Result<String> {
         let busy = |text: String| Err(Error::new(ErrorCode::Busy, text));
-        if self.remove_expired().map_err(failed)? >= MAX_UPLOADS {
+        if self.remove_expired().map_err(storage_error)? >= MAX_UPLOADS {
             return busy(format!("{MAX_UPLOADS} uploads are in progress; finish or delete one"));
         }
 
-        fs::create_dir_all(&self.dir).map_err(failed)?;
-        let free = DiskSpace::at(&self.dir).map_err(failed)?.available;
+        fs::create_dir_all(&self.dir).map_err(storage_error)?;
+        let free = DiskSpace::at(&self.dir).map_err(storage_error)?.available;
         if info.length > free {
             let length = info.length;
             return busy(format!("the upload needs {length} bytes, but only {free} are available"));
@@ -228,13 +229,13 @@ impl UploadStore {
         let _lock = self.lock(id.clone())?;
         let create_files = || {
             fs::create_dir(&folder)?;
-            write_new(&folder.join("about.json"), &serde_json::to_vec(info)?)?;
-            write_new(&folder.join("data"), &[])?;
-            write_new(&folder.join("synced"), &0u64.to_le_bytes())?;
+            write_synced(&folder.join("about.json"), &serde_json::to_vec(info)?)?;
+            write_synced(&folder.join("data"), &[])?;
+            write_synced(&folder.join("synced"), &0u64.to_le_bytes())?;
             sync_dir(&folder)?;
             sync_dir(&self.dir)
         };
-        create_files().map_err(failed)?;
+        create_files().map_err(storage_error)?;
         Ok(id)
     }
 
@@ -242,10 +243,10 @@ impl UploadStore {
     ///
     /// # Errors
     /// Returns `NotFound` for an unknown ID.
-    pub fn offset(&self, id: &str) -> Result<UploadProgress> {
+    pub fn progress(&self, id: &str) -> Result<UploadProgress> {
         let folder = self.locate(id)?.path;
-        let synced = read_sync_record(&folder).map_err(failed)?;
-        let length = read_info(&folder).map_err(failed)?.length;
+        let synced = read_sync_record(&folder).map_err(storage_error)?;
+        let length = read_info(&folder).map_err(storage_error)?.length;
         Ok(UploadProgress { received: synced.length, length, expires: synced.time + EXPIRY })
     }
 
@@ -258,8 +259,8 @@ impl UploadStore {
         let lock = self.lock(self.locate(id)?.id)?;
         // Check again: another connection may have finished it before the lock was taken.
         let folder = self.locate(id)?.path;
-        let received = read_sync_record(&folder).map_err(failed)?.length;
-        let info = read_info(&folder).map_err(failed)?;
+        let received = read_sync_record(&folder).map_err(storage_error)?.length;
+        let info = read_info(&folder).map_err(storage_error)?;
         if !folder.join("data").exists() {
             return Err(Error::new(ErrorCode::Busy, "the upload has already finished"));
         }
@@ -269,11 +270,14 @@ impl UploadStore {
             return Err(Error::new(ErrorCode::Busy, text));
         }
 
-        let mut data =
-            File::options().read(true).write(true).open(folder.join("data")).map_err(failed)?;
+        let mut data = File::options()
+            .read(true)
+            .write(true)
+            .open(folder.join("data"))
+            .map_err(storage_error)?;
         // Discard bytes written after the last recorded sync.
-        data.set_len(received).map_err(failed)?;
-        data.seek(SeekFrom::End(0)).map_err(failed)?;
+        data.set_len(received).map_err(storage_error)?;
+        data.seek(SeekFrom::End(0)).map_err(storage_error)?;
 
         Ok(ActiveUpload { _lock: lock, folder, data, info, received, synced: received })
     }
@@ -282,22 +286,22 @@ impl UploadStore {
     ///
     /// # Errors
     /// Returns `NotFound` for an unknown ID, and `Busy` if a connection holds the upload.
-    pub fn forget(&self, id: &str) -> Result<()> {
+    pub fn delete(&self, id: &str) -> Result<()> {
         let UploadDir { path, id } = self.locate(id)?;
         let _lock = self.lock(id)?;
-        fs::remove_dir_all(path).map_err(failed)
+        fs::remove_dir_all(path).map_err(storage_error)
     }
 }
 
 /// Exclusive access to one upload, which ends when this is dropped.
 struct UploadLock<'u> {
-    busy: &'u Mutex<HashSet<String>>,
+    locked_ids: &'u Mutex<HashSet<String>>,
     id: String,
 }
 
 impl Drop for UploadLock<'_> {
     fn drop(&mut self) {
-        let was_locked = self.busy.lock().remove(&self.id);
+        let was_locked = self.locked_ids.lock().remove(&self.id);
         debug_assert!(was_locked, "the upload was unlocked twice");
     }
 }
@@ -329,7 +333,7 @@ impl ActiveUpload<'_> {
             )));
         }
 
-        self.data.write_all(data).map_err(failed)?;
+        self.data.write_all(data).map_err(storage_error)?;
         self.received = received;
         if self.received - self.synced >= SYNC_EVERY_BYTES { self.sync() } else { Ok(()) }
     }
@@ -343,8 +347,8 @@ impl ActiveUpload<'_> {
     /// Fails on I/O errors.
     pub fn sync(&mut self) -> Result<()> {
         let recorded = self.received.min(self.info.length.saturating_sub(1));
-        self.data.sync_data().map_err(failed)?;
-        write_sync_record(&self.folder, recorded).map_err(failed)?;
+        self.data.sync_data().map_err(storage_error)?;
+        write_sync_record(&self.folder, recorded).map_err(storage_error)?;
         self.synced = self.received;
         Ok(())
     }
@@ -372,7 +376,7 @@ impl ActiveUpload<'_> {
             Ok(_) => true,
             Err(failure) => failure.code == ErrorCode::Degraded,
         };
-        let removed = if is_created {
+        let cleanup = if is_created {
             write_sync_record(&self.folder, self.info.length)
                 .and_then(|()| fs::remove_file(self.folder.join("data")))
         } else if self.info.length == 0 {
@@ -383,7 +387,7 @@ impl ActiveUpload<'_> {
             Ok(())
         };
 
-        if let Err(error) = removed {
+        if let Err(error) = cleanup {
             tracing::warn!(%error, "cannot remove the staged upload; it expires in a day");
         }
         result
@@ -391,10 +395,10 @@ impl ActiveUpload<'_> {
 
     fn copy_into_volume(&mut self, handler: &dyn Handler, access: &Access) -> Result<Written> {
         let mut upload = handler.upload(&self.info.path, self.info.expected.clone(), access)?;
-        self.data.rewind().map_err(failed)?;
-        let mut buffer = vec![0; READ_BYTES];
+        self.data.rewind().map_err(storage_error)?;
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
-            match self.data.read(&mut buffer).map_err(failed)? {
+            match self.data.read(&mut buffer).map_err(storage_error)? {
                 0 => return Ok(upload.finish()?),
                 len => upload.write(&buffer[..len])?,
             }
@@ -412,7 +416,7 @@ mod tests {
         let uploads = || UploadStore::new(dir.path().join("uploads"));
         let info = UploadInfo::new(b"d/\xff".to_vec(), 10, Expected::Nothing);
         let first = uploads();
-        let id = first.begin(&info).unwrap();
+        let id = first.create(&info).unwrap();
         let mut upload = first.resume(&id, 0).unwrap();
         upload.write(b"abcd").unwrap();
         assert!(first.resume(&id, 0).is_err_and(|error| error.code == ErrorCode::Busy));
@@ -423,8 +427,8 @@ mod tests {
         drop(upload);
 
         let second = uploads();
-        let offset = second.offset(&id).unwrap();
-        assert_eq!((offset.received, offset.length), (4, 10));
+        let progress = second.progress(&id).unwrap();
+        assert_eq!((progress.received, progress.length), (4, 10));
         assert!(second.resume(&id, 6).is_err_and(|error| error.to_string().contains("4 bytes")));
 
         let mut upload = second.resume(&id, 4).unwrap();
@@ -433,14 +437,14 @@ mod tests {
         assert!(upload.is_complete());
         assert_eq!(fs::read(upload.folder.join("data")).unwrap(), b"abcd123456");
         upload.sync().unwrap();
-        let otherwise = id.to_uppercase().replace('-', "");
-        assert!(second.resume(&otherwise, 9).is_err_and(|error| error.code == ErrorCode::Busy));
+        let respelled_id = id.to_uppercase().replace('-', "");
+        assert!(second.resume(&respelled_id, 9).is_err_and(|error| error.code == ErrorCode::Busy));
 
         // After a crash before the file is created, the offset must not report completion.
         drop(upload);
-        assert_eq!(second.offset(&id).unwrap().received, 9);
-        second.forget(&id).unwrap();
-        assert!(second.offset(&id).is_err_and(|error| error.code == ErrorCode::NotFound));
+        assert_eq!(second.progress(&id).unwrap().received, 9);
+        second.delete(&id).unwrap();
+        assert!(second.progress(&id).is_err_and(|error| error.code == ErrorCode::NotFound));
     }
 
     #[test]
@@ -448,21 +452,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let uploads = UploadStore::new(dir.path().join("uploads"));
         let info = UploadInfo::new(b"a".to_vec(), 1, Expected::Whatever);
-        assert!(uploads.offset("../..").is_err_and(|error| error.code == ErrorCode::NotFound));
+        assert!(uploads.progress("../..").is_err_and(|error| error.code == ErrorCode::NotFound));
 
-        let ids: Vec<String> = (0..MAX_UPLOADS).map(|_| uploads.begin(&info).unwrap()).collect();
-        assert!(uploads.begin(&info).is_err_and(|error| error.code == ErrorCode::Busy));
+        let ids: Vec<String> = (0..MAX_UPLOADS).map(|_| uploads.create(&info).unwrap()).collect();
+        assert!(uploads.create(&info).is_err_and(|error| error.code == ErrorCode::Busy));
 
         let old = File::open(uploads.dir.join(&ids[0]).join("synced")).unwrap();
         old.set_modified(SystemTime::now() - EXPIRY * 2).unwrap();
-        uploads.begin(&info).unwrap();
-        assert!(uploads.offset(&ids[0]).is_err());
-        assert!(uploads.offset(&ids[1]).is_ok());
+        uploads.create(&info).unwrap();
+        assert!(uploads.progress(&ids[0]).is_err());
+        assert!(uploads.progress(&ids[1]).is_ok());
 
         let huge = UploadInfo::new(b"a".to_vec(), u64::MAX, Expected::Whatever);
-        uploads.forget(&ids[1]).unwrap();
+        uploads.delete(&ids[1]).unwrap();
         assert!(
-            uploads.begin(&huge).is_err_and(|error| error.to_string().contains("are available"))
+            uploads.create(&huge).is_err_and(|error| error.to_string().contains("are available"))
         );
     }
 

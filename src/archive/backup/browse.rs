@@ -1,5 +1,8 @@
 //! Reads the names and blocks of a backup without restoring it to a directory.
 //!
+//! A *target* is the storage that holds backups. It keeps their blocks in archives called *parts*,
+//! and the manifest of each backup in an object called its *head*.
+//!
 //! A [`Browser`] finds entries by path, lists directories and loads blocks. A [`Walk`] visits a
 //! whole subtree through it. The other types are the forms in which the CLI and the API show
 //! backups and their files.
@@ -43,7 +46,7 @@ pub(crate) struct ListedBackup {
 }
 
 impl ListedBackup {
-    /// Summarises a head, the object in a target that holds one backup's manifest.
+    /// Summarises the manifest of `head`, or its damage.
     fn from_head(head: Head) -> Self {
         let Head { id, held, manifest, .. } = head;
         match manifest {
@@ -125,6 +128,7 @@ struct OpenDirectory {
     entry: Entry,
     /// `None` until the first entry is read.
     listing: Option<Listing>,
+    /// Whether reading the listing has failed, so that no more entries follow.
     is_damaged: bool,
 }
 
@@ -148,14 +152,14 @@ pub(crate) struct Walk {
     /// The entry at which the walk starts, until it has been visited.
     top: Option<Entry>,
     /// The directories above the current position, the innermost last.
-    open: Vec<OpenDirectory>,
+    stack: Vec<OpenDirectory>,
     /// The path of the last step.
     pub path: Vec<u8>,
 }
 
 impl Walk {
     pub fn new(path: &[u8], top: Entry) -> Self {
-        Self { top: Some(top), open: Vec::new(), path: path.to_vec() }
+        Self { top: Some(top), stack: Vec::new(), path: path.to_vec() }
     }
 
     /// Returns the step for an entry, and enters it if it is a directory.
@@ -163,7 +167,7 @@ impl Walk {
         if entry.kind == FileKind::Directory {
             let path = self.path.clone();
             let entry = entry.clone();
-            self.open.push(OpenDirectory { path, entry, listing: None, is_damaged: false });
+            self.stack.push(OpenDirectory { path, entry, listing: None, is_damaged: false });
         }
         Visit::Entry(name, entry)
     }
@@ -174,7 +178,7 @@ impl Walk {
             return Ok(Some(self.visit(None, top)));
         }
 
-        let Some(directory) = self.open.last_mut() else { return Ok(None) };
+        let Some(directory) = self.stack.last_mut() else { return Ok(None) };
         self.path.clone_from(&directory.path);
         let next = directory.next_entry(&mut browser.reader);
 
@@ -183,7 +187,7 @@ impl Walk {
                 self.path = join(&self.path, name.as_bytes());
                 Some(self.visit(Some(name), entry))
             }
-            Ok(None) => self.open.pop().map(|finished| Visit::Leave(finished.entry)),
+            Ok(None) => self.stack.pop().map(|finished| Visit::Leave(finished.entry)),
             Err(reason) => {
                 directory.is_damaged = true;
                 Some(Visit::Damage(reason))
@@ -210,21 +214,20 @@ impl<'t> Browser<'t> {
 
     /// Returns the entry at a path, which has no leading or trailing slash.
     pub fn find(&mut self, manifest: &Manifest, path: &[u8]) -> Result<Entry> {
+        let not_found = || {
+            let text = format!("the backup of {} has no {}", manifest.path, printable_path(path));
+            BackupError::NotFound(text.into())
+        };
+
         let mut entry = manifest.root.clone();
         for component in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
-            let missing = || {
-                let path = printable_path(path);
-                BackupError::NotFound(
-                    format!("the backup of {} has no {path}", manifest.path).into(),
-                )
-            };
             if entry.kind != FileKind::Directory {
-                return Err(missing());
+                return Err(not_found());
             }
 
             let mut listing = self.reader.listing(&entry)?;
             entry = loop {
-                let (name, child) = listing.next_entry()?.ok_or_else(missing)?;
+                let (name, child) = listing.next_entry()?.ok_or_else(not_found)?;
                 if name.as_bytes() == component {
                     break child;
                 }
@@ -255,7 +258,8 @@ impl<'t> Browser<'t> {
     }
 
     /// Announces that the files at or below `top` are going to be loaded, in the order of a
-    /// [`Walk`]. Their blocks are then kept if they are read early, together with other blocks.
+    /// [`Walk`]. Parts are read whole, so a block may be read before it is needed. An announced
+    /// block is then kept for its later [`Self::load`].
     pub fn expect_files(&mut self, top: &Entry, progress: Progress<'_>) -> Result<()> {
         let mut walk = Walk::new(b"", top.clone());
         let mut files = 0;

@@ -1,4 +1,4 @@
-//! Verifies a target, and finds the files and backups that damage affects.
+//! Verifies a *target* (the storage of backups), and finds the files and backups that are damaged.
 //!
 //! A target stores blocks in archives called *parts*, and has one *head* per backup with its
 //! manifest. Tree parts hold directories and interior nodes, and data parts hold leaves. A
@@ -74,7 +74,7 @@ struct OpenDirectory {
 /// of the [`Index`].
 pub(super) struct BlockMarker<'r, 't> {
     reader: &'r mut Reader<'t>,
-    /// Number of the current walk.
+    /// The number of the current walk. Each call of [`Self::mark`] is one walk.
     walk_number: u32,
     /// A node was unreadable, so the blocks below it were not marked.
     pub incomplete: bool,
@@ -84,6 +84,7 @@ pub(super) struct BlockMarker<'r, 't> {
 
 impl<'r, 't> BlockMarker<'r, 't> {
     pub fn new(reader: &'r mut Reader<'t>) -> Result<Self, BackupError> {
+        // `walked` maps the listing of each entered directory to the walk that first entered it.
         let sql = "CREATE TABLE walked (listing TEXT PRIMARY KEY, walk INTEGER) WITHOUT ROWID";
         reader.index.db.execute_batch(sql)?;
         Ok(Self { reader, walk_number: 0, incomplete: false, lost_nodes: Problems::default() })
@@ -101,16 +102,16 @@ impl<'r, 't> BlockMarker<'r, 't> {
         let mut affected = Problems::default();
         let mut stack: Vec<OpenDirectory> = Vec::new();
 
-        let mut checked = 1;
-        progress("files checked", checked, None)?;
+        let mut files_checked = 1;
+        progress("files checked", files_checked, None)?;
         stack.extend(self.mark_entry(Vec::new(), &manifest.root, &mut affected)?);
 
         while let Some(OpenDirectory { path, listing }) = stack.last_mut() {
             match catch_damage(listing.next_entry())? {
                 Ok(Some((name, entry))) => {
                     let child_path = join(path, name.as_bytes());
-                    checked += 1;
-                    progress("files checked", checked, None)?;
+                    files_checked += 1;
+                    progress("files checked", files_checked, None)?;
                     stack.extend(self.mark_entry(child_path, &entry, &mut affected)?);
                 }
                 Ok(None) => {
@@ -127,10 +128,8 @@ impl<'r, 't> BlockMarker<'r, 't> {
         // Forget the directories of a damaged backup, so that other backups that share them report
         // the damage too.
         if affected.count + self.lost_nodes.count > 0 {
-            self.reader
-                .index
-                .db
-                .execute("DELETE FROM walked WHERE walk = ?", [self.walk_number])?;
+            let sql = "DELETE FROM walked WHERE walk = ?";
+            self.reader.index.db.execute(sql, [self.walk_number])?;
         }
         Ok(affected)
     }
@@ -147,7 +146,7 @@ impl<'r, 't> BlockMarker<'r, 't> {
             affected.add(&path, reason);
             return Ok(None);
         }
-        if entry.kind != FileKind::Directory || !self.is_new(entry)? {
+        if entry.kind != FileKind::Directory || !self.record_visit(entry)? {
             return Ok(None);
         }
 
@@ -161,16 +160,17 @@ impl<'r, 't> BlockMarker<'r, 't> {
         }
     }
 
-    /// Returns whether no earlier walk has covered a directory.
-    fn is_new(&self, directory: &Entry) -> Result<bool, BackupError> {
+    /// Records that this walk has reached `directory`. Returns false if an earlier walk covered it.
+    fn record_visit(&self, directory: &Entry) -> Result<bool, BackupError> {
         // The update changes nothing. It makes `RETURNING` yield the walk that first saw the
         // listing.
         let sql = "INSERT INTO walked VALUES (?1, ?2) ON CONFLICT DO UPDATE SET walk = walk \
                    RETURNING walk";
         let mut upsert = self.reader.index.db.prepare_cached(sql)?;
         let listing = directory.listing.as_deref().unwrap_or_default();
-        let first: u32 = upsert.query_row(params![listing, self.walk_number], |row| row.get(0))?;
-        Ok(first == self.walk_number)
+        let first_walk: u32 =
+            upsert.query_row(params![listing, self.walk_number], |row| row.get(0))?;
+        Ok(first_walk == self.walk_number)
     }
 
     /// Marks the `UnixFS` blocks of an entry. Returns why it cannot be restored, if so.
@@ -179,33 +179,36 @@ impl<'r, 't> BlockMarker<'r, 't> {
             return self.mark_file(entry);
         }
 
+        // An imported directory has a hidden file with its original blocks.
         if let Some(file) = entry.data()
             && let Some(reason) = self.mark_file(&file)?
         {
             self.lost_nodes.add(path, reason);
         }
 
-        // Cairn restores these from the listing, so only IPFS tools need their nodes.
-        let marked = match entry.kind {
+        // Cairn restores directories, empty files and symbolic links from the listing, so only IPFS
+        // tools need their nodes.
+        let node_result = match entry.kind {
             FileKind::Directory => entry.node_cid().and_then(|root| self.mark_directory(&root)),
             FileKind::File | FileKind::Symlink => {
                 entry.node_cid().and_then(|id| self.mark_leaf(&id))
             }
             _ => Ok(()),
         };
-        if let Err(reason) = catch_damage(marked)? {
+        if let Err(reason) = catch_damage(node_result)? {
             self.lost_nodes.add(path, reason);
         }
         Ok(None)
     }
 
+    /// Marks a single block. Fails with `Damaged` if it is not stored.
     fn mark_leaf(&self, id: &Cid) -> Result<(), BackupError> {
         let index = &self.reader.index;
         index.mark_seen(id)?;
-        let is_stored = inline_block(id).is_some() || !index.holders(id)?.is_empty();
-        if is_stored { Ok(()) } else { Err(missing(id)) }
+        if is_stored(index, id)? { Ok(()) } else { Err(missing(id)) }
     }
 
+    /// Marks the `UnixFS` blocks of a directory itself, but not those of its entries.
     fn mark_directory(&mut self, root: &Cid) -> Result<(), BackupError> {
         let reader = &mut *self.reader;
         let mut load = |id: &Cid| Ok(reader.index.mark_seen(id).and_then(|_| reader.block(id))?);
@@ -215,21 +218,27 @@ impl<'r, 't> BlockMarker<'r, 't> {
 
     /// Marks the blocks of a file. Returns why it cannot be restored, if so.
     fn mark_file(&mut self, entry: &Entry) -> Result<Option<String>, BackupError> {
-        let mut lost = None;
+        let mut missing_block = None;
         let mut visit = |index: &Index, piece| {
             let (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. }) = piece;
             index.mark_seen(&cid)?;
-            if lost.is_none() && inline_block(&cid).is_none() && index.holders(&cid)?.is_empty() {
-                lost = Some(missing(&cid).to_string());
+            if missing_block.is_none() && !is_stored(index, &cid)? {
+                missing_block = Some(missing(&cid).to_string());
             }
             Ok(())
         };
 
-        let walked = entry.node_cid().and_then(|id| self.reader.pieces(id, entry.size, &mut visit));
-        let damage = catch_damage(walked)?.err();
+        let walk_result =
+            entry.node_cid().and_then(|id| self.reader.pieces(id, entry.size, &mut visit));
+        let damage = catch_damage(walk_result)?.err();
         self.incomplete |= damage.is_some();
-        Ok(damage.or(lost))
+        Ok(damage.or(missing_block))
     }
+}
+
+/// Returns whether a block is inlined in its CID or listed in the index of a part.
+fn is_stored(index: &Index, id: &Cid) -> Result<bool, BackupError> {
+    Ok(inline_block(id).is_some() || !index.holders(id)?.is_empty())
 }
 
 /// Reads every tree part and `fraction` of the data parts, and checks that every backup is whole.
@@ -247,8 +256,8 @@ pub(crate) fn verify(
     let heads = target.heads()?;
     let rebuilt = if lock.is_some() { RebuiltIndexes::Store } else { RebuiltIndexes::Discard };
     let mut reader = Reader::new(target, Index::load(target, rebuilt)?)?;
-    let chosen = sample(&reader.index, fraction);
-    let bytes_read = read_parts(target, &mut reader, &chosen, lock.as_ref(), progress)?;
+    let part_numbers = sample_parts(&reader.index, fraction);
+    let bytes_read = read_parts(target, &mut reader, &part_numbers, lock.as_ref(), progress)?;
 
     let repaired_copies = match lock {
         Some(_) => {
@@ -274,7 +283,7 @@ pub(crate) fn verify(
 
     Ok(Verified {
         parts: reader.index.parts.len() as u64,
-        parts_read: chosen.len() as u64,
+        parts_read: part_numbers.len() as u64,
         bytes_read,
         rebuilt_indexes: reader.index.rebuilt,
         damaged_parts,
@@ -284,18 +293,18 @@ pub(crate) fn verify(
     })
 }
 
-/// Reads the parts at the positions `chosen`, and returns the total size of their intact blocks.
-/// With a `lock`, a suspect part that proves to be whole loses its damage marker.
+/// Reads the parts with the given positions in the index, and returns the size of their intact
+/// blocks. With a `lock`, a suspect part that proves to be whole loses its damage marker.
 fn read_parts(
     target: &Repository,
     reader: &mut Reader<'_>,
-    chosen: &[usize],
+    part_numbers: &[usize],
     lock: Option<&Lock<'_>>,
     progress: Progress<'_>,
 ) -> Result<u64, BackupError> {
     let mut bytes_read = 0;
-    for (parts_read, &number) in chosen.iter().enumerate() {
-        progress("parts verified", parts_read as u64, Some(chosen.len() as u64))?;
+    for (parts_read, &number) in part_numbers.iter().enumerate() {
+        progress("parts verified", parts_read as u64, Some(part_numbers.len() as u64))?;
         let is_whole = reader.read_part(number, &mut |_, block| {
             bytes_read += block.data.len() as u64;
             Ok(())
@@ -330,17 +339,22 @@ fn check_backups(
 
 /// Returns the tree parts, the suspect parts and a random `fraction` of the rest, rounded up.
 #[expect(clippy::cast_precision_loss, clippy::cast_sign_loss, reason = "a count times 0 to 1")]
-fn sample(index: &Index, fraction: f64) -> Vec<usize> {
-    let (mut chosen, mut other_parts): (Vec<usize>, Vec<usize>) =
-        (0..index.parts.len()).partition(|number| {
-            let part = &index.parts[*number];
-            part.suspect || part.kind == PartKind::Tree
-        });
+fn sample_parts(index: &Index, fraction: f64) -> Vec<usize> {
+    let mut part_numbers = Vec::new();
+    let mut other_parts = Vec::new();
+    for (number, part) in index.parts.iter().enumerate() {
+        if part.suspect || part.kind == PartKind::Tree {
+            part_numbers.push(number);
+        } else {
+            other_parts.push(number);
+        }
+    }
+
     fastrand::shuffle(&mut other_parts);
     other_parts.truncate((other_parts.len() as f64 * fraction).ceil() as usize);
-    chosen.extend(other_parts);
-    chosen.sort_unstable();
-    chosen
+    part_numbers.extend(other_parts);
+    part_numbers.sort_unstable();
+    part_numbers
 }
 
 /// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.

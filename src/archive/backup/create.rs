@@ -192,23 +192,28 @@ struct BlockSink<'t> {
 }
 
 impl BlockSink<'_> {
-    /// Returns whether the target or this backup already has a sound copy of a block.
+    /// Returns whether the target or this backup already has an intact copy of a block.
     fn has(&self, id: &Cid) -> Result<bool> {
-        let is_sound = |number: &usize| !self.index.parts[*number].suspect;
-        Ok((!self.ignores_target_blocks && self.index.holders(id)?.iter().any(is_sound))
-            || self.index.has_seen(id)?)
+        Ok(self.intact_copies(id)? > 0 || self.index.has_seen(id)?)
     }
 
-    /// Stores as many copies of a tree block as the target needs to have two sound ones.
+    /// Returns the number of the target's parts that hold a block and can be relied on. For a full
+    /// backup, which reuses nothing, it is zero.
+    fn intact_copies(&self, id: &Cid) -> Result<usize> {
+        if self.ignores_target_blocks {
+            return Ok(0);
+        }
+        let holders = self.index.holders(id)?;
+        Ok(holders.into_iter().filter(|&number| !self.index.parts[number].suspect).count())
+    }
+
+    /// Stores as many copies of a tree block as the target needs to have two intact ones.
     fn store_tree_block(&mut self, block: Block) -> Result<()> {
-        let holders =
-            if self.ignores_target_blocks { Vec::new() } else { self.index.holders(&block.cid)? };
-        let sound_copies =
-            holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
-        if sound_copies < self.tree_writers.len() && self.index.mark_seen(&block.cid)? {
-            self.tree_writers[sound_copies..]
-                .iter_mut()
-                .try_for_each(|writer| writer.push(&block))?;
+        let intact_copies = self.intact_copies(&block.cid)?;
+        if intact_copies < self.tree_writers.len() && self.index.mark_seen(&block.cid)? {
+            for writer in &mut self.tree_writers[intact_copies..] {
+                writer.push(&block)?;
+            }
         }
         Ok(())
     }
@@ -232,11 +237,15 @@ impl Exclusions {
         let Ok(name) = Name::new(CACHE_TAG) else { return Ok(false) };
         let Some(ino) = view.resolve(directory, &[name])? else { return Ok(false) };
         let tag = view.inode(ino)?;
-        let Some(root) = tag.content.filter(|_| tag.kind == FileKind::File) else {
+        if tag.kind != FileKind::File {
             return Ok(false);
-        };
+        }
+        let Some(root) = tag.content else { return Ok(false) };
 
-        let loaded = inline_block(&root).map_or_else(|| load(&root), Ok);
+        let loaded = match inline_block(&root) {
+            Some(data) => Ok(data),
+            None => load(&root),
+        };
         match loaded.and_then(|data| parse_node(&root, &data)) {
             Ok(Node::Raw(data) | Node::File { data, .. }) => Ok(data.starts_with(CACHE_SIGNATURE)),
             _ => Ok(false),
@@ -249,6 +258,7 @@ struct OpenDirectory {
     ino: Ino,
     path: Vec<u8>,
     entry: Entry,
+    /// Whether all children except `CACHEDIR.TAG` are excluded.
     is_cache: bool,
     /// The last name that was read from the metadata. The next page starts after it.
     last_name: Option<Name>,
@@ -267,6 +277,7 @@ impl OpenDirectory {
         Self { ino, path, entry, is_cache, last_name: None, page, links: Vec::new(), listing }
     }
 
+    /// Returns the next child, and reads another page from the metadata if necessary.
     fn next_child(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
         if self.page.len() == 0 {
             self.page = view.entries_after(self.ino, self.last_name.as_ref())?.into_iter();
@@ -280,7 +291,10 @@ impl OpenDirectory {
     /// Adds a child to the listing, and to the `UnixFS` node if it has a `link`. Special files have
     /// none.
     fn add(&mut self, entry: &Entry, link: Option<Link>) -> Result<()> {
-        self.links.extend(link.map(|link| DirectoryEntry { name: entry.name.clone(), link }));
+        if let Some(link) = link {
+            self.links.push(DirectoryEntry { name: entry.name.clone(), link });
+        }
+
         let mut line = Vec::new();
         write_line(&mut line, entry)?;
         if line.len() as u64 > super::reader::MAX_ENTRY_BYTES {
@@ -307,7 +321,8 @@ impl OpenDirectory {
             let mut text = Vec::new();
             listing.read_to_end(&mut text)?;
             let (link, _) = leaf(&Profile::UNIXFS_V1_2025, &text);
-            sink(link.cid, text.into()).map(|()| link)?
+            sink(link.cid, text.into())?;
+            link
         } else {
             import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?
         };
@@ -391,7 +406,8 @@ fn store_small_node(
         FileKind::Symlink => symlink(profile, &inode.target),
         _ => return Ok(None),
     };
-    blocks.store_tree_block(Block { cid: link.cid, data }).map(|()| Some(link))
+    blocks.store_tree_block(Block { cid: link.cid, data })?;
+    Ok(Some(link))
 }
 
 /// Walks the source directory depth first, and stores the node and the listing of each directory.
@@ -439,6 +455,7 @@ impl<W: Write> TreeWriter<'_, '_, '_, W> {
     /// Stores a directory whose children have all been visited.
     fn close_directory(&mut self, directory: OpenDirectory) -> Result<StoredDirectory> {
         self.summary.directories += 1;
+        // An imported directory has a hidden file with its original blocks.
         if let Some(file) = directory.entry.data() {
             PendingFile::write(self.pending, &directory.path, &file.node_cid()?, file.size)?;
         }
@@ -485,7 +502,8 @@ impl<W: Write> TreeWriter<'_, '_, '_, W> {
         mut entry: Entry,
     ) -> Result<()> {
         let link = match (inode.kind, inode.content) {
-            // A single leaf needs no content record, whose lookup is a random read.
+            // For a file that is a single leaf, the inode's size is enough. This saves the random
+            // read of the content record, which holds the sizes and the replicas of a DAG.
             (FileKind::File, Some(root))
                 if root.codec() == cid::RAW && self.source.backend.is_none() =>
             {
@@ -571,7 +589,8 @@ fn new_id(volume: VolumeId, created: Timestamp) -> String {
 /// deleted at once, because the user may alternate between several disks at the target's path.
 fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
     const MAX_UNSEEN_AGE: Duration = Duration::from_hours(400 * 24);
-    /// A file's time says when its part was last seen. It is renewed rarely, so that disks can sleep.
+    /// The modification time of a cached index records when its part was last listed. It is
+    /// renewed only at this interval, so that an idle disk can stay spun down.
     const RENEWAL_INTERVAL: Duration = Duration::from_hours(30 * 24);
 
     let now = SystemTime::now();
@@ -609,12 +628,13 @@ pub(crate) fn create(
         prepared.map_err(BackupError::at(cache))?;
     }
 
-    let split = options.split.unwrap_or(DEFAULT_PART_BYTES);
-    let writer = |kind| PartWriter::new(target, kind, options.compression, split, cache);
+    let max_part_bytes = options.split.unwrap_or(DEFAULT_PART_BYTES);
+    let new_writer =
+        |kind| PartWriter::new(target, kind, options.compression, max_part_bytes, cache);
     let mut blocks = BlockSink {
         index,
         ignores_target_blocks: options.full,
-        tree_writers: [writer(PartKind::Tree), writer(PartKind::Tree).for_second_copies()],
+        tree_writers: [new_writer(PartKind::Tree), new_writer(PartKind::Tree).for_second_copies()],
     };
 
     let mut pending = BufWriter::new(tempfile::spooled_tempfile(BATCH_BYTES));
@@ -623,7 +643,7 @@ pub(crate) fn create(
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
 
-    let mut data_writer = writer(PartKind::Data);
+    let mut data_writer = new_writer(PartKind::Data);
     let unreadable =
         store_leaves(&mut source, &mut blocks, &mut pending, &mut data_writer, &summary, progress)?;
 
@@ -631,8 +651,10 @@ pub(crate) fn create(
     let written: [Written; 3] =
         [data_writer.finish()?, first_copies.finish()?, second_copies.finish()?];
     manifest.unreadable_files = unreadable.count;
+
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
-    let had_all_blocks = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
+    let had_all_blocks = unreadable.count == 0 && written.iter().all(|totals| totals.blocks == 0);
+
     // A backup that equals the earlier one gets no head of its own.
     let mut head_bytes = 0;
     if let Some((earlier_id, earlier_fingerprint)) = &options.unless_same_as
@@ -654,9 +676,9 @@ pub(crate) fn create(
         files: manifest.files,
         directories: manifest.directories,
         bytes: manifest.bytes,
-        new_parts: written.iter().map(|written| written.parts).sum(),
-        new_blocks: written.iter().map(|written| written.blocks).sum(),
-        written_bytes: head_bytes + written.iter().map(|written| written.bytes).sum::<u64>(),
+        new_parts: written.iter().map(|totals| totals.parts).sum(),
+        new_blocks: written.iter().map(|totals| totals.blocks).sum(),
+        written_bytes: head_bytes + written.iter().map(|totals| totals.bytes).sum::<u64>(),
         encrypted: target.is_encrypted(),
         unknown_parts: blocks.index.unknown,
         unavailable_parts,

@@ -1,4 +1,8 @@
 //! The error of a backup operation.
+//!
+//! Most errors end the operation. *Damage*, which is stored data that is missing or does not
+//! decode, usually affects only some files, and [`catch_damage`] lets an operation continue past
+//! it. A *target* is the storage that holds the backups.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -26,7 +30,7 @@ impl Message {
         Self { problem: problem.into(), hint: Some(hint.into()) }
     }
 
-    fn about_index(cause: &rusqlite::Error) -> Self {
+    fn for_index_error(cause: &rusqlite::Error) -> Self {
         Self::with_hint(
             format!("cannot use the temporary index: {cause}"),
             "set TMPDIR to a disk with free space",
@@ -89,7 +93,7 @@ pub(crate) enum BackupError {
     Backend(#[from] BackendError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("{}", Message::about_index(.0))]
+    #[error("{}", Message::for_index_error(.0))]
     Index(#[from] rusqlite::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -113,7 +117,7 @@ impl BackupError {
             | Self::Busy(message)
             | Self::BlockedByDamage(message)
             | Self::Blocked(message) => message.clone(),
-            Self::Index(cause) => Message::about_index(cause),
+            Self::Index(cause) => Message::for_index_error(cause),
             other => other.to_string().into(),
         }
     }

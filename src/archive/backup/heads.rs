@@ -1,7 +1,10 @@
-//! Stores, lists, selects and removes the heads of a backup target.
+//! Stores, lists, selects and removes the heads of a *target*, the storage that holds backups.
 //!
 //! A *head* is a small CAR with one backup's manifest and the links to its top directory. A backup
 //! exists exactly as long as its head does. A *hold* protects a head from being removed.
+//!
+//! Each head is stored twice, as a [`Duplicated`] object. Holds and known damage are recorded by
+//! *markers*, objects that carry their meaning in their name.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{Cursor, Write};
@@ -32,6 +35,8 @@ const MANIFEST: &str = "backup.json";
 const EMPTIED: &str = "emptied";
 /// The folder of [`EMPTIED`]. It always exists, which matters on a full disk.
 const MARKERS: &str = "config";
+/// The blocks in the CAR of a head: its root directory and the manifest.
+const BLOCKS_PER_HEAD: usize = 2;
 
 /// The links to the two forms in which a backup stores a directory.
 #[derive(Clone, Copy)]
@@ -67,7 +72,8 @@ pub(super) enum HeadRepair<'h> {
 /// Returns the last instant that `time` stands for. A time in whole seconds, as `ls` prints it,
 /// includes all of that second.
 fn last_instant(time: Timestamp) -> Timestamp {
-    if time.nanoseconds == 0 { Timestamp { nanoseconds: 999_999_999, ..time } } else { time }
+    const LAST_NANOSECOND: u32 = 999_999_999;
+    if time.nanoseconds == 0 { Timestamp { nanoseconds: LAST_NANOSECOND, ..time } } else { time }
 }
 
 impl Repository {
@@ -105,10 +111,11 @@ impl Repository {
         let mut out = self.writer(compression)?;
         out.write_all(&car)?;
         let stored = std::fs::read(out.close()?.path())?;
-        // The target is about to have a head again.
+
+        // The target is about to have a head again, so it no longer counts as emptied.
         self.store.try_delete(&[format!("{MARKERS}/{EMPTIED}")])?;
-        self.head_object(&self.object_name(&format!("{}.car", manifest.id), compression))
-            .put(&stored)
+        let name = self.object_name(&format!("{}.car", manifest.id), compression);
+        self.head_object(&name).put(&stored)
     }
 
     fn head_object(&self, object: &str) -> Duplicated<'_> {
@@ -139,7 +146,7 @@ impl Repository {
         let mut blocks: HashMap<Cid, Bytes> = HashMap::new();
         let roots = read_archive(self.decoder(Cursor::new(stored), object)?, &mut |block| {
             blocks.insert(block.cid, block.data);
-            if blocks.len() > 2 { Err(invalid()) } else { Ok(()) }
+            if blocks.len() > BLOCKS_PER_HEAD { Err(invalid()) } else { Ok(()) }
         })?;
 
         let root = roots.first().ok_or_else(invalid)?;
@@ -162,7 +169,7 @@ impl Repository {
             heads.push(Head { held: holds.contains(&id), id, manifest, object });
         }
         heads.sort_by_key(|head| {
-            head.manifest.as_ref().ok().map(|readable| readable.created.as_nanos())
+            head.manifest.as_ref().ok().map(|manifest| manifest.created.as_nanos())
         });
         Ok(heads)
     }
@@ -178,10 +185,11 @@ impl Repository {
     /// Returns the backup that `selector` names: the one with that ID, or the newest at or before
     /// that time. Without a selector, returns the newest backup.
     pub fn select(&self, selector: Option<&str>) -> Result<Manifest> {
-        let Some(selector) = selector.map(str::trim).filter(|selector| *selector != "latest")
-        else {
-            return self.newest(None);
+        let selector = match selector.map(str::trim) {
+            None | Some("latest") => return self.newest(None),
+            Some(selector) => selector,
         };
+
         match (self.head(selector), parse_time(selector, SystemClock.now())) {
             (Ok(head), _) => head.manifest.map_err(|reason| {
                 BackupError::Damaged(format!("{} is damaged: {reason}", printable(selector)))
@@ -209,7 +217,7 @@ impl Repository {
 
     /// Returns every backup, oldest first. Fails if a damaged one could be the newest.
     fn manifests(&self) -> Result<Vec<Manifest>> {
-        let manifest = |head: Head| {
+        let require_manifest = |head: Head| {
             head.manifest.map_err(|reason| {
                 let id = printable(&head.id);
                 let problem = format!(
@@ -218,12 +226,13 @@ impl Repository {
                 BackupError::BlockedByDamage(Message::with_hint(problem, CHOOSE_ONE))
             })
         };
-        self.heads()?.into_iter().map(manifest).collect()
+        self.heads()?.into_iter().map(require_manifest).collect()
     }
 
     /// Returns the newest backup of each directory.
     pub fn newest_of_each(&self) -> Result<Vec<Manifest>> {
         let manifests = self.manifests()?;
+        // The manifests are ordered oldest first, so the newest of a source replaces the others.
         let newest: BTreeMap<_, _> =
             manifests.iter().map(|manifest| (manifest.source(), manifest)).collect();
         Ok(newest.into_values().cloned().collect())
@@ -233,7 +242,9 @@ impl Repository {
     /// could be a backup of the wrong directory, or hide a newer one that is damaged.
     pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest> {
         let manifests = self.manifests()?;
-        if manifests.windows(2).any(|pair| pair[0].source() != pair[1].source()) {
+        let has_several_sources =
+            manifests.windows(2).any(|pair| pair[0].source() != pair[1].source());
+        if has_several_sources {
             let problem = format!("{} has backups of several directories", self.location);
             return Err(BackupError::Usage(Message::with_hint(problem, CHOOSE_ONE)));
         }
@@ -291,28 +302,28 @@ impl Repository {
         let originals = self.store.list(HEADS)?;
         let spares = self.store.list(SPARE)?;
         let damage_markers = self.store.list(DAMAGED)?;
-        let mut repaired = 0;
+        let mut repaired_copies = 0;
         for object in self.head_objects()? {
-            let has_both =
+            let has_both_copies =
                 originals.binary_search(&object).is_ok() && spares.binary_search(&object).is_ok();
-            let is_due = match scope {
-                HeadRepair::MissingCopies => !has_both,
+            let is_in_scope = match scope {
+                HeadRepair::MissingCopies => !has_both_copies,
                 HeadRepair::Checked(heads) => heads.iter().any(|head| {
                     let is_current_format =
                         head.manifest.as_ref().is_ok_and(|manifest| manifest.one_moment);
-                    head.object == object && (has_both || is_current_format)
+                    head.object == object && (has_both_copies || is_current_format)
                 }),
             };
-            let is_marked = damage_markers.iter().any(|name| name == stem(&object));
+            let is_marked_damaged = damage_markers.iter().any(|name| name == stem(&object));
 
             // Without the key, only a copy that is missing is known to be bad.
-            let is_sound =
+            let is_intact =
                 |data: &[u8]| !self.can_read() || self.decode_head(&object, data.to_vec()).is_ok();
-            if is_due || is_marked {
-                repaired += u64::from(self.head_object(&object).repair(is_sound)?);
+            if is_in_scope || is_marked_damaged {
+                repaired_copies += u64::from(self.head_object(&object).repair(is_intact)?);
             }
         }
 
-        Ok(repaired)
+        Ok(repaired_copies)
     }
 }

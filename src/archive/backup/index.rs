@@ -1,9 +1,12 @@
 //! Finds the parts that hold a block.
 //!
-//! A target stores its blocks in *parts*, which are compressed CARs that can only be read from
-//! their start. Each part has a [`PartIndex`] that lists its blocks, and that can be rebuilt from
-//! the part. [`Index`] loads all of them into a temporary `SQLite` database, so memory does not
-//! grow with the number of blocks.
+//! A *target* (the storage of backups) keeps its blocks in *parts*, which are compressed CARs that
+//! can only be read from their start. Each part has a [`PartIndex`] that lists its blocks, and that
+//! can be rebuilt from the part. [`Index`] loads all of them into a temporary `SQLite` database, so
+//! memory does not grow with the number of blocks.
+//!
+//! A command that finds a damaged part records this in a *marker* object. Later commands treat the
+//! part as *suspect*, and prefer other copies of its blocks.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
@@ -20,21 +23,25 @@ use super::repository::{Repository, is_object, stem};
 use crate::types::macros::named_enum;
 use crate::types::{Cid, cid};
 
-/// The folders of a target that hold the parts, the heads and the indexes of the parts.
+/// The folder of the parts.
 pub(super) const PARTS: &str = "parts";
+/// The folder of the heads, each of which holds the manifest of one backup.
 pub(super) const HEADS: &str = "backups";
+/// The folder of the parts' indexes.
 const INDEXES: &str = "index";
 /// The folder with one marker for each object in which a command has found damage.
 pub(super) const DAMAGED: &str = "damaged";
 
 /// Maximum number of blocks in a part, which bounds the size of its index.
 pub(super) const MAX_PART_BLOCKS: usize = 100_000;
+/// The limit for reading the JSON of an index.
 const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// The zstd level of the copies of indexes that are cached on this machine.
 const CACHE_ZSTD_LEVEL: i32 = 1;
 /// The number of prepared statements that the database keeps compiled.
 const CACHED_STATEMENTS: usize = 32;
 
+/// The database is temporary, so it needs no journal and its one transaction is never committed.
 const SCHEMA: &str = "
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
     CREATE TABLE blocks (cid BLOB, part INTEGER, len INTEGER, PRIMARY KEY (cid, part)) WITHOUT ROWID;
@@ -93,8 +100,10 @@ impl PartIndex {
     /// Parses the JSON of an index, and checks that it belongs to `part`.
     pub fn parse(input: impl Read, part: &str) -> Result<Self> {
         let mut json = Vec::new();
-        let read = input.take(MAX_INDEX_BYTES).read_to_end(&mut json);
-        read.map_err(|error| BackupError::Damaged(error.to_string()))?;
+        input
+            .take(MAX_INDEX_BYTES)
+            .read_to_end(&mut json)
+            .map_err(|error| BackupError::Damaged(error.to_string()))?;
         let index: Self = serde_json::from_slice(&json)?;
         if stem(&index.part) != stem(part) {
             return Err(BackupError::Damaged("it is the index of another part".into()));
@@ -109,7 +118,7 @@ impl PartIndex {
 
     /// Reads the index of `part` from the local `cache`. A missing or unusable copy gives `None`,
     /// which only causes the part's blocks to be stored again.
-    fn cached(cache: &Path, part: &str) -> Option<Self> {
+    fn read_cached(cache: &Path, part: &str) -> Option<Self> {
         let file = std::fs::File::open(cache.join(stem(part))).ok()?;
         Self::parse(zstd::Decoder::new(file).ok()?, part).ok()
     }
@@ -117,7 +126,7 @@ impl PartIndex {
     /// Rebuilds the index from the part.
     fn scan(target: &Repository, part: &str) -> Result<ScannedPart> {
         let mut blocks = Vec::new();
-        let read = target.read_part(part, &mut |block| {
+        let read_result = target.read_part(part, &mut |block| {
             if blocks.len() == MAX_PART_BLOCKS {
                 return Err(BackupError::Damaged("the part has too many blocks".into()));
             }
@@ -125,7 +134,7 @@ impl PartIndex {
             Ok(())
         });
 
-        let is_damaged = catch_damage(read)?.is_err();
+        let is_damaged = catch_damage(read_result)?.is_err();
         let age_header = if target.is_encrypted() && !is_damaged {
             age_header(&target.store.get(&format!("{PARTS}/{part}"))?)?
         } else {
@@ -185,7 +194,8 @@ impl Part {
 fn list_parts(target: &Repository) -> Result<Vec<Part>> {
     let damage_markers: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
 
-    // Indexes are listed first, because a concurrent backup stores a part before its index.
+    // Indexes are listed first, because a concurrent backup stores a part before its index. A stem
+    // whose value stays `None` has an index but no part.
     let mut objects_by_stem: BTreeMap<String, Option<String>> = BTreeMap::new();
     for name in target.store.list(INDEXES)? {
         if is_object(&name, "json") {
@@ -258,7 +268,8 @@ impl Index {
         for number in 0..index.parts.len() {
             match index.read_part_index(target, number, cache, rebuilt)? {
                 Some(part_index) => index.insert(number, &part_index)?,
-                None => index.unknown += u64::from(!index.parts[number].missing),
+                None if index.parts[number].missing => {}
+                None => index.unknown += 1,
             }
         }
         Ok(index)
@@ -283,7 +294,7 @@ impl Index {
     ) -> Result<Option<PartIndex>> {
         let part = &self.parts[number];
         if !target.can_read() {
-            return Ok(cache.and_then(|cache| PartIndex::cached(cache, &part.name)));
+            return Ok(cache.and_then(|cache| PartIndex::read_cached(cache, &part.name)));
         }
 
         match catch_damage(PartIndex::stored(target, &part.name))? {
@@ -315,6 +326,7 @@ impl Index {
         Ok(part_index)
     }
 
+    /// Adds the blocks of the part at position `number` to the database.
     fn insert(&mut self, number: usize, index: &PartIndex) -> Result<()> {
         self.parts[number].blocks = index.blocks.len() as u64;
         let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO blocks VALUES (?, ?, ?)")?;

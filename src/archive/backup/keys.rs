@@ -1,4 +1,4 @@
-//! The `age` keys of a backup target.
+//! The `age` keys of a *target*, the storage that holds backups.
 //!
 //! [`Credentials`] are the keys as the user supplies them, and [`Keys`] are their parsed form. A
 //! recipient (public key) is enough to add a backup. Reading one needs an identity (private key),
@@ -20,9 +20,9 @@ use crate::types::input::encoding::decode_text;
 use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
-const WORK_FACTOR: u8 = 18;
+const SCRYPT_WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted, which bounds memory at 1 GiB.
-const MAX_WORK_FACTOR: u8 = 20;
+const MAX_SCRYPT_WORK_FACTOR: u8 = 20;
 
 /// The limit for reading an identity or passphrase file.
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
@@ -38,7 +38,8 @@ pub(crate) struct Credentials {
     /// Private keys: `AGE-SECRET-KEY-…`.
     pub identities: Vec<String>,
     pub passphrase: Option<String>,
-    /// See [`Passphrase::is_comment`].
+    /// Whether the passphrase is the first line of a file, and looks like a comment on the lines
+    /// below it. Such a passphrase must not protect a new key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_comment: bool,
 }
@@ -109,10 +110,10 @@ impl Credentials {
     /// Returns the passphrase, if one was given. An empty one is an error: it usually comes from a
     /// failed `$(...)`, which must not turn encryption off.
     pub(super) fn parse_passphrase(&self) -> Result<Option<Passphrase>, BackupError> {
-        let parse = |text| {
-            Passphrase::new(text, self.is_comment).map_err(|error| BackupError::Usage(error.into()))
-        };
-        self.passphrase.as_deref().map(parse).transpose()
+        let Some(text) = &self.passphrase else { return Ok(None) };
+        let passphrase = Passphrase::new(text, self.is_comment)
+            .map_err(|error| BackupError::Usage(error.into()))?;
+        Ok(Some(passphrase))
     }
 
     /// Fails unless a new target could be created with the passphrase, if there is one.
@@ -201,9 +202,10 @@ impl Keys {
         let passphrase =
             passphrase.for_new_key().map_err(|error| BackupError::Usage(error.into()))?;
         let mut recipient = age::scrypt::Recipient::new(passphrase.expose().to_owned().into());
-        recipient.set_work_factor(WORK_FACTOR);
+        recipient.set_work_factor(SCRYPT_WORK_FACTOR);
         let encryptor = age::Encryptor::with_recipients(std::iter::once(&recipient as _));
         let encryptor = encryptor.map_err(|error| BackupError::Failed(error.to_string()))?;
+
         let mut out = encryptor.wrap_output(Vec::new())?;
         writeln!(out, "{}", age::x25519::Identity::generate().to_string().expose_secret())?;
         Ok(out.finish()?)
@@ -211,19 +213,20 @@ impl Keys {
 
     /// Decrypts the result of [`Keys::generate_wrapped`].
     pub fn unwrap_with(wrapped: &[u8], passphrase: &Passphrase) -> Result<Self, BackupError> {
-        let mut opened = Err(age::DecryptError::DecryptionFailed);
-        // The user's input may stand for several texts, so each is tried in turn.
+        let mut decrypted = Err(age::DecryptError::DecryptionFailed);
+        // A passphrase has several forms, such as with and without trailing whitespace. The key may
+        // have been encrypted with any of them.
         for form in passphrase.forms() {
             let mut identity = age::scrypt::Identity::new(form.expose().to_owned().into());
-            identity.set_max_work_factor(MAX_WORK_FACTOR);
-            opened = age::Decryptor::new(wrapped)
+            identity.set_max_work_factor(MAX_SCRYPT_WORK_FACTOR);
+            decrypted = age::Decryptor::new(wrapped)
                 .and_then(|decryptor| decryptor.decrypt(std::iter::once(&identity as _)));
-            if opened.is_ok() {
+            if decrypted.is_ok() {
                 break;
             }
         }
 
-        let reader = opened.map_err(|error| match error {
+        let reader = decrypted.map_err(|error| match error {
             age::DecryptError::DecryptionFailed | age::DecryptError::KeyDecryptionFailed => {
                 BackupError::Usage("the passphrase is wrong; nothing was changed".into())
             }
@@ -265,6 +268,7 @@ impl Keys {
         AgePayload::open(header, len, &self.identities).ok()
     }
 
+    /// Returns a reader of the plaintext of the age file `input`.
     pub fn decrypt<R: BufRead>(&self, input: R) -> Result<impl Read + use<R>, age::DecryptError> {
         age_stream::Reader::new(input, &self.identities)
     }

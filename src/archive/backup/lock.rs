@@ -1,9 +1,13 @@
-//! Locks that keep a prune from deleting parts that another process uses.
+//! Locks that keep a prune from deleting data that another process uses.
+//!
+//! A lock covers a whole *target*, the storage that holds backups. Processes that read or add
+//! objects share it, and a process that deletes objects holds it exclusively.
 //!
 //! A lock is an object named `MODE-MACHINE-PID-NONCE`. A process stores its lock and then lists the
 //! others, so of two conflicting processes at least one sees the other. Locks do not expire: a
 //! process that ended is detected on its own machine, and elsewhere needs `cairn backup unlock`.
-//! If the keys allow no deletions, a second object that ends in `-released` cancels a lock.
+//! If the storage's access keys allow no deletions, a lock is cancelled by a second object whose
+//! name ends in `-released`.
 
 use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
@@ -21,10 +25,13 @@ use crate::types::{cid, hex};
 pub(super) const FOLDER: &str = "locks";
 /// The suffix of an object that cancels the lock of the same name.
 const RELEASED: &str = "-released";
-const STEPS_PER_SECOND: u64 = 2;
-/// A backup waits for a prune on this machine for up to an hour, in steps of [`WAIT_STEP`].
-const WAIT_STEPS: u64 = STEPS_PER_SECOND * 3600;
-const WAIT_STEP: Duration = Duration::from_millis(500);
+/// The number of hash bytes that identify a machine in the name of a lock.
+const MACHINE_ID_BYTES: usize = 8;
+
+const POLLS_PER_SECOND: u64 = 2;
+/// A backup waits for a prune on this machine for up to an hour, polling every [`POLL_INTERVAL`].
+const MAX_POLLS: u64 = POLLS_PER_SECOND * 3600;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A lock on a target, released on drop.
 pub(super) struct Lock<'s> {
@@ -37,19 +44,19 @@ fn machine_id() -> String {
     // A source that does not exist on this system is left out.
     let mut identity = std::fs::read("/etc/machine-id").unwrap_or_default();
     identity.extend(std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default());
-    identity
-        .extend(std::fs::read_link("/proc/self/ns/pid").unwrap_or_default().as_os_str().as_bytes());
-    hex(&cid::sha256(&identity)[..8])
+    let pid_namespace = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+    identity.extend(pid_namespace.as_os_str().as_bytes());
+    hex(&cid::sha256(&identity)[..MACHINE_ID_BYTES])
 }
 
 /// The names of the locks that this process holds. Any other lock with this process ID is stale:
 /// either its release failed, or an earlier process had the same ID.
-static HELD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+static OWN_LOCKS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Returns whether the holder of a lock of this machine is gone.
 fn is_stale(name: &str, pid: &str) -> bool {
     if pid == std::process::id().to_string() {
-        return !HELD.lock().contains(name);
+        return !OWN_LOCKS.lock().contains(name);
     }
     let pid = pid.parse().ok().and_then(Pid::from_raw);
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
@@ -84,7 +91,7 @@ struct ListedLocks {
     released: Vec<String>,
 }
 
-fn list(store: &dyn Store) -> Result<ListedLocks> {
+fn list_locks(store: &dyn Store) -> Result<ListedLocks> {
     let names: BTreeSet<String> = store.list(FOLDER)?.into_iter().collect();
     let locks = names.iter().filter(|name| !name.ends_with(RELEASED)).cloned();
     let (held, released) = locks.partition(|name| !names.contains(&format!("{name}{RELEASED}")));
@@ -97,22 +104,24 @@ impl<'s> Lock<'s> {
         Self::take(store, "shared")
     }
 
-    /// Like [`Lock::shared`], but waits for a process on this machine, which is known to be alive.
+    /// Like [`Lock::shared`], but waits while a process on this machine holds the exclusive lock.
+    /// It does not wait for another machine, whose process may have ended unnoticed.
     #[expect(clippy::disallowed_methods, reason = "nothing announces that a lock is released")]
     pub fn shared_when_free(store: &'s dyn Store, progress: Progress<'_>) -> Result<Self> {
         let local_exclusive_prefix = format!("exclusive-{}-", machine_id());
-        for step in 0..WAIT_STEPS {
+        let is_remote_exclusive = |name: &String| {
+            name.starts_with("exclusive-") && !name.starts_with(&local_exclusive_prefix)
+        };
+
+        for poll in 0..MAX_POLLS {
             let attempt = Self::shared(store);
-            let is_remote = |name: &String| {
-                name.starts_with("exclusive-") && !name.starts_with(&local_exclusive_prefix)
-            };
-            if !matches!(attempt, Err(BackupError::Busy(_)))
-                || list(store)?.held.iter().any(is_remote)
-            {
+            let is_busy = matches!(attempt, Err(BackupError::Busy(_)));
+            if !is_busy || list_locks(store)?.held.iter().any(is_remote_exclusive) {
                 return attempt;
             }
-            progress("seconds waited for a prune", step / STEPS_PER_SECOND, None)?;
-            std::thread::sleep(WAIT_STEP);
+
+            progress("seconds waited for a prune", poll / POLLS_PER_SECOND, None)?;
+            std::thread::sleep(POLL_INTERVAL);
         }
 
         Self::shared(store)
@@ -141,21 +150,21 @@ impl<'s> Lock<'s> {
         let machine = machine_id();
         let nonce = uuid::Uuid::new_v4().simple();
         let name = format!("{mode}-{machine}-{}-{nonce}", std::process::id());
-        HELD.lock().insert(name.clone());
+
+        // Register the name first, or another thread could take the stored lock for a stale one.
+        OWN_LOCKS.lock().insert(name.clone());
         let stored = store.put_marker(&format!("{FOLDER}/{name}"));
         if let Err(error) = stored {
-            HELD.lock().remove(&name);
+            OWN_LOCKS.lock().remove(&name);
             return Err(error);
         }
         let lock = Self { store, name };
 
-        let ListedLocks { held, released } = list(store)?;
+        let ListedLocks { held, released } = list_locks(store)?;
         for other in held.iter().filter(|other| **other != lock.name) {
             // An object whose name is not that of a lock is ignored.
-            let [other_mode, other_machine, pid, _] = other.split('-').collect::<Vec<_>>()[..]
-            else {
-                continue;
-            };
+            let fields: Vec<&str> = other.split('-').collect();
+            let [other_mode, other_machine, pid, _nonce] = fields[..] else { continue };
 
             if other_machine == machine && is_stale(other, pid) {
                 release(store, other)?;
@@ -177,7 +186,7 @@ impl<'s> Lock<'s> {
 
     /// Fails if the lock was removed, because another process may then have changed the target.
     pub fn confirm(&self) -> Result<()> {
-        if list(self.store)?.held.contains(&self.name) {
+        if list_locks(self.store)?.held.contains(&self.name) {
             return Ok(());
         }
         Err(BackupError::Busy("the target was unlocked during this command; run it again".into()))
@@ -189,6 +198,6 @@ impl Drop for Lock<'_> {
         if let Err(error) = release(self.store, &self.name) {
             tracing::warn!(%error, "cannot release the backup target; run `cairn backup unlock`");
         }
-        HELD.lock().remove(&self.name);
+        OWN_LOCKS.lock().remove(&self.name);
     }
 }

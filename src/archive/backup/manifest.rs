@@ -1,8 +1,8 @@
 //! The JSON records of a backup: its manifest, and the entries of its directory listings.
 //!
-//! The manifest is stored in a backup's head, and describes the backup as a whole. Each directory
-//! has a *listing*: a file with one [`Entry`] per line, which holds the attributes that `UnixFS`
-//! cannot express.
+//! The manifest describes the backup as a whole. It is stored in the backup's *head*, the object
+//! whose existence makes the backup visible. Each directory has a *listing*: a file with one
+//! [`Entry`] per line, which holds the attributes that `UnixFS` cannot express.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::types::{Cid, FileKind, Timestamp, cid, printable};
 pub(super) const FORMAT: u32 = 1;
 
 /// Maximum number of paths that a report lists. The rest are only counted.
-const LISTED_PATHS: usize = 1000;
+const MAX_LISTED_PATHS: usize = 1000;
 
 /// The description of one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +63,7 @@ pub(crate) struct Entry {
     /// Size of a regular file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub size: u64,
+    /// The device number of a device file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdev: u32,
     /// The `UnixFS` node of a file, directory or symbolic link.
@@ -71,6 +72,7 @@ pub(crate) struct Entry {
     /// The listing of a directory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub listing: Option<String>,
+    /// The target of a symbolic link.
     #[serde(default, skip_serializing_if = "is_default")]
     pub target: String,
     /// A number that the names of one hard-linked inode share.
@@ -107,14 +109,17 @@ impl Entry {
     pub fn data(&self) -> Option<Self> {
         match &self.block_file {
             Some((cid, size)) => Some(Self { cid: Some(cid.clone()), size: *size, ..self.clone() }),
-            None => (self.kind == FileKind::File && self.size > 0).then(|| self.clone()),
+            None if self.kind == FileKind::File && self.size > 0 => Some(self.clone()),
+            None => None,
         }
     }
 
+    /// Parses the CID of the `UnixFS` node. Fails with `Damaged` if it is absent or invalid.
     pub fn node_cid(&self) -> Result<Cid> {
         required_cid(self.cid.as_deref())
     }
 
+    /// Parses the CID of a directory's listing. Fails with `Damaged` if it is absent or invalid.
     pub(super) fn listing_cid(&self) -> Result<Cid> {
         required_cid(self.listing.as_deref())
     }
@@ -147,9 +152,10 @@ pub(crate) struct Problems {
 }
 
 impl Problems {
+    /// Counts a problem, and lists it if it is among the first [`MAX_LISTED_PATHS`].
     pub fn add(&mut self, path: &[u8], reason: impl std::fmt::Display) {
         self.count += 1;
-        if self.first.len() < LISTED_PATHS {
+        if self.first.len() < MAX_LISTED_PATHS {
             let path = if path.is_empty() { ".".into() } else { String::from_utf8_lossy(path) };
             self.first.push(Problem { path: printable(&path), reason: reason.to_string() });
         }

@@ -51,8 +51,9 @@ pub(super) struct PartWriter<'t> {
     max_car_bytes: u64,
     /// The local directory that receives a plain copy of each part's index.
     index_cache: Option<&'t Path>,
+    /// See [`Self::for_second_copies`].
     writes_second_copies: bool,
-    open: Option<OpenPart>,
+    open_part: Option<OpenPart>,
     written: Written,
 }
 
@@ -74,13 +75,14 @@ impl<'t> PartWriter<'t> {
             max_car_bytes,
             index_cache,
             writes_second_copies: false,
-            open: None,
+            open_part: None,
             written: Written::default(),
         }
     }
 
-    /// Makes this the writer of second copies. Its parts name their root twice, because a
-    /// content-addressed store would keep two identical parts only once.
+    /// Makes this the writer of the second copies of tree blocks, which are stored twice. Its parts
+    /// name their root twice, because a content-addressed store would keep two identical parts only
+    /// once.
     pub fn for_second_copies(self) -> Self {
         Self { writes_second_copies: true, ..self }
     }
@@ -88,13 +90,14 @@ impl<'t> PartWriter<'t> {
     /// Appends a block, after storing the open part if the block does not fit into it.
     pub fn push(&mut self, block: &Block) -> Result<()> {
         let len = section_len(&block.cid, block.data.len() as u64);
-        if self.open.as_ref().is_some_and(|part| {
+        let is_part_full = self.open_part.as_ref().is_some_and(|part| {
             part.bytes + len > self.max_car_bytes || part.index.blocks.len() == MAX_PART_BLOCKS
-        }) {
+        });
+        if is_part_full {
             self.store_open_part()?;
         }
 
-        let mut part = match self.open.take() {
+        let mut part = match self.open_part.take() {
             Some(part) => part,
             None => self.start_part(block)?,
         };
@@ -103,7 +106,7 @@ impl<'t> PartWriter<'t> {
         part.bytes += len;
         part.index.blocks.push((cid::text(&block.cid), block.data.len() as u32));
         debug_assert!(part.index.blocks.len() <= MAX_PART_BLOCKS, "a part has too many blocks");
-        self.open = Some(part);
+        self.open_part = Some(part);
         Ok(())
     }
 
@@ -121,7 +124,7 @@ impl<'t> PartWriter<'t> {
 
     /// Stores the open part, if there is one, and then its index.
     fn store_open_part(&mut self) -> Result<()> {
-        let Some(OpenPart { out, mut index, .. }) = self.open.take() else { return Ok(()) };
+        let Some(OpenPart { out, mut index, .. }) = self.open_part.take() else { return Ok(()) };
         let file = out.close()?;
         if self.target.is_encrypted() {
             index.age_header = age_header(file.as_file())?.map(|header| BASE64.encode(&header));

@@ -33,23 +33,33 @@ impl SourcePaths {
     /// Takes `paths` as they are. No file is accessed, so the daemon can pass a path in its own
     /// mount.
     pub fn exactly(paths: impl IntoIterator<Item = PathBuf>) -> Self {
-        let normal = paths.into_iter().map(|path| path.components().collect::<PathBuf>());
-        Self(normal.filter(|top| top.parent().is_some()).collect())
+        let normalized = paths.into_iter().map(|path| path.components().collect::<PathBuf>());
+        // The root directory is left out, because a full path below it is anchored already.
+        Self(normalized.filter(|top| top.parent().is_some()).collect())
     }
 
     /// If `line` is a full path below the source, returns it as a pattern that is anchored at the
     /// top of the backup.
     pub fn anchor(&self, line: &str) -> Option<String> {
-        let (negation, pattern) = line.strip_prefix('!').map_or(("", line), |rest| ("!", rest));
-        let in_home = HOME_PREFIXES.iter().find_map(|prefix| pattern.strip_prefix(prefix));
-        let full = match in_home {
-            Some(below) => std::env::home_dir()?.join(below).to_str()?.to_owned(),
+        let (negation, pattern) = match line.strip_prefix('!') {
+            Some(pattern) => ("!", pattern),
+            None => ("", line),
+        };
+        let home_relative = HOME_PREFIXES.iter().find_map(|prefix| pattern.strip_prefix(prefix));
+        let full_path = match home_relative {
+            Some(relative) => std::env::home_dir()?.join(relative).to_str()?.to_owned(),
             None => pattern.to_owned(),
         };
 
-        let below_top = |top: &PathBuf| full.strip_prefix(top.to_str()?);
-        let below = self.0.iter().filter_map(below_top).find(|below| below.starts_with('/'))?;
-        Some(format!("{negation}{below}"))
+        for top in self.0.iter().filter_map(|top| top.to_str()) {
+            // Without the slash, `/srv/database` would count as a path below `/srv/data`.
+            if let Some(anchored) = full_path.strip_prefix(top)
+                && anchored.starts_with('/')
+            {
+                return Some(format!("{negation}{anchored}"));
+            }
+        }
+        None
     }
 
     /// Returns whether a line looks like a full path, but one that is outside the source.
@@ -81,7 +91,7 @@ impl Patterns {
             |error: ignore::Error| BackupError::Usage(printable(&error.to_string()).into());
         let mut builder = GitignoreBuilder::new(".");
         for line in lines {
-            // For git, `./name` matches nothing.
+            // For git, `./name` matches nothing, so it is rewritten to `/name`.
             let line = line.strip_prefix('.').filter(|rest| rest.starts_with('/')).unwrap_or(line);
             builder.add_line(None, line).map_err(invalid)?;
         }
@@ -90,12 +100,14 @@ impl Patterns {
 
     /// Returns the lines of a file of patterns.
     pub fn read_file(path: &Path) -> Result<Vec<String>, BackupError> {
-        let bytes = crate::runtime::own_mount::read_file(path).map_err(|error| error.to_string());
-        let text = bytes.and_then(|bytes| Ok(decode_text(&bytes)?)).map_err(|reason| {
-            BackupError::Usage(
-                format!("cannot read {}: {reason}", printable(&path.to_string_lossy())).into(),
-            )
-        })?;
+        let unreadable = |reason: String| {
+            let path = printable(&path.to_string_lossy());
+            BackupError::Usage(format!("cannot read {path}: {reason}").into())
+        };
+
+        let bytes = crate::runtime::own_mount::read_file(path)
+            .map_err(|error| unreadable(error.to_string()))?;
+        let text = decode_text(&bytes).map_err(|error| unreadable(error.into()))?;
         Ok(text.lines().map(str::to_owned).collect())
     }
 
@@ -103,10 +115,16 @@ impl Patterns {
     /// two patterns: its anchored form, and the line as written, since a leading slash also stands
     /// for the top of the backup.
     pub fn of_lines(lines: Vec<String>, source: &SourcePaths) -> Vec<String> {
-        lines.into_iter().flat_map(|line| [source.anchor(&line), Some(line)]).flatten().collect()
+        let mut patterns = Vec::new();
+        for line in lines {
+            patterns.extend(source.anchor(&line));
+            patterns.push(line);
+        }
+        patterns
     }
 
-    /// Returns whether a path, relative to the top of a backup, matches by itself.
+    /// Returns whether a path, relative to the top of a backup, matches. Its parent
+    /// directories are not tested.
     pub fn matches(&self, path: &[u8], is_directory: bool) -> bool {
         self.0.matched(OsStr::from_bytes(path), is_directory).is_ignore()
     }

@@ -5,7 +5,8 @@
 //! rewrites the *parts* (archives of blocks) that are wholly or largely unused.
 //!
 //! A backup is *incomplete* if some files were unreadable when it was made, and *sound* if all its
-//! files can be restored. A part is *suspect* if it is missing or was found damaged.
+//! files can be restored. A part is *suspect* if it is missing or was found damaged. A *head*
+//! is the object with a backup's manifest, and a *hold* keeps a backup whatever the rules say.
 //!
 //! Nothing is deleted unless the trees of all kept backups were read. A part that still has live
 //! blocks is deleted only after another copy of each was stored or verified.
@@ -115,9 +116,9 @@ impl Pruning<'_> {
         }
 
         for position in incomplete {
-            if complete.last().is_none_or(|newest| *newest < position)
-                || *rules == Retention::default()
-            {
+            let is_superseded = complete.last().is_some_and(|newest| *newest > position);
+            let has_rules = *rules != Retention::default();
+            if !is_superseded || !has_rules {
                 keep(position, "incomplete");
             }
         }
@@ -125,24 +126,24 @@ impl Pruning<'_> {
 
     /// Returns the decision on each of `backups`, from their holds and the retention rules.
     fn decide(&self, backups: &[Backup<'_>]) -> Vec<Decision> {
-        let undecided = |Backup { head, .. }: &Backup<'_>| Decision {
+        let initial_decision = |Backup { head, .. }: &Backup<'_>| Decision {
             id: head.id.clone(),
             kept_by: if head.held { vec!["hold".into()] } else { Vec::new() },
         };
 
-        let mut decisions: Vec<Decision> = backups.iter().map(undecided).collect();
+        let mut decisions: Vec<Decision> = backups.iter().map(initial_decision).collect();
         let mut keep =
             |position: usize, reason: &'static str| decisions[position].kept_by.push(reason.into());
-        let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        let mut positions_by_series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (position, Backup { manifest, .. }) in backups.iter().enumerate() {
             if self.schedule.as_ref().is_none_or(|scope| scope.covers(manifest)) {
-                series.entry(manifest.source()).or_default().push(position);
+                positions_by_series.entry(manifest.source()).or_default().push(position);
             } else {
                 keep(position, "not of this schedule");
             }
         }
 
-        for positions in series.into_values() {
+        for positions in positions_by_series.into_values() {
             self.apply_rules(&self.rules, backups, positions, &mut keep);
         }
 
@@ -188,14 +189,14 @@ impl Pruning<'_> {
         let mut groups_with_sound_backup = HashSet::new();
         let mut lacks_blocks = false;
         // Go from the newest backup to the oldest. An expired one is examined only while its group
-        // has no sound backup yet.
+        // has no sound backup yet. A group is a series, split by the scope of the schedule.
         for (Backup { head, manifest }, decision) in backups.iter().zip(decisions).rev() {
             let is_in_scope = self.schedule.as_ref().map(|scope| scope.covers(manifest));
             let group = (manifest.source(), is_in_scope);
             let is_kept = !decision.kept_by.is_empty();
-            if !is_kept
-                && (groups_with_sound_backup.contains(&group) || manifest.unreadable_files > 0)
-            {
+            let could_be_newest_sound =
+                !groups_with_sound_backup.contains(&group) && manifest.unreadable_files == 0;
+            if !is_kept && !could_be_newest_sound {
                 continue;
             }
 
@@ -203,12 +204,14 @@ impl Pruning<'_> {
             // Files that were unreadable when the backup was made are expected among the affected
             // ones. Their nodes were never stored, so no needed block can hide behind them.
             let is_damaged = affected.count > manifest.unreadable_files;
-            if std::mem::take(&mut marker.incomplete) && is_damaged && is_kept {
+            let has_unreadable_nodes = std::mem::take(&mut marker.incomplete);
+            if has_unreadable_nodes && is_damaged && is_kept {
                 return Err(unknown_references(&head.id, "part of its tree is damaged"));
             }
 
             lacks_blocks |= is_damaged && is_kept;
-            if affected.count == 0 && groups_with_sound_backup.insert(group) && !is_kept {
+            let is_newest_sound = affected.count == 0 && groups_with_sound_backup.insert(group);
+            if is_newest_sound && !is_kept {
                 decision.kept_by.push("newest sound".into());
             }
         }
@@ -217,6 +220,7 @@ impl Pruning<'_> {
     }
 }
 
+/// Returns the error that stops a prune because the blocks of backup `id` cannot be listed.
 fn unknown_references(id: &str, reason: &str) -> BackupError {
     let id = printable(id);
     BackupError::BlockedByDamage(Message::with_hint(
@@ -273,6 +277,7 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUsage>> {
         }
     }
 
+    // A lower part number means a more preferred part, so `min(part)` picks the keeper.
     index.db.execute_batch(
         "CREATE TABLE keepers (cid BLOB, part INTEGER, is_second INTEGER, PRIMARY KEY (cid, part))
              WITHOUT ROWID;
@@ -287,8 +292,9 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUsage>> {
                 count(k.part), coalesce(max(is_second), 0)
          FROM blocks b LEFT JOIN keepers k USING (cid, part) WHERE b.part = ?1",
     )?;
-    let usage = (0..index.parts.len() as u32).map(|number| {
-        select.query_row([number], |row| {
+    let mut usages = Vec::new();
+    for number in 0..index.parts.len() as u32 {
+        let usage = select.query_row([number], |row| {
             let column = |field: usize| row.get::<_, i64>(field).map(i64::cast_unsigned);
             Ok(PartUsage {
                 bytes: column(0)?,
@@ -296,9 +302,10 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUsage>> {
                 live_blocks: column(2)?,
                 has_second_copies: column(3)? > 0,
             })
-        })
-    });
-    Ok(usage.collect::<Result<_, _>>()?)
+        })?;
+        usages.push(usage);
+    }
+    Ok(usages)
 }
 
 /// The second phase of a prune, which deletes unused parts and rewrites partly used ones.
@@ -306,19 +313,23 @@ struct Sweep<'t> {
     target: &'t Repository,
     reader: Reader<'t>,
     /// Whether each part that was read is whole.
-    verified: HashMap<usize, bool>,
+    is_whole_by_part: HashMap<usize, bool>,
     /// The objects of the parts that are no longer needed.
-    obsolete: Vec<String>,
+    obsolete_objects: Vec<String>,
 }
 
 impl Sweep<'_> {
-    /// Returns whether a part is worth deleting or rewriting, and may be.
+    /// Returns whether a part should be deleted or rewritten. `lacks_blocks` tells whether a kept
+    /// backup is damaged.
     fn is_candidate(&self, number: usize, usage: PartUsage, lacks_blocks: bool) -> bool {
         let part = &self.reader.index.parts[number];
         let is_mostly_used = usage.unused_bytes() * REPACK_RATIO <= usage.bytes;
 
         // A missing part keeps its index while backups need it, so that `verify` can name it.
-        if usage.is_live() && (part.missing || (!part.suspect && is_mostly_used)) {
+        if usage.is_live() && part.missing {
+            return false;
+        }
+        if usage.is_live() && !part.suspect && is_mostly_used {
             return false;
         }
         // A damaged part may hold the blocks that a backup lacks.
@@ -327,7 +338,7 @@ impl Sweep<'_> {
 
     /// Makes a part obsolete, by rewriting its live blocks if it has any. Returns false if the part
     /// has to stay.
-    fn replace(&mut self, number: usize, usage: PartUsage, lock: &Lock<'_>) -> Result<bool> {
+    fn make_obsolete(&mut self, number: usize, usage: PartUsage, lock: &Lock<'_>) -> Result<bool> {
         if !self.has_sound_keepers(number)? {
             return Ok(false);
         }
@@ -335,12 +346,12 @@ impl Sweep<'_> {
     }
 
     /// Collects the obsolete parts, and counts them in `pruned`. `lacks_blocks` tells whether a
-    /// kept backup is damaged. Without the `exclusive` lock, nothing is rewritten.
+    /// kept backup is damaged. Without `exclusive_lock`, nothing is rewritten.
     fn collect_obsolete(
         &mut self,
         usages: Vec<PartUsage>,
         lacks_blocks: bool,
-        exclusive: Option<&Lock<'_>>,
+        exclusive_lock: Option<&Lock<'_>>,
         pruned: &mut Pruned,
         progress: Progress<'_>,
     ) -> Result<()> {
@@ -348,8 +359,8 @@ impl Sweep<'_> {
         let mut parts: Vec<(usize, PartUsage)> = usages.into_iter().enumerate().collect();
         parts.sort_by_key(|(_, usage)| usage.is_live());
 
-        for (checked, &(number, usage)) in parts.iter().enumerate() {
-            progress("parts checked", checked as u64, Some(parts.len() as u64))?;
+        for (parts_checked, &(number, usage)) in parts.iter().enumerate() {
+            progress("parts checked", parts_checked as u64, Some(parts.len() as u64))?;
             if !self.is_candidate(number, usage, lacks_blocks) {
                 continue;
             }
@@ -357,13 +368,13 @@ impl Sweep<'_> {
                 pruned.skipped_parts += 1;
                 continue;
             }
-            if let Some(lock) = exclusive
-                && !self.replace(number, usage, lock)?
+            if let Some(lock) = exclusive_lock
+                && !self.make_obsolete(number, usage, lock)?
             {
                 continue;
             }
 
-            self.obsolete.extend(self.reader.index.parts[number].objects(self.target));
+            self.obsolete_objects.extend(self.reader.index.parts[number].objects(self.target));
             pruned.deleted_parts += 1;
             pruned.rewritten_parts += u64::from(usage.is_live());
             pruned.freed_bytes += usage.unused_bytes();
@@ -375,15 +386,19 @@ impl Sweep<'_> {
     fn has_sound_keepers(&mut self, number: usize) -> Result<bool> {
         let sql = "SELECT DISTINCT k.part FROM blocks b JOIN keepers k USING (cid)
                    WHERE b.part = ?1 AND k.part != ?1";
-        let keepers: Vec<u32> = (self.reader.index.db.prepare_cached(sql)?)
+        let keepers: Vec<u32> = self
+            .reader
+            .index
+            .db
+            .prepare_cached(sql)?
             .query_map([number as u32], |row| row.get(0))?
             .collect::<Result<_, _>>()?;
         for keeper in keepers.into_iter().map(|keeper| keeper as usize) {
-            if !self.verified.contains_key(&keeper) {
+            if !self.is_whole_by_part.contains_key(&keeper) {
                 let is_whole = self.reader.read_part(keeper, &mut |_, _| Ok(()))?;
-                self.verified.insert(keeper, is_whole);
+                self.is_whole_by_part.insert(keeper, is_whole);
             }
-            if self.verified.get(&keeper) != Some(&true) {
+            if self.is_whole_by_part.get(&keeper) != Some(&true) {
                 return Ok(false);
             }
         }
@@ -394,7 +409,7 @@ impl Sweep<'_> {
     /// Deletes the parts that were replaced.
     fn delete_obsolete(&mut self, lock: &Lock<'_>) -> Result<()> {
         lock.confirm()?;
-        self.target.store.delete(&std::mem::take(&mut self.obsolete))?;
+        self.target.store.delete(&std::mem::take(&mut self.obsolete_objects))?;
         self.target.store.reclaim()
     }
 
@@ -428,8 +443,8 @@ impl Sweep<'_> {
         let compression = Compression::of_name(&part.name);
 
         // The new part is smaller than the old one, so the backup's `--split` still holds.
-        let limit = u64::MAX;
-        let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None);
+        let max_part_bytes = u64::MAX;
+        let mut writer = PartWriter::new(self.target, part.kind, compression, max_part_bytes, None);
         if usage.has_second_copies {
             writer = writer.for_second_copies();
         }
@@ -445,7 +460,7 @@ impl Sweep<'_> {
             Ok(())
         })?;
 
-        self.verified.insert(number, is_whole);
+        self.is_whole_by_part.insert(number, is_whole);
         if copied_blocks < usage.live_blocks {
             return Ok(false);
         }
@@ -463,7 +478,7 @@ pub(crate) fn prune(
 ) -> Result<Pruned> {
     let store = target.store.as_ref();
     let lock = if dry_run { Lock::for_reading(store)? } else { Some(Lock::exclusive(store)?) };
-    let exclusive = if dry_run { None } else { lock.as_ref() };
+    let exclusive_lock = if dry_run { None } else { lock.as_ref() };
     let heads = target.heads()?;
     let backups = require_manifests(&heads)?;
     let mut decisions = pruning.decide(&backups);
@@ -478,20 +493,27 @@ pub(crate) fn prune(
     }
 
     let lacks_blocks = pruning.mark_kept(&mut reader, &backups, &mut decisions, progress)?;
-    let usage = assign_keepers(&reader.index)?;
-    if let Some(lock) = exclusive {
-        let expired =
-            heads.iter().zip(&decisions).filter(|(_, decision)| decision.kept_by.is_empty());
+    let usages = assign_keepers(&reader.index)?;
+    if let Some(lock) = exclusive_lock {
+        let mut expired_heads = Vec::new();
+        for (head, decision) in heads.iter().zip(&decisions) {
+            if decision.kept_by.is_empty() {
+                expired_heads.push(head);
+            }
+        }
+
+        // Heads are deleted before parts, so that a crash leaves no listed backup without blocks.
         lock.confirm()?;
-        target.delete_heads(&expired.map(|(head, _)| head).collect::<Vec<_>>())?;
+        target.delete_heads(&expired_heads)?;
         failpoint::reach("backup.prune.forgotten");
     }
 
     let mut pruned = Pruned { dry_run, backups: decisions, ..Pruned::default() };
-    let mut sweep = Sweep { target, reader, verified: HashMap::new(), obsolete: Vec::new() };
-    sweep.collect_obsolete(usage, lacks_blocks, exclusive, &mut pruned, progress)?;
+    let mut sweep =
+        Sweep { target, reader, is_whole_by_part: HashMap::new(), obsolete_objects: Vec::new() };
+    sweep.collect_obsolete(usages, lacks_blocks, exclusive_lock, &mut pruned, progress)?;
 
-    if let Some(lock) = exclusive {
+    if let Some(lock) = exclusive_lock {
         failpoint::reach("backup.prune.rewritten");
         sweep.delete_obsolete(lock)?;
     }

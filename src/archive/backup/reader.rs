@@ -1,9 +1,9 @@
 //! Reads the directory listings and file DAGs of backups.
 //!
-//! A target stores its blocks in *parts*, archives that can only be read from their start. A *tree*
-//! part holds directories and interior nodes, and is copied into the temporary database when one of
-//! its blocks is first needed. Leaves are in *data* parts. A walk only reports them, and callers
-//! read them part by part.
+//! A *target* (the storage of backups) keeps its blocks in *parts*, archives that can only be read
+//! from their start. A *tree* part holds directories and interior nodes, and is copied into the
+//! temporary database when one of its blocks is first needed. Leaves are in *data* parts. The walk
+//! of a file reports its leaves without loading them, so that callers can read them part by part.
 
 pub(super) mod blocks;
 
@@ -75,7 +75,7 @@ pub(super) fn leaf_content(block: &Block) -> Result<Bytes> {
     }
 }
 
-/// The entries of one directory, with their names.
+/// The entries of one directory, which are stored as lines of JSON in the order of their names.
 pub(super) struct Listing {
     lines: BufReader<SpooledTempFile>,
     /// The name of the previous entry, which the next one must follow.
@@ -109,7 +109,7 @@ pub(super) struct Reader<'t> {
     target: &'t Repository,
     pub index: Index,
     /// The parts that were copied into the table `nodes`.
-    loaded: HashSet<usize>,
+    loaded_parts: HashSet<usize>,
     /// The damage found so far, by the part's position in the index.
     pub damage: BTreeMap<usize, String>,
 }
@@ -117,7 +117,7 @@ pub(super) struct Reader<'t> {
 impl<'t> Reader<'t> {
     pub fn new(target: &'t Repository, index: Index) -> Result<Self> {
         index.db.execute_batch("CREATE TABLE nodes (cid BLOB PRIMARY KEY, data BLOB)")?;
-        Ok(Self { target, index, loaded: HashSet::new(), damage: BTreeMap::new() })
+        Ok(Self { target, index, loaded_parts: HashSet::new(), damage: BTreeMap::new() })
     }
 
     /// Passes the intact blocks of a part to `visit`. Returns whether the part is whole. If not,
@@ -130,28 +130,29 @@ impl<'t> Reader<'t> {
     ) -> Result<bool> {
         let index = &self.index;
         let part = &self.index.parts[number];
-        let mut intact = HashSet::new();
-        let read = self.target.read_part(&part.name, &mut |block| {
-            intact.insert(cid::bytes(&block.cid));
+        let mut intact_cids = HashSet::new();
+        let read_result = self.target.read_part(&part.name, &mut |block| {
+            intact_cids.insert(cid::bytes(&block.cid));
             visit(index, block)
         });
 
-        let reason = match catch_damage(read)? {
-            Ok(()) if intact.len() as u64 >= part.blocks => return Ok(true),
+        let reason = match catch_damage(read_result)? {
+            Ok(()) if intact_cids.len() as u64 >= part.blocks => return Ok(true),
             Ok(()) => "the part is truncated".to_owned(),
             Err(reason) => reason,
         };
-        if self.damage.insert(number, reason).is_none() && !part.suspect {
+        let is_new_damage = self.damage.insert(number, reason).is_none() && !part.suspect;
+        if is_new_damage {
             self.target.store.remember_damage(&part.marker());
         }
 
-        forget_lost_blocks(index, number, &intact)?;
+        forget_lost_blocks(index, number, &intact_cids)?;
         Ok(false)
     }
 
     /// Copies a part into the table `nodes`, unless it is there already.
     pub fn load_part(&mut self, number: usize) -> Result<()> {
-        if self.loaded.insert(number) {
+        if self.loaded_parts.insert(number) {
             self.read_part(number, &mut |index, block| {
                 let mut insert =
                     index.db.prepare_cached("INSERT OR IGNORE INTO nodes VALUES (?, ?)")?;
@@ -170,15 +171,18 @@ impl<'t> Reader<'t> {
 
         let mut holders = self.index.holders(id)?.into_iter();
         loop {
-            let sql = "SELECT data FROM nodes WHERE cid = ?";
-            let found: Option<Vec<u8>> = (self.index.db.prepare_cached(sql)?)
-                .query_row([cid::bytes(id)], |row| row.get(0))
-                .optional()?;
-            if let Some(data) = found {
+            if let Some(data) = self.loaded_block(id)? {
                 return Ok(data.into());
             }
-            self.load_part(holders.next().ok_or_else(|| missing(id))?)?;
+            let next_part = holders.next().ok_or_else(|| missing(id))?;
+            self.load_part(next_part)?;
         }
+    }
+
+    /// Looks a block up in the table `nodes`, which has the blocks of the parts loaded so far.
+    fn loaded_block(&self, id: &Cid) -> Result<Option<Vec<u8>>> {
+        let mut select = self.index.db.prepare_cached("SELECT data FROM nodes WHERE cid = ?")?;
+        Ok(select.query_row([cid::bytes(id)], |row| row.get(0)).optional()?)
     }
 
     /// Visits the blocks of a file of `size` bytes in order, each node before its children. A leaf
@@ -190,15 +194,15 @@ impl<'t> Reader<'t> {
         visit: &mut dyn FnMut(&Index, Piece) -> Result<()>,
     ) -> Result<()> {
         let mut walk = FileWalk::new(root, size);
-        let mut seen_zeros = Vec::new();
+        let mut visited_zero_subtrees = Vec::new();
         while let Some(&Subtree { cid: id, len, .. }) = walk.stack.last() {
-            if seen_zeros.contains(&(id, len)) {
+            if visited_zero_subtrees.contains(&(id, len)) {
                 walk.stack.pop();
                 continue;
             }
 
             if id != root && zeros_for(&root).is_full_subtree(&id) {
-                seen_zeros.push((id, len));
+                visited_zero_subtrees.push((id, len));
             }
 
             if let Some(piece) = self.next_piece(&mut walk)? {
@@ -218,9 +222,10 @@ impl<'t> Reader<'t> {
     /// Returns the next block of a file, each node before its children.
     pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>> {
         let Some(Subtree { cid, offset, len, depth }) = walk.stack.pop() else { return Ok(None) };
-        if inline_block(&cid).is_none()
-            && (cid.codec() == cid::RAW || self.is_in_data_part(&cid)?)
-        {
+        let is_inline = inline_block(&cid).is_some();
+        let is_stored_leaf =
+            !is_inline && (cid.codec() == cid::RAW || self.is_in_data_part(&cid)?);
+        if is_stored_leaf {
             return Ok(Some(Piece::Leaf { cid, offset, len }));
         }
 
@@ -247,7 +252,7 @@ impl<'t> Reader<'t> {
         Ok(Some(Piece::Loaded { cid, offset, data }))
     }
 
-    /// Opens the listing of a directory, and adds its blocks to the set `seen`.
+    /// Opens the listing of a directory, and marks its blocks with [`Index::mark_seen`].
     pub fn listing(&mut self, directory: &Entry) -> Result<Listing> {
         let mut text = tempfile::spooled_tempfile(LISTING_IN_MEMORY);
         let mut stack = vec![directory.listing_cid()?];
@@ -270,12 +275,12 @@ impl<'t> Reader<'t> {
     }
 }
 
-/// Removes the blocks of the part at position `number` from the index, except the `intact` ones.
-fn forget_lost_blocks(index: &Index, number: usize, intact: &HashSet<Vec<u8>>) -> Result<()> {
+/// Removes the blocks of the part at position `number` from the index, except `intact_cids`.
+fn forget_lost_blocks(index: &Index, number: usize, intact_cids: &HashSet<Vec<u8>>) -> Result<()> {
     let mut select = index.db.prepare_cached("SELECT cid FROM blocks WHERE part = ?")?;
-    let listed = select.query_map([number as u32], |row| row.get(0))?;
-    for id in listed.collect::<Result<Vec<Vec<u8>>, _>>()? {
-        if !intact.contains(&id) {
+    let listed_cids = select.query_map([number as u32], |row| row.get(0))?;
+    for id in listed_cids.collect::<Result<Vec<Vec<u8>>, _>>()? {
+        if !intact_cids.contains(&id) {
             let sql = "DELETE FROM blocks WHERE cid = ? AND part = ?";
             index.db.prepare_cached(sql)?.execute(params![id, number as u32])?;
         }

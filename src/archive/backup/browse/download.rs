@@ -51,8 +51,8 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
     });
 
     // `tar` restores ACLs only with `--acls`, and the mode must be safe without them.
-    let access = stored_acl(entry, acl::ACCESS);
-    let mode = match access.as_deref() {
+    let access_acl = stored_acl(entry, acl::ACCESS);
+    let mode = match access_acl.as_deref() {
         Some(list) => acl::common_mode(entry.mode, Some(list)),
         None => entry.mode,
     };
@@ -65,12 +65,18 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
     let path = OsStr::from_bytes(path);
     let target = unescape_name(&entry.target);
     let mut records = Builder::new(Vec::new());
-    let acls =
-        [("SCHILY.acl.access", access), ("SCHILY.acl.default", stored_acl(entry, acl::DEFAULT))];
-    let acl_texts: Vec<_> = acls
-        .into_iter()
-        .filter_map(|(key, list)| Some((key, Acl::parse(&list?)?.to_text())))
-        .collect();
+    let acls = [
+        ("SCHILY.acl.access", access_acl),
+        ("SCHILY.acl.default", stored_acl(entry, acl::DEFAULT)),
+    ];
+    let mut acl_texts = Vec::new();
+    for (key, encoded) in acls {
+        if let Some(encoded) = encoded
+            && let Some(parsed) = Acl::parse(&encoded)
+        {
+            acl_texts.push((key, parsed.to_text()));
+        }
+    }
     records.append_pax_extensions(acl_texts.iter().map(|(key, text)| (*key, text.as_bytes())))?;
 
     // `append_link` normalises a target that fits the header, so it gets only the longer ones.
@@ -83,7 +89,7 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
 }
 
 /// Streams one file or directory to a writer. Damage ends the download with an error, so the output
-/// never has a gap.
+/// never has an unfilled gap.
 pub(crate) struct Download<'d, 't> {
     browser: &'d mut Browser<'t>,
     out: &'d mut dyn Write,
@@ -188,10 +194,10 @@ impl<'d, 't> Download<'d, 't> {
     fn fill_gaps(&mut self) -> Result<()> {
         let reader = &mut self.browser.reader;
         let mut parts_read = BTreeSet::new();
-        while let Some(wanted) = self.gaps.keys().next().copied() {
-            let holders = reader.index.holders(&wanted)?;
-            let unread = holders.into_iter().find(|part| !parts_read.contains(part));
-            let part = unread.ok_or_else(|| missing(&wanted))?;
+        while let Some(needed_leaf) = self.gaps.keys().next().copied() {
+            let holders = reader.index.holders(&needed_leaf)?;
+            let unread_part = holders.into_iter().find(|part| !parts_read.contains(part));
+            let part = unread_part.ok_or_else(|| missing(&needed_leaf))?;
             parts_read.insert(part);
 
             reader.read_part(part, &mut |_, block| {

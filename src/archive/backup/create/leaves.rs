@@ -26,7 +26,7 @@ pub(super) fn store_leaves(
     source: &mut Source<'_>,
     blocks: &mut BlockSink<'_>,
     pending: impl Read,
-    data: &mut PartWriter<'_>,
+    data_writer: &mut PartWriter<'_>,
     summary: &TreeSummary,
     progress: Progress<'_>,
 ) -> Result<Problems> {
@@ -41,7 +41,7 @@ pub(super) fn store_leaves(
     };
 
     let read = || leaves.next_batch(summary.bytes, progress);
-    let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data.push(block));
+    let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data_writer.push(block));
     pipeline(read, write, BackupError::Io)?;
     Ok(leaves.unreadable)
 }
@@ -57,6 +57,7 @@ struct Subtree {
 struct NewLeaves<'a, 's, 't, R> {
     source: &'a mut Source<'s>,
     blocks: &'a mut BlockSink<'t>,
+    /// The files that are still to be walked, one [`PendingFile`] per line.
     pending: std::io::Lines<R>,
     /// The path of the current file.
     path: String,
@@ -76,16 +77,18 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         progress: Progress<'_>,
     ) -> Result<Option<Vec<Block>>> {
         let mut batch = Vec::new();
-        let mut bytes = 0;
-        while bytes < BATCH_BYTES {
+        let mut batch_bytes = 0;
+        while batch_bytes < BATCH_BYTES {
             progress("bytes backed up", self.done_bytes.min(total_bytes), Some(total_bytes))?;
 
             let previous_len = batch.len();
             if !self.step(&mut batch)? {
                 break;
             }
-            bytes +=
-                batch.get(previous_len).map_or(0, |block| size_of::<Block>() + block.data.len());
+            // A step adds at most one leaf.
+            if let Some(new_leaf) = batch.get(previous_len) {
+                batch_bytes += size_of::<Block>() + new_leaf.data.len();
+            }
         }
 
         Ok((!batch.is_empty()).then_some(batch))
@@ -117,9 +120,13 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         }
 
         let inline = inline_block(&id);
-        let loaded = inline.clone().map_or_else(|| (self.source.load)(&id), Ok);
-        let (node, data) = match loaded.and_then(|data| Ok((parse_node(&id, &data)?, data))) {
-            Ok(found) => found,
+        let loaded = match &inline {
+            Some(data) => Ok(data.clone()),
+            None => (self.source.load)(&id),
+        };
+        let parsed = loaded.and_then(|data| Ok((parse_node(&id, &data)?, data)));
+        let (node, data) = match parsed {
+            Ok(node_and_data) => node_and_data,
             Err(error) => {
                 // Report the file, and skip the rest of it.
                 self.unreadable.add(self.path.as_bytes(), error);
@@ -161,11 +168,17 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         if id.codec() == cid::RAW {
             return self.blocks.has(id);
         }
-        let parts = &self.blocks.index.parts;
-        let has_leaf =
-            |number: &usize| parts[*number].kind == PartKind::Data && !parts[*number].suspect;
-        Ok(!self.blocks.ignores_target_blocks
-            && self.blocks.index.holders(id)?.iter().any(has_leaf))
+        if self.blocks.ignores_target_blocks {
+            return Ok(false);
+        }
+
+        // Any other CID may name a leaf or an interior node. Only leaves are stored in data parts.
+        let index = &self.blocks.index;
+        let is_intact_data_part = |&number: &usize| {
+            let part = &index.parts[number];
+            part.kind == PartKind::Data && !part.suspect
+        };
+        Ok(index.holders(id)?.iter().any(is_intact_data_part))
     }
 
     /// Prefetches the subtree at `position` in the stack, if it is small enough to be a leaf and is
