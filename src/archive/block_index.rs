@@ -4,6 +4,8 @@
 //! table of row numbers to find them by CID. An entry records where the block is in the *spool*
 //! (the files from which the archive is reread), and what the scan has learned about it.
 //!
+//! A *section* is the record of one block in a CAR: a length prefix, the CID and the data.
+//!
 //! A *long inline* CID is an identity CID whose block is too large for the [`Cid`] type. Its block
 //! is kept in memory here, under the sha2-256 CID that replaces it.
 
@@ -57,7 +59,7 @@ pub(super) struct BlockEntry {
     pub offset: u64,
     /// Length of the block's data.
     pub len: u32,
-    /// Length of the section's prefix and CID.
+    /// Number of bytes in the section before the data: the length prefix and the CID.
     pub head: u8,
     /// The block is reachable from a root.
     pub reached: bool,
@@ -156,10 +158,11 @@ impl BlockTable {
 
     /// Reads a block, or returns `None` if the archive lacks it.
     pub fn load(&self, spool: &Spool, id: &Cid) -> std::io::Result<Option<Bytes>> {
-        match inline_block(id).or_else(|| self.inline(id).cloned()) {
-            None => self.get(id).map(|stored| spool.block(id, stored)).transpose(),
-            inline => Ok(inline),
+        if let Some(data) = inline_block(id).or_else(|| self.inline(id).cloned()) {
+            return Ok(Some(data));
         }
+        let Some(entry) = self.get(id) else { return Ok(None) };
+        spool.block(id, entry).map(Some)
     }
 
     /// Returns a block's row number and entry.
@@ -168,9 +171,11 @@ impl BlockTable {
         Some((row, &mut self.rows[row]))
     }
 
-    /// Prepares for another walk of the DAGs.
+    /// Marks every block as not reached, in preparation for another walk of the DAGs.
     pub fn forget_reached(&mut self) {
-        self.rows.iter_mut().for_each(|stored| stored.reached = false);
+        for entry in &mut self.rows {
+            entry.reached = false;
+        }
     }
 
     /// Iterates over all blocks in archive order.
@@ -181,10 +186,10 @@ impl BlockTable {
     /// Returns a block from `first_row` on that the `CARv2` index omits, both under its own CID and
     /// under any other with the same hash.
     pub fn not_indexed(&self, first_row: usize) -> Option<Cid> {
-        let is_indexed = |id: &Cid| self.get(id).is_some_and(|stored| stored.indexed);
-        let unindexed = self.rows[first_row..].iter().filter(|stored| !stored.indexed);
+        let is_indexed = |id: &Cid| self.get(id).is_some_and(|entry| entry.indexed);
+        let unindexed = self.rows[first_row..].iter().filter(|entry| !entry.indexed);
         unindexed
-            .map(|stored| stored.key.cid())
+            .map(|entry| entry.key.cid())
             .find(|id| !cid::stored_forms(&cid::raw_alias(id)).iter().any(is_indexed))
     }
 }

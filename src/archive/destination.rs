@@ -2,6 +2,9 @@
 //!
 //! Another user may own it and change it meanwhile, and an archive may hold any link. So every name
 //! is reached through open directories, and no symbolic link below the top is followed.
+//!
+//! The *top* is the destination directory itself, and paths are relative to it. A *name* is a
+//! directory entry of any kind.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -51,10 +54,11 @@ pub(super) struct Destination {
     /// The open top directory, or `None` while it does not exist.
     top: Option<Directory>,
     /// The directory that was used last, which is usually the next one too.
-    last: RefCell<Option<CachedDirectory>>,
+    last_used: RefCell<Option<CachedDirectory>>,
 }
 
 impl Destination {
+    /// Opens the top directory. A missing one is not an error, and [`Self::create`] makes it later.
     pub fn open(path: &Path) -> Result<Self> {
         let top = match Directory::open(path) {
             Ok(top) => Some(top),
@@ -67,7 +71,7 @@ impl Destination {
             }
             Err(error) => return Err(BackupError::at(path)(error)),
         };
-        Ok(Self { path: path.to_owned(), top, last: RefCell::default() })
+        Ok(Self { path: path.to_owned(), top, last_used: RefCell::default() })
     }
 
     pub fn exists(&self) -> bool {
@@ -86,19 +90,21 @@ impl Destination {
     /// Opens the directory at a relative path, which is empty for the top.
     pub fn directory(&self, path: &[u8]) -> io::Result<Rc<Directory>> {
         let path = Path::new(OsStr::from_bytes(path));
-        let mut last = self.last.borrow_mut();
-        if let Some(cached) = last.as_ref()
+        let mut last_used = self.last_used.borrow_mut();
+        if let Some(cached) = last_used.as_ref()
             && cached.path == path
         {
             return Ok(Rc::clone(&cached.directory));
         }
 
-        let directory = Rc::new(self.top.as_ref().ok_or(Errno::NOENT)?.below(path)?);
-        *last = Some(CachedDirectory { path: path.to_owned(), directory: Rc::clone(&directory) });
+        let top = self.top.as_ref().ok_or(Errno::NOENT)?;
+        let directory = Rc::new(top.below(path)?);
+        *last_used =
+            Some(CachedDirectory { path: path.to_owned(), directory: Rc::clone(&directory) });
         Ok(directory)
     }
 
-    /// Opens the directory of the name at a relative path.
+    /// Opens the parent directory of a relative path, and returns a path to the name through it.
     pub fn resolve(&self, path: &[u8]) -> io::Result<ResolvedPath> {
         let path = Path::new(OsStr::from_bytes(path));
         let directory = self.directory(path.parent().unwrap_or(path).as_os_str().as_bytes())?;
@@ -156,13 +162,13 @@ pub(crate) fn create_empty(
     target: &[u8],
     rdev: u32,
 ) -> io::Result<File> {
-    let node = |kind| mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, rdev.into());
+    let make_node = |kind| mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, rdev.into());
     match kind {
         FileKind::Symlink => symlink(OsStr::from_bytes(target), path)?,
-        FileKind::Fifo => node(FileType::Fifo)?,
-        FileKind::Socket => node(FileType::Socket)?,
-        FileKind::CharDevice => node(FileType::CharacterDevice)?,
-        FileKind::BlockDevice => node(FileType::BlockDevice)?,
+        FileKind::Fifo => make_node(FileType::Fifo)?,
+        FileKind::Socket => make_node(FileType::Socket)?,
+        FileKind::CharDevice => make_node(FileType::CharacterDevice)?,
+        FileKind::BlockDevice => make_node(FileType::BlockDevice)?,
         _ => return File::options().write(true).create_new(true).mode(0o600).open(path),
     }
 

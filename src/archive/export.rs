@@ -67,15 +67,15 @@ fn list_blocks(
     prefetch: &mut Soon<'_>,
 ) -> Result<Vec<ListedBlock>, ArchiveError> {
     let mut announce = |next: &Child| {
-        let is_loaded = next.cid.codec() != cid::RAW || (needs_lengths && next.size.is_none());
-        if is_loaded && next.inline.is_none() {
+        let will_be_loaded = next.cid.codec() != cid::RAW || (needs_lengths && next.size.is_none());
+        if will_be_loaded && next.inline.is_none() {
             prefetch(&next.cid, next.size);
         }
     };
 
     let mut seen = HashSet::new();
     let mut seen_inline = HashSet::new();
-    let mut order = Vec::new();
+    let mut blocks = Vec::new();
     let mut stack: Vec<Child> = roots.iter().rev().map(|id| (*id).into()).collect();
     while let Some(Child { cid: id, inline, size }) = stack.pop() {
         // The top of the stack is loaded next, so each pop brings one more block into prefetch
@@ -98,7 +98,7 @@ fn list_blocks(
 
         let declared_len = size.and_then(|len| u32::try_from(len).ok());
         if id.codec() == cid::RAW && (declared_len.is_some() || !needs_lengths) {
-            order.push(ListedBlock { key, len: declared_len });
+            blocks.push(ListedBlock { key, len: declared_len });
             continue;
         }
 
@@ -109,12 +109,12 @@ fn list_blocks(
             return Err(ArchiveError::Unusable(reason));
         }
 
-        order.push(ListedBlock { key, len: Some(block.len() as u32) });
+        blocks.push(ListedBlock { key, len: Some(block.len() as u32) });
         stack.extend(children(&id, &block)?.into_iter().rev());
         stack.iter().rev().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     }
 
-    Ok(order)
+    Ok(blocks)
 }
 
 /// Writes everything under `roots` as a CAR of `version` 1, or 2 with a `MultihashIndexSorted`.
@@ -175,18 +175,18 @@ pub(crate) fn export_measured(
     prefetch: &mut Soon<'_>,
     progress: &mut dyn FnMut(ExportProgress),
 ) -> Result<ExportReport, ArchiveError> {
-    let indexed = match version {
+    let has_index = match version {
         1 => false,
         2 => true,
         _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
 
-    let order = list_blocks(roots, indexed, load, prefetch)?;
+    let blocks = list_blocks(roots, has_index, load, prefetch)?;
     let header = encode_wide_header(roots)?;
     let mut data_offset = 0;
     // The header of a `CARv2` declares the size of its payload, which needs every block's length.
-    if indexed {
-        let sections_len: u64 = order.iter().map(ListedBlock::section_len).sum();
+    if has_index {
+        let sections_len: u64 = blocks.iter().map(ListedBlock::section_len).sum();
         put_v2_header(out, header.len() as u64 + sections_len)?;
         data_offset = V2_DATA_OFFSET;
     }
@@ -195,20 +195,20 @@ pub(crate) fn export_measured(
     let mut offset = header.len() as u64;
     let mut index = IndexBuilder::default();
     let mut announce = |block: &ListedBlock| prefetch(&block.key.cid(), block.len.map(u64::from));
-    order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
+    blocks.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
 
-    let total_bytes = order.iter().map(|block| block.len.map(u64::from)).sum();
+    let total_bytes = blocks.iter().map(|block| block.len.map(u64::from)).sum();
     let mut written =
-        ExportProgress { blocks: 0, total_blocks: order.len() as u64, bytes: 0, total_bytes };
-    for (position, block) in order.iter().enumerate() {
+        ExportProgress { blocks: 0, total_blocks: blocks.len() as u64, bytes: 0, total_bytes };
+    for (position, block) in blocks.iter().enumerate() {
         let id = block.key.cid();
-        if let Some(upcoming) = order.get(position + LOOKAHEAD_BLOCKS) {
+        if let Some(upcoming) = blocks.get(position + LOOKAHEAD_BLOCKS) {
             announce(upcoming);
         }
 
         let data = block.load(load)?;
         stream.write(out, &id, &data)?;
-        if indexed {
+        if has_index {
             index.push(&id, offset);
         }
 
@@ -219,9 +219,9 @@ pub(crate) fn export_measured(
     }
 
     let mut bytes = data_offset + offset;
-    if indexed {
+    if has_index {
         bytes += index.write(out)?;
     }
     out.flush()?;
-    Ok(ExportReport { blocks: order.len() as u64, bytes })
+    Ok(ExportReport { blocks: blocks.len() as u64, bytes })
 }

@@ -2,6 +2,9 @@
 //!
 //! A file is written under a temporary name and renamed when it is complete. Directories get their
 //! attributes last, because a mode may forbid creating the entries below.
+//!
+//! A *node* is a file, directory or special file of the archive. A *name* is a directory entry, of
+//! which a hard-linked node has several. The *top* is the destination directory itself.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -143,6 +146,7 @@ fn initial_mode(node: &ImportNode) -> u32 {
     if node.mode.is_some() { default_mode & OWNER_BITS } else { default_mode }
 }
 
+/// Converts an archive error. Damage stays distinct, because it affects only some of the files.
 fn archive_failure(error: ArchiveError) -> BackupError {
     let text = error.to_string();
     if error.is_damage() { BackupError::Damaged(text) } else { BackupError::Failed(text) }
@@ -184,17 +188,19 @@ struct Extractor<'e, 'p> {
 }
 
 impl Extractor<'_, '_> {
-    /// Returns whether `path` was requested, or is a directory above a requested path.
+    /// Returns whether `path` was requested, or is a directory above a requested path. Also marks
+    /// the requested paths that it satisfies as found.
     fn selects(&mut self, path: &[u8], kind: FileKind) -> bool {
         let may_have_entries = kind == FileKind::Directory;
         let mut is_selected = self.options.paths.is_empty();
         // A path may also be requested as a listing prints it.
-        let listed = if is_selected { String::new() } else { printable_path(path) };
-        for (wanted, is_found) in self.options.paths.iter().zip(&mut self.is_found) {
-            for path in [path, listed.as_bytes()] {
-                *is_found |= is_within(path, wanted);
-                is_selected |=
-                    is_within(path, wanted) || may_have_entries && is_within(wanted, path);
+        let printed_path = if is_selected { String::new() } else { printable_path(path) };
+        for (requested_path, is_found) in self.options.paths.iter().zip(&mut self.is_found) {
+            for spelling in [path, printed_path.as_bytes()] {
+                let is_requested = is_within(spelling, requested_path);
+                let is_ancestor = may_have_entries && is_within(requested_path, spelling);
+                *is_found |= is_requested;
+                is_selected |= is_requested || is_ancestor;
             }
         }
         is_selected
@@ -407,7 +413,7 @@ impl Extractor<'_, '_> {
         Ok(())
     }
 
-    /// Writes a DAG without files as the CAR file that an import makes of it.
+    /// Writes a DAG that is not `UnixFS` as a CAR file, as an import into a volume does.
     fn write_dag(&self, file: &File, root: &Cid) -> Result<()> {
         let mut out = BufWriter::new(file);
         match write_car_file(self.tree.archive(), root, &mut out) {
@@ -451,10 +457,12 @@ impl Extractor<'_, '_> {
             Ok(ControlFlow::Continue(()))
         };
 
+        // Only a file that is larger than one block is searched for subtrees of zeros.
         let zeros = (root.size > Block::MAX_LEN as u64).then(|| zeros_for(&root.cid));
-        let whole = 0..root.size;
-        runs(root, &[whole], zeros, &mut load, &mut write)?;
+        let whole_file = 0..root.size;
+        runs(root, &[whole_file], zeros, &mut load, &mut write)?;
 
+        // Trailing zeros were not written, so the file has to be extended over them.
         if written_end < root.size {
             file.set_len(root.size)?;
         }
@@ -463,7 +471,7 @@ impl Extractor<'_, '_> {
 
     /// Sets the attributes of the directories, each after those below it, and syncs the filesystem.
     fn finish(mut self) -> Result<Extracted> {
-        // The final mode may forbid opening the top.
+        // The top is opened now for the final sync, because its saved mode may forbid opening it.
         let top = if self.destination.exists() {
             Some(File::open(self.destination.directory(b"")?.itself())?)
         } else {
@@ -523,7 +531,7 @@ pub(crate) fn extract(
     };
 
     let mut failure = None;
-    let walked = tree.walk_files(&mut |step| {
+    let walk_result = tree.walk_files(&mut |step| {
         extractor.step(step).map_err(|error| {
             // This error only stops the walk; `failure` is the one reported.
             failure = Some(error);
@@ -533,8 +541,10 @@ pub(crate) fn extract(
     if let Some(error) = failure {
         return Err(error);
     }
-    let notes = walked.map_err(archive_failure)?;
+    let notes = walk_result.map_err(archive_failure)?;
 
-    notes.iter().for_each(|note| extractor.report.warnings.add(b"", note));
+    for note in &notes {
+        extractor.report.warnings.add(b"", note);
+    }
     extractor.finish()
 }

@@ -1,4 +1,7 @@
 //! A block source that reads in place from a directory of CAR files.
+//!
+//! Opening the directory scans each archive once, and records where every intact block lies. A
+//! block is then read directly from its archive, so nothing has to be copied or imported.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -67,6 +70,8 @@ impl CarFolder {
         Ok(car_folder)
     }
 
+    /// Records the locations of the intact blocks in one archive. A block that an earlier archive
+    /// has keeps its first location.
     fn index_archive(
         &mut self,
         path: &Path,
@@ -83,12 +88,8 @@ impl CarFolder {
             // A section is a length prefix and a body. The body is the CID followed by the data.
             let head_len = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
             let offset = section.offset + head_len;
-            let len = section.data.len() as u32;
-            self.blocks.entry(Key::of(&section.cid)).or_insert(BlockLocation {
-                archive,
-                offset,
-                len,
-            });
+            let location = BlockLocation { archive, offset, len: section.data.len() as u32 };
+            self.blocks.entry(Key::of(&section.cid)).or_insert(location);
 
             if self.blocks.len() > MAX_BLOCKS {
                 let reason = format!(

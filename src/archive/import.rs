@@ -102,7 +102,7 @@ impl Archive {
         let Report { duplicates, extra, index, .. } = &scanned.report;
         Ok(Self {
             duplicates: duplicates.count,
-            extra: extra.listed.iter().map(|found| found.cid).collect(),
+            extra: extra.listed.iter().map(|finding| finding.cid).collect(),
             indexed: *index == IndexState::Good,
             scanned,
         })
@@ -136,7 +136,7 @@ impl Archive {
     /// Returns whether a block is inline, or is stored and reachable from a root.
     pub(crate) fn has(&self, id: &Cid) -> bool {
         inline_block(id).is_some()
-            || self.scanned.block_table.get(id).is_some_and(|stored| stored.reached)
+            || self.scanned.block_table.get(id).is_some_and(|entry| entry.reached)
     }
 
     /// Returns the roots as the archive encodes them, including inline CIDs too long for a [`Cid`].
@@ -144,7 +144,8 @@ impl Archive {
         &self.scanned.roots
     }
 
-    /// Returns the CID by which the archive links to a block.
+    /// Returns the CID by which the archive links to a block. It differs from `id` only for an
+    /// inline CID that is too long for a [`Cid`], which the scan has replaced by a hashed one.
     pub(super) fn original_cid(&self, id: &Cid) -> WideCid {
         let inline = self.scanned.block_table.inline(id);
         inline.and_then(|block| WideCid::inline(id.codec(), block)).unwrap_or_else(|| (*id).into())
@@ -191,8 +192,8 @@ impl Archive {
     /// because they need no storage.
     #[must_use]
     pub fn cids(&self) -> Vec<Cid> {
-        let reached = self.scanned.block_table.iter().filter(|stored| stored.reached);
-        reached.map(|stored| stored.key.cid()).collect()
+        let reachable = self.scanned.block_table.iter().filter(|entry| entry.reached);
+        reachable.map(|entry| entry.key.cid()).collect()
     }
 
     /// Reads a block from the spool.
@@ -215,8 +216,8 @@ impl Archive {
 
     /// Returns a block's length without loading it.
     pub(super) fn block_len(&self, id: &Cid) -> Result<u64, ContentError> {
-        let stored = self.scanned.block_table.get(id).ok_or(ContentError::Missing(*id))?;
-        Ok(u64::from(stored.len))
+        let entry = self.scanned.block_table.get(id).ok_or(ContentError::Missing(*id))?;
+        Ok(u64::from(entry.len))
     }
 
     /// Returns the temporary directory that was passed to [`Archive::read`].

@@ -16,13 +16,15 @@ const MAX_FILE_DEPTH: u64 = 64;
 const MAX_FILE_SIZE: u64 = 1 << 50;
 /// Leaves headroom in the volume's 64-bit byte counters.
 const MAX_TOTAL_SIZE: u64 = 1 << 60;
+/// Maximum directory entries, however many links the archive stores.
 const MAX_ENTRIES: u64 = 1 << 28;
 /// Any archive may expand to this many directory entries, and to as many file nodes and blocks.
 const BASE_EXPANSION: u64 = 1 << 22;
 /// Each link that an archive stores raises [`BASE_EXPANSION`] by this much.
 const EXPANSION_PER_LINK: u64 = 256;
-/// The corresponding base and per-link allowance for the blocks of one file.
+/// One file may have this many excess blocks (see [`Totals::excess_blocks`]).
 const BASE_FILE_BLOCKS: u64 = 1 << 20;
+/// Each link that an archive stores raises [`BASE_FILE_BLOCKS`] by this much.
 const FILE_BLOCKS_PER_LINK: u64 = 16;
 /// Blocks of this average size never count as expansion, so sparse files pass.
 const TYPICAL_BLOCK_BYTES: u64 = 64 << 10;
@@ -67,6 +69,7 @@ impl Allowance {
         (self.proceed)()
     }
 
+    /// Returns the error for an archive that exceeds the block limit.
     pub(super) fn too_many_blocks(&self) -> ArchiveError {
         let memory_advice =
             if self.blocks < MAX_BLOCKS { ", or raise mount.memory_bytes" } else { "" };
@@ -79,15 +82,15 @@ impl Allowance {
 
 /// Returns a warning if an import with `memory` bytes would refuse an archive of `blocks` blocks.
 pub(crate) fn import_warning(blocks: u64, memory: u64) -> Option<String> {
-    let needed = blocks.saturating_mul(BUDGET_PER_BLOCK);
+    let required_memory = blocks.saturating_mul(BUDGET_PER_BLOCK);
     if blocks > MAX_BLOCKS {
         Some(format!(
             "`cairn import` cannot read this archive, which has more than {} blocks; export its \
              folders separately, or use `cairn backup`",
             grouped(MAX_BLOCKS)
         ))
-    } else if needed > memory {
-        let mebibytes = needed.div_ceil(1 << 20);
+    } else if required_memory > memory {
+        let mebibytes = required_memory.div_ceil(1 << 20);
         Some(format!("to import this archive, a volume needs mount.memory_bytes={mebibytes}MiB"))
     } else {
         None
@@ -156,19 +159,20 @@ impl Totals {
         }
 
         let is_part = edge == Edge::Part;
+        let new_entries = u32::from(!is_part);
         if !is_part {
             self.bytes = self.bytes.saturating_add(child.bytes);
         }
 
         self.blocks = self.blocks.saturating_add(child.blocks);
-        self.entries = self.entries.saturating_add(child.entries).saturating_add((!is_part).into());
+        self.entries = self.entries.saturating_add(child.entries).saturating_add(new_entries);
         self.nodes = self.nodes.saturating_add(child.nodes);
         self.depth = self.depth.max(child.depth + u32::from(edge == Edge::Entry));
         self.file_depth = self.file_depth.max(child.file_depth + u32::from(is_part));
     }
 
     /// Returns the number of blocks in excess of what typical blocks would need for this size.
-    fn small_blocks(&self) -> u64 {
+    fn excess_blocks(&self) -> u64 {
         self.blocks.saturating_sub(self.bytes / TYPICAL_BLOCK_BYTES)
     }
 }
@@ -186,15 +190,15 @@ pub(super) struct DagStats {
     pub may_lack_directory: bool,
     /// Size of the largest file that has more than one block.
     largest_file: u64,
-    /// The largest [`Totals::small_blocks`] of any file.
-    max_small_blocks: u64,
+    /// The largest [`Totals::excess_blocks`] of any file.
+    max_excess_blocks: u64,
 }
 
 impl DagStats {
     /// Records a file, or a part of one, whose totals are complete.
     pub fn add_file(&mut self, file: &Totals) {
         self.largest_file = self.largest_file.max(file.bytes);
-        self.max_small_blocks = self.max_small_blocks.max(file.small_blocks());
+        self.max_excess_blocks = self.max_excess_blocks.max(file.excess_blocks());
     }
 
     /// Returns the maximum number of entries that this archive may expand to.
@@ -210,7 +214,7 @@ impl DagStats {
         let refuse = |cause: String, limit: &str, advice: &str| {
             Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {advice}")))
         };
-        let Self { roots: totals, links, largest_file, max_small_blocks, .. } = self;
+        let Self { roots: totals, links, largest_file, max_excess_blocks, .. } = self;
         // `depth` counts links. The link to the root and the link to the innermost entry add no
         // directory level, hence the 2.
         if u64::from(totals.depth) > MAX_DEPTH + 2 {
@@ -227,7 +231,7 @@ impl DagStats {
             return refuse(cause, "file size", "split that file or leave it out");
         }
 
-        let expands = |max_count: u64, unit: &str| {
+        let expansion_cause = |max_count: u64, unit: &str| {
             format!(
                 "its {} links expand to more than {} {unit}",
                 grouped(*links),
@@ -238,15 +242,19 @@ impl DagStats {
         let max_count = self.max_entries();
         if u64::from(totals.entries) > max_count {
             let limit = if max_count == MAX_ENTRIES { "entry" } else { "expansion" };
-            return refuse(expands(max_count, "directory entries"), limit, SPLIT);
+            return refuse(expansion_cause(max_count, "directory entries"), limit, SPLIT);
         }
 
         let max_in_file = BASE_FILE_BLOCKS + FILE_BLOCKS_PER_LINK * links;
-        if *max_small_blocks > max_in_file {
-            return refuse(expands(max_in_file, "small blocks in one file"), "expansion", REPACK);
+        if *max_excess_blocks > max_in_file {
+            return refuse(
+                expansion_cause(max_in_file, "small blocks in one file"),
+                "expansion",
+                REPACK,
+            );
         }
-        if totals.small_blocks().max(totals.nodes.into()) > max_count {
-            return refuse(expands(max_count, "nodes or small blocks"), "expansion", SPLIT);
+        if totals.excess_blocks().max(totals.nodes.into()) > max_count {
+            return refuse(expansion_cause(max_count, "nodes or small blocks"), "expansion", SPLIT);
         }
         if totals.bytes > MAX_TOTAL_SIZE {
             let cause = format!("its files total more than {}", ByteSize(MAX_TOTAL_SIZE));

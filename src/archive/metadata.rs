@@ -1,6 +1,11 @@
-//! The second root written by `cairn export --metadata`: a `UnixFS` directory of Parquet tables
-//! that describe the exported subtree, in the checkpoint schema. The subtree's root inode is its
-//! own parent.
+//! Writes and reads the POSIX metadata that accompanies an exported tree.
+//!
+//! `UnixFS` cannot express owners, extended attributes or hard links. `cairn export --metadata`
+//! therefore adds a second root to the archive: a `UnixFS` directory of Parquet tables that
+//! describe the exported subtree, in the schema of a volume's checkpoints. The subtree's root inode
+//! is its own parent.
+//!
+//! Parquet is encoded and decoded in files, so both directions use a temporary directory.
 
 use std::fs::File;
 use std::io::Write;
@@ -10,7 +15,7 @@ use bytes::Bytes;
 
 use super::error::ArchiveError;
 use super::import::Archive;
-use super::metadata_db::{MAX_INODE_XATTRS, MetadataDb, TABLES, file_name};
+use super::metadata_db::{MAX_INODE_XATTRS, MetadataDb, TABLES, XATTR_OVERHEAD_BYTES, file_name};
 use super::parquet_limits::too_large;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
@@ -28,7 +33,8 @@ const TABLE_SLACK: u64 = 64 << 20;
 /// blocks. The exported inode's row must have itself as its parent.
 ///
 /// # Errors
-/// `Io`, `Metadata`.
+/// Returns `Io` or `Metadata` if the tables cannot be written, and `Unusable` if a file has more
+/// extended attributes than an import accepts.
 pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>), ArchiveError> {
     let dir = TableFiles::create(spool, "tables-out")?;
     let mut writer = BaseWriter::create(&dir.path, 0)?;
@@ -37,7 +43,7 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
     for row in rows {
         if let Change::Xattr(ino, name, Some(value)) = row {
             let bytes = xattr_bytes.entry(*ino).or_insert(0);
-            *bytes += (size_of::<[Vec<u8>; 2]>() + name.len() + value.len()) as u64;
+            *bytes += (XATTR_OVERHEAD_BYTES + name.len() + value.len()) as u64;
             if *bytes > MAX_INODE_XATTRS {
                 let limit = ByteSize(MAX_INODE_XATTRS);
                 return Err(too_large(&format!("over {limit} of xattrs on one file")));
@@ -91,6 +97,7 @@ impl Drop for TableFiles {
 /// The metadata of an archive, in temporary files.
 pub(super) struct Metadata {
     pub tables: MetadataDb,
+    /// The directory that holds the database. It is removed after `tables` is closed.
     _files: TableFiles,
 }
 
@@ -111,9 +118,9 @@ pub(super) fn table_files(
 
     let mut names: Vec<&str> = files.iter().map(|file| file.name.as_str()).collect();
     names.sort_unstable();
-    let mut wanted = TABLES.map(file_name);
-    wanted.sort_unstable();
-    Ok((names == wanted).then_some(files))
+    let mut expected_names = TABLES.map(file_name);
+    expected_names.sort_unstable();
+    Ok((names == expected_names).then_some(files))
 }
 
 /// Reads the tables under `root`, or returns `None` if it is not a metadata directory.
@@ -121,14 +128,14 @@ pub(super) fn find(archive: &Archive, root: &Cid) -> Result<Option<Metadata>, Ar
     let Some(files) = table_files(archive, root)? else { return Ok(None) };
     let dir = TableFiles::create(archive.spool_dir(), "tables-in")?;
     for file in &files {
-        copy_out(archive, &file.link.cid, &dir.path.join(&file.name))?;
+        extract_table(archive, &file.link.cid, &dir.path.join(&file.name))?;
     }
     let tables = MetadataDb::read(&dir.path, archive.dag_stats(), archive.allowance())?;
     Ok(Some(Metadata { tables, _files: dir }))
 }
 
 /// Copies the table file under `root` from the archive to `path`.
-fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveError> {
+fn extract_table(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveError> {
     let load = &mut |id: &Cid| archive.load_node(id);
     let link = measure_file(root, load, &mut |id| archive.block_len(id))?.link;
     let max_table_bytes = archive.report().bytes + TABLE_SLACK;

@@ -23,6 +23,8 @@ pub(super) const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xa
 const VIRTUAL_XATTR_PREFIX: &[u8] = b"user.cairn.";
 /// Maximum total size of one inode's extended attributes.
 pub(super) const MAX_INODE_XATTRS: u64 = 16 << 20;
+/// The memory of an extended attribute besides its bytes: one vector each for name and value.
+pub(super) const XATTR_OVERHEAD_BYTES: usize = size_of::<[Vec<u8>; 2]>();
 /// Limit on all extended attributes: this base, plus one maximum-size value per stored link.
 const BASE_XATTRS: u64 = 1 << 30;
 const XATTRS_PER_LINK: u64 = 64 << 10;
@@ -47,6 +49,7 @@ fn unusable(text: &str) -> ArchiveError {
     ArchiveError::Unusable(format!("its metadata: {text}"))
 }
 
+/// Wraps a failure of the temporary database, or of encoding or decoding its values, as `Io`.
 fn spool_error(error: impl std::fmt::Display) -> ArchiveError {
     std::io::Error::other(format!("cannot spool the archive's metadata: {error}")).into()
 }
@@ -160,8 +163,9 @@ fn load_tables(
                     }
 
                     let attributes = postcard::to_stdvec(&attributes).map_err(spool_error)?;
-                    if inodes.execute(params![sql_key(ino), attributes]).map_err(spool_error)? == 0
-                    {
+                    let inserted_rows =
+                        inodes.execute(params![sql_key(ino), attributes]).map_err(spool_error)?;
+                    if inserted_rows == 0 {
                         return Err(unusable("an inode occurs twice"));
                     }
                 }
@@ -211,10 +215,10 @@ impl Lookup<'_> {
         directory: Ino,
         name: &Name,
     ) -> Result<Option<Ino>, ArchiveError> {
-        let found = self
+        let query_result = self
             .match_entry
             .query_row(params![sql_key(directory), name.as_bytes()], |row| row.get(0));
-        Ok(found.optional().map_err(spool_error)?.map(ino_from_key))
+        Ok(query_result.optional().map_err(spool_error)?.map(ino_from_key))
     }
 
     /// Returns the first entry after `after` that was not found in the tree.
@@ -223,9 +227,11 @@ impl Lookup<'_> {
         directory: Ino,
         after: Option<&Name>,
     ) -> Result<Option<(Name, Ino)>, ArchiveError> {
-        let from = params![sql_key(directory), after.map_or(&[][..], Name::as_bytes)];
-        let found = self.next_unmatched.query_row(from, |row| Ok((row.get(0)?, row.get(1)?)));
-        let Some((name, ino)): Option<(Vec<u8>, i64)> = found.optional().map_err(spool_error)?
+        let cursor = params![sql_key(directory), after.map_or(&[][..], Name::as_bytes)];
+        let query_result =
+            self.next_unmatched.query_row(cursor, |row| Ok((row.get(0)?, row.get(1)?)));
+        let Some((name, ino)): Option<(Vec<u8>, i64)> =
+            query_result.optional().map_err(spool_error)?
         else {
             return Ok(None);
         };
@@ -234,10 +240,10 @@ impl Lookup<'_> {
 
     /// Returns the node that this walk has created for `ino`, if any.
     pub fn created_node(&mut self, ino: Ino) -> Result<Option<CreatedNode>, ArchiveError> {
-        let found =
+        let query_result =
             self.select_created.query_row([sql_key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((node, cid)): Option<(i64, Option<Vec<u8>>)> =
-            found.optional().map_err(spool_error)?
+            query_result.optional().map_err(spool_error)?
         else {
             return Ok(None);
         };
@@ -245,6 +251,7 @@ impl Lookup<'_> {
         Ok(Some(CreatedNode { node: node.cast_unsigned(), cid }))
     }
 
+    /// Records the node that was created for `ino`, so that later hard links can refer to it.
     pub fn set_created_node(
         &mut self,
         ino: Ino,
@@ -256,9 +263,9 @@ impl Lookup<'_> {
     }
 
     fn attributes(&mut self, ino: Ino) -> Result<Option<Attributes>, ArchiveError> {
-        let found = self.inode.query_row([sql_key(ino)], |row| row.get::<_, Vec<u8>>(0));
-        let found = found.optional().map_err(spool_error)?;
-        found.map(|bytes| postcard::from_bytes(&bytes)).transpose().map_err(spool_error)
+        let query_result = self.inode.query_row([sql_key(ino)], |row| row.get::<_, Vec<u8>>(0));
+        let Some(bytes) = query_result.optional().map_err(spool_error)? else { return Ok(None) };
+        postcard::from_bytes(&bytes).map(Some).map_err(spool_error)
     }
 
     /// Copies the attributes of `ino` to `node`. Returns false if the row is missing or has a
@@ -284,7 +291,7 @@ impl Lookup<'_> {
         let mut bytes = 0;
         for xattr in xattrs.map_err(spool_error)? {
             let (name, value): (Vec<u8>, Vec<u8>) = xattr.map_err(spool_error)?;
-            bytes += (size_of::<[Vec<u8>; 2]>() + name.len() + value.len()) as u64;
+            bytes += (XATTR_OVERHEAD_BYTES + name.len() + value.len()) as u64;
             if bytes > MAX_INODE_XATTRS {
                 let xattr_limit = ByteSize(MAX_INODE_XATTRS);
                 return Err(too_large(&format!("over {xattr_limit} of xattrs on one file")));
@@ -302,7 +309,12 @@ impl Lookup<'_> {
             row.kind,
             FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice
         );
+        if !is_special {
+            return Ok(None);
+        }
+
         let mut node = ImportNode { rdev: row.rdev, ..ImportNode::of(row.kind) };
-        Ok((is_special && self.copy_attributes(ino, &mut node)?).then_some(node))
+        let has_attributes = self.copy_attributes(ino, &mut node)?;
+        Ok(has_attributes.then_some(node))
     }
 }

@@ -20,6 +20,8 @@ use crate::content::{Link, Node, Sink, Subtree, inline_block, ipld, parse_node};
 use crate::metadata::{EntriesDigest, Origin};
 use crate::types::{Cid, Name};
 
+/// Describes a finished block file as file content. Its profile is `foreign`, the name for a tree
+/// that no import profile builds.
 fn block_file_content(Subtree { link, blocks }: Subtree) -> ImportContent {
     ImportContent { link, blocks, profile: "foreign".to_owned() }
 }
@@ -31,19 +33,20 @@ pub(super) fn of_node(archive: &Archive, id: &Cid, block: &Bytes) -> Origin {
     Origin { cid, tsize, state: String::new(), block: Some(BASE64.encode(block)) }
 }
 
-/// Returns the origin of a file whose content does not have the CID `id` itself.
+/// Returns the origin of a file that the archive links to as `id`, but whose `content` has a
+/// different CID.
 pub(super) fn of_file(archive: &Archive, id: &Cid, content: &Link) -> Origin {
     let cid = archive.original_cid(id).to_string();
     let state = Origin::state_of(Some(&content.cid));
     Origin { cid, tsize: content.tsize, state, block: None }
 }
 
-/// Stores the DAG under `root` as a file that is a CAR of it. Each block counts against
-/// `blocks_left`.
+/// Packs the DAG under `root` into a CAR, and stores that as a file. Each block counts against
+/// `block_budget`.
 pub(super) fn car_file(
     archive: &Archive,
     root: &Cid,
-    blocks_left: &mut u64,
+    block_budget: &mut u64,
     sink: &mut Sink<'_>,
 ) -> Result<ImportContent, ArchiveError> {
     if let Some(codec) = archive.dag_stats().unknown_codec
@@ -56,8 +59,8 @@ pub(super) fn car_file(
     }
 
     let mut file = BlockFile::car(archive.original_cid(root), sink)?;
-    each_block(archive, root, &mut |id, data| {
-        *blocks_left = blocks_left.checked_sub(1).ok_or_else(|| {
+    for_each_block(archive, root, &mut |id, data| {
+        *block_budget = block_budget.checked_sub(1).ok_or_else(|| {
             let reason = "its DAGs repeat too many blocks (expansion limit); use --as-car";
             ArchiveError::Unusable(reason.into())
         })?;
@@ -67,8 +70,8 @@ pub(super) fn car_file(
         Ok(())
     })?;
 
-    let finished = file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?;
-    Ok(block_file_content(finished))
+    let subtree = file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?;
+    Ok(block_file_content(subtree))
 }
 
 /// Writes the bytes of the file that [`car_file`] stores.
@@ -78,7 +81,7 @@ pub(super) fn write_car_file(
     out: &mut dyn Write,
 ) -> Result<(), ArchiveError> {
     out.write_all(&encode_wide_header(&[archive.original_cid(root)])?)?;
-    each_block(archive, root, &mut |id, data| {
+    for_each_block(archive, root, &mut |id, data| {
         if inline_block(id).is_none() {
             put_section_head(out, id, data.len() as u64)?;
             out.write_all(&data)?;
@@ -88,7 +91,7 @@ pub(super) fn write_car_file(
 }
 
 /// Visits each block under `root` once, depth first.
-fn each_block(
+fn for_each_block(
     archive: &Archive,
     root: &Cid,
     visit: &mut dyn FnMut(&Cid, Bytes) -> Result<(), ArchiveError>,
@@ -124,10 +127,12 @@ pub(super) struct DirectoryOrigin {
 }
 
 impl DirectoryOrigin {
+    /// Adds an entry to the digest that identifies the state of the directory.
     pub fn add_entry(&mut self, name: &Name, target: &Cid) {
         self.digest.add(name.as_bytes(), target);
     }
 
+    /// Keeps the node of a symbolic link or an empty file for the block file.
     pub fn add_node(&mut self, id: &Cid) {
         let key = Key::of(id);
         if self.nodes.last() != Some(&key) {

@@ -2,6 +2,9 @@
 //!
 //! A compressed page of a few kilobytes may declare gigabytes, and the footer need not agree with
 //! the pages. Every page header (Thrift compact protocol) is therefore parsed here first.
+//!
+//! A Parquet file consists of *row groups*, each of which has one *column chunk* per column. A
+//! chunk is a series of *pages*, the unit of compression. The *footer* locates the chunks.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -33,7 +36,8 @@ pub(super) fn too_large(excess: &str) -> ArchiveError {
     ))
 }
 
-/// Returns how many rows of the file can be decoded at a time.
+/// Returns how many rows of the file can be decoded at a time. Fails if the file is malformed,
+/// declares more than `max_rows` rows, or would need too much memory.
 pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, ArchiveError> {
     let damaged = |reason: &dyn std::fmt::Display| {
         let name = path.file_name().unwrap_or_default().display();
@@ -70,7 +74,7 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
             return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
         }
 
-        let mut decoded = 0u64;
+        let mut group_decoded_bytes = 0u64;
         for column in group.columns() {
             let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
             let start = start.cast_unsigned();
@@ -79,10 +83,12 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
             if start.saturating_add(size) > len || stored_bytes > len {
                 return Err(damaged(&"its columns exceed the file size").into());
             }
-            let page = largest_page(&file, start, start + size)?;
-            decoded = decoded.saturating_add(page.ok_or_else(|| damaged(&"a bad page header"))?);
+
+            let page_bytes = largest_page(&file, start, start + size)?
+                .ok_or_else(|| damaged(&"a bad page header"))?;
+            group_decoded_bytes = group_decoded_bytes.saturating_add(page_bytes);
         }
-        peak_decoded_bytes = peak_decoded_bytes.max(decoded);
+        peak_decoded_bytes = peak_decoded_bytes.max(group_decoded_bytes);
     }
 
     if peak_decoded_bytes > MAX_DECODED_BYTES {
@@ -101,9 +107,9 @@ fn largest_page(file: &File, mut offset: u64, end: u64) -> std::io::Result<Optio
     let mut largest = 0;
     let mut buffer = vec![0; MAX_HEADER_BYTES];
     while offset < end {
-        let head = &mut buffer[..MAX_HEADER_BYTES.min((end - offset) as usize)];
-        file.read_exact_at(head, offset)?;
-        let Some(header) = PageHeader::parse(head) else { return Ok(None) };
+        let header_bytes = &mut buffer[..MAX_HEADER_BYTES.min((end - offset) as usize)];
+        file.read_exact_at(header_bytes, offset)?;
+        let Some(header) = PageHeader::parse(header_bytes) else { return Ok(None) };
         largest = largest.max(header.decoded + header.values * BYTES_PER_VALUE);
         offset += header.len as u64 + header.stored;
     }

@@ -1,11 +1,16 @@
 //! An open backup target: its configuration and keys, and the encoding of its objects.
 //!
+//! A *target* is the directory or backend that holds a series of backups.
+//!
 //! The configuration records how the target is encrypted. Opening a target checks the user's keys
 //! against it, and a [`Repository`] then compresses, encrypts and decodes every object on its way
 //! to and from the [`Store`].
 //!
 //! The objects are *parts* (archives of blocks), their indexes, and one *head* per backup with its
 //! manifest. The configuration and the key file have a second, *spare* copy.
+//!
+//! Encryption uses the age format, in which a *recipient* is a public key and an *identity* is a
+//! private key.
 
 mod archive_reader;
 #[cfg(any(test, fuzzing))]
@@ -78,11 +83,12 @@ impl Config {
         Ok(serde_json::from_value(config)?)
     }
 
-    /// Decodes a copy that is exactly as it was written.
-    fn decode_sound(json: &[u8]) -> Option<Self> {
-        Self::decode(json)
-            .ok()
-            .filter(|config| Self::encode(&config.encryption).is_ok_and(|encoded| encoded == json))
+    /// Decodes an undamaged copy, which is one that encodes to the same bytes again, including the
+    /// checksum. Returns `None` for any other.
+    fn decode_intact(json: &[u8]) -> Option<Self> {
+        let config = Self::decode(json).ok()?;
+        let encoded = Self::encode(&config.encryption).ok()?;
+        (encoded == json).then_some(config)
     }
 }
 
@@ -158,6 +164,8 @@ impl Repository {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;
         let passphrase = credentials.parse_passphrase()?;
         let passphrase = passphrase.as_ref();
+        // A passphrase that looks like a comment line must not protect a new target. It is refused
+        // here, before the storage is created.
         if access == Access::Write && credentials.is_comment && !Self::exists(location)? {
             credentials.check_for_new_target()?;
         }
@@ -182,13 +190,11 @@ impl Repository {
 
     /// Returns whether a target has been set up at `location`.
     pub fn exists(location: &Location) -> Result<bool> {
-        match location.open(OpenMode::Existing) {
-            Err(BackupError::NotFound(_)) => Ok(false),
-            store => {
-                let store = store?;
-                Ok(!store.list(CONFIG_FOLDER)?.is_empty() || has_config(store.as_ref(), CONFIG)?)
-            }
-        }
+        let store = match location.open(OpenMode::Existing) {
+            Err(BackupError::NotFound(_)) => return Ok(false),
+            result => result?,
+        };
+        Ok(!store.list(CONFIG_FOLDER)?.is_empty() || has_config(store.as_ref(), CONFIG)?)
     }
 
     /// Returns how the target at `location` is encrypted, or `None` if there is none.
@@ -200,6 +206,7 @@ impl Repository {
         target.stored_encryption(Access::Read)
     }
 
+    /// Opens only the storage. The caller fills in the encryption and the keys.
     fn without_keys(location: &Location, access: Access) -> Result<Self> {
         let mode = match access {
             Access::Write => OpenMode::CreateIfMissing,
@@ -214,7 +221,8 @@ impl Repository {
         })
     }
 
-    /// Returns `None` if the target has not been set up.
+    /// Returns the target's encryption, which is inferred if the configuration is damaged. Returns
+    /// `None` if the target has not been set up.
     fn stored_encryption(&self, access: Access) -> Result<Option<Encryption>> {
         if !has_config(self.store.as_ref(), CONFIG)? && self.head_objects()?.is_empty() {
             return Ok(None);
@@ -252,6 +260,7 @@ impl Repository {
         self.config_object(CONFIG).put(&Config::encode(&self.encryption)?).map(drop)
     }
 
+    /// Returns the two copies of the configuration or the key file.
     fn config_object(&self, name: &str) -> Duplicated<'_> {
         Duplicated::new(self.store.as_ref(), CONFIG_FOLDER, name)
     }
@@ -262,12 +271,12 @@ impl Repository {
         let object = self.config_object(CONFIG);
         let original = catch_damage(object.original())?;
         if let Ok(json) = &original
-            && let Some(config) = Config::decode_sound(json)
+            && let Some(config) = Config::decode_intact(json)
         {
             return Ok(config);
         }
         if let Ok(json) = catch_damage(object.spare())?
-            && let Some(config) = Config::decode_sound(&json)
+            && let Some(config) = Config::decode_intact(&json)
         {
             return Ok(config);
         }
@@ -300,9 +309,11 @@ impl Repository {
         let object = self.config_object(CONFIG);
         let json = Config::encode(&self.encryption)?;
         let mut repaired = u64::from(object.repair(|data| data == json)?);
+
         // If nothing was repaired and the original still differs, neither copy has the current
         // form.
-        if repaired == 0 && catch_damage(object.original())?.ok().is_none_or(|data| data != json) {
+        let is_outdated = repaired == 0 && catch_damage(object.original())?.as_ref() != Ok(&json);
+        if is_outdated {
             if old_config == OldConfig::Keep {
                 return Ok(0);
             }
@@ -322,9 +333,11 @@ impl Repository {
         if !has_check || !self.can_read() || !self.can_write() {
             return Ok(false);
         }
-        let is_sound = catch_damage(self.reader(KEY_CHECK))?
-            .is_ok_and(|mut content| std::io::copy(&mut content, &mut std::io::sink()).is_ok());
-        if is_sound {
+        let is_intact = match catch_damage(self.reader(KEY_CHECK))? {
+            Ok(mut content) => std::io::copy(&mut content, &mut std::io::sink()).is_ok(),
+            Err(_) => false,
+        };
+        if is_intact {
             return Ok(false);
         }
 
@@ -451,6 +464,7 @@ impl Repository {
         Ok(size)
     }
 
+    /// Opens the object `name`, and returns a reader of its decrypted and decompressed content.
     pub(super) fn reader(&self, name: &str) -> Result<Box<dyn Read + Send>> {
         self.decoder(self.store.get(name)?, name)
     }
@@ -474,7 +488,7 @@ impl Repository {
         let name = format!("{PARTS}/{part}");
         let mut visited = HashSet::new();
         let mut visitor_failed = false;
-        let read = self.reader(&name).and_then(|input| {
+        let read_result = self.reader(&name).and_then(|input| {
             read_archive(input, &mut |block| {
                 visited.insert(block.cid);
                 let result = visit(block);
@@ -483,12 +497,13 @@ impl Repository {
             })
         });
 
-        let Err(reason) = catch_damage(read)? else { return Ok(()) };
+        let Err(reason) = catch_damage(read_result)? else { return Ok(()) };
         // Search the rest of the part, unless the error came from `visit` instead of from the part.
         if !visitor_failed && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
             let payload = self.damaged_payload(part, &file)?;
             // An encrypted part whose header is lost cannot be searched.
-            if payload.is_some() == self.is_encrypted() {
+            let is_searchable = payload.is_some() == self.is_encrypted();
+            if is_searchable {
                 salvage(file, payload, Compression::of_name(part), &mut |block| {
                     if visited.insert(block.cid) { visit(block) } else { Ok(()) }
                 })?;
@@ -498,8 +513,9 @@ impl Repository {
         Err(BackupError::Damaged(reason))
     }
 
-    /// Opens the payload of a damaged part that is encrypted. The header in its index is preferred,
-    /// because nothing shows damage to the part's own nonce.
+    /// Returns the means to decrypt a damaged part, or `None` if the part is not encrypted or has
+    /// no usable age header. The copy of the header in the part's index is preferred, because
+    /// damage to the nonce in the part itself cannot be detected.
     fn damaged_payload(
         &self,
         part: &str,

@@ -39,15 +39,19 @@ fn keep_within(times: &[Timestamp], within: Duration, reasons: &mut [Vec<&'stati
     let is_within =
         |a: &Timestamp, b: &Timestamp| a.seconds.abs_diff(b.seconds) <= within.as_secs();
     let first_recent = times.partition_point(|time| !is_within(time, newest));
-    reasons[first_recent..].iter_mut().for_each(|kept| kept.push("within"));
+    for backup_reasons in &mut reasons[first_recent..] {
+        backup_reasons.push("within");
+    }
 
-    if let [earlier @ .., last] = &times[..first_recent]
-        && is_jump(earlier.last(), last, &times[first_recent], within)
-    {
-        let before_jump = times.partition_point(|time| !is_within(time, last) && time < last);
-        reasons[before_jump..first_recent]
-            .iter_mut()
-            .for_each(|kept| kept.push("within, before a gap"));
+    let [earlier @ .., last_before_gap] = &times[..first_recent] else { return };
+    if !is_jump(earlier.last(), last_before_gap, &times[first_recent], within) {
+        return;
+    }
+
+    let span_start =
+        times.partition_point(|time| !is_within(time, last_before_gap) && time < last_before_gap);
+    for backup_reasons in &mut reasons[span_start..first_recent] {
+        backup_reasons.push("within, before a gap");
     }
 }
 
@@ -63,16 +67,19 @@ struct CalendarRule {
 impl CalendarRule {
     /// Adds this rule to the `reasons` of each of `times` that it keeps.
     fn apply(&self, times: &[Timestamp], zone: &TimeZone, reasons: &mut [Vec<&'static str>]) {
-        let mut periods_left = self.periods;
-        let mut previous = None;
+        let mut remaining_periods = self.periods;
+        let mut newer_period = None;
         for (position, time) in times.iter().enumerate().rev() {
             let time = jiff::Timestamp::from_second(time.seconds).unwrap_or_default();
             let period = Some(time.to_zoned(zone.clone()).strftime(self.format).to_string());
-            if periods_left > 0 && (period != previous || position == 0) {
+            let is_newest_of_period = period != newer_period;
+            // A rule that has not used up its periods also keeps the oldest backup.
+            let is_oldest = position == 0;
+            if remaining_periods > 0 && (is_newest_of_period || is_oldest) {
                 reasons[position].push(self.name);
-                periods_left -= 1;
+                remaining_periods -= 1;
             }
-            previous = period;
+            newer_period = period;
         }
     }
 }
@@ -82,17 +89,7 @@ impl CalendarRule {
 /// then returned too.
 pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
     let as_minutes = parse_duration(text)?;
-    // Spell out each `m` that is a word of its own as `months`.
-    let mut as_months = String::new();
-    let chars: Vec<char> = text.chars().collect();
-    for (index, c) in chars.iter().enumerate() {
-        let is_letter = |index: usize| chars.get(index).is_some_and(|c| c.is_alphabetic());
-        as_months.push(*c);
-        if *c == 'm' && !is_letter(index.wrapping_sub(1)) && !is_letter(index + 1) {
-            as_months.push_str("onths");
-        }
-    }
-
+    let as_months = expand_m_to_months(text);
     if as_months == text {
         return Ok((as_minutes, None));
     }
@@ -102,7 +99,25 @@ pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
         text.trim(),
         as_months.trim().replace("months", " months")
     );
-    Ok((parse_duration(&as_months).unwrap_or(Duration::MAX).max(as_minutes), Some(note)))
+    let within = parse_duration(&as_months).unwrap_or(Duration::MAX).max(as_minutes);
+    Ok((within, Some(note)))
+}
+
+/// Replaces each `m` that is not next to another letter by `months`.
+fn expand_m_to_months(text: &str) -> String {
+    let chars: Vec<char> = text.chars().collect();
+    let is_letter = |index: usize| chars.get(index).is_some_and(|c| c.is_alphabetic());
+
+    let mut expanded = String::new();
+    for (index, &c) in chars.iter().enumerate() {
+        let follows_letter = index > 0 && is_letter(index - 1);
+        if c == 'm' && !follows_letter && !is_letter(index + 1) {
+            expanded.push_str("months");
+        } else {
+            expanded.push(c);
+        }
+    }
+    expanded
 }
 
 /// Retention rules. A backup is kept if any rule selects it.
@@ -143,9 +158,13 @@ impl Retention {
         reasons
     }
 
+    /// Applies the rules to `times`, none of which is dated in the future.
     fn reasons_of_past(&self, times: &[Timestamp], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); times.len()];
-        reasons.iter_mut().rev().take(self.last as usize).for_each(|kept| kept.push("last"));
+        for backup_reasons in reasons.iter_mut().rev().take(self.last as usize) {
+            backup_reasons.push("last");
+        }
+
         let calendar = [
             CalendarRule { name: "hourly", periods: self.hourly, format: "%F %H %z" },
             CalendarRule { name: "daily", periods: self.daily, format: "%F" },

@@ -3,7 +3,8 @@
 //!
 //! Every block is checked against its CID, so the layers around it need not be trusted. Chunks are
 //! decrypted without authentication, each compressed frame is found by its magic number and decoded
-//! on its own, and sections are found by trying every offset.
+//! on its own, and the CAR's sections (a length, a CID and a block) are found by trying every
+//! offset.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -24,7 +25,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 type Visit<'v> = &'v mut dyn FnMut(Block) -> Result<()>;
 
-/// The bytes of a part below its encryption.
+/// A reader of the decrypted, but still compressed, bytes of a part.
 struct Plaintext {
     file: File,
     /// Decrypts the file. `None` if the part is not encrypted.
@@ -73,19 +74,26 @@ impl Seek for Plaintext {
 
 /// Visits the intact blocks in `input`. Returns whether `input` was read to its end.
 fn visit_blocks(input: impl Read, max_unrecognised: usize, visit: Visit<'_>) -> Result<bool> {
-    find_sections(input, max_unrecognised, &mut |found| visit(found.block))
+    find_sections(input, max_unrecognised, &mut |section| visit(section.block))
 }
 
 /// Moves to the next occurrence of `magic`, whose first byte must not recur in it. Returns `false`
 /// if there is none.
 fn seek_to_magic(input: &mut BufReader<Plaintext>, magic: &[u8]) -> io::Result<bool> {
-    let mut matched = 0;
-    while matched < magic.len() {
+    let mut matched_len = 0;
+    while matched_len < magic.len() {
         let Some(&byte) = input.fill_buf()?.first() else { return Ok(false) };
         input.consume(1);
-        matched = if byte == magic[matched] { matched + 1 } else { usize::from(byte == magic[0]) };
+        if byte == magic[matched_len] {
+            matched_len += 1;
+        } else {
+            // The byte that ends one partial match may start the next.
+            matched_len = usize::from(byte == magic[0]);
+        }
     }
-    input.seek_relative(-(magic.len() as u64).cast_signed()).map(|()| true)
+
+    input.seek_relative(-(magic.len() as u64).cast_signed())?;
+    Ok(true)
 }
 
 /// Visits every block of a part that can still be found. `payload` decrypts an encrypted one.
@@ -106,17 +114,11 @@ pub(super) fn salvage(
     while seek_to_magic(&mut input, magic)? {
         let start = input.stream_position()?;
         let is_whole = if compression == Compression::Zstd {
-            visit_blocks(
-                zstd::Decoder::with_buffer(&mut input)?.single_frame(),
-                MAX_UNRECOGNISED_BYTES,
-                visit,
-            )?
+            let frame = zstd::Decoder::with_buffer(&mut input)?.single_frame();
+            visit_blocks(frame, MAX_UNRECOGNISED_BYTES, visit)?
         } else {
-            visit_blocks(
-                flate2::bufread::GzDecoder::new(&mut input),
-                MAX_UNRECOGNISED_BYTES,
-                visit,
-            )?
+            let frame = flate2::bufread::GzDecoder::new(&mut input);
+            visit_blocks(frame, MAX_UNRECOGNISED_BYTES, visit)?
         };
         if !is_whole {
             // The decoder may have read past the start of the next frame, so search again from just

@@ -49,9 +49,10 @@ named_enum! {
 
 impl ScheduleTask {
     pub fn parse(text: &str) -> Result<Self> {
-        let found =
-            Self::ALL.into_iter().find(|task| text.trim().eq_ignore_ascii_case(task.as_str()));
-        found.ok_or_else(|| usage("expected snapshot, backup, verify or drill"))
+        Self::ALL
+            .into_iter()
+            .find(|task| text.trim().eq_ignore_ascii_case(task.as_str()))
+            .ok_or_else(|| usage("expected snapshot, backup, verify or drill"))
     }
 }
 
@@ -154,6 +155,7 @@ impl Timing {
     }
 }
 
+/// Parses a 24-hour time such as `2:30` or `02:30`.
 fn parse_time_of_day(text: &str) -> Option<civil::Time> {
     let (hour, minute) = text.trim().split_once(':').filter(|(_, minute)| minute.len() == 2)?;
     civil::Time::new(hour.parse().ok()?, minute.parse().ok()?, 0, 0).ok()
@@ -237,11 +239,10 @@ impl ScheduleSpec {
             Some(0) => Err(InvalidKey::new(key, "use at least 1, or leave it out")),
             value => Ok(value.unwrap_or(0)),
         };
-        let within = self
-            .keep_within
-            .as_deref()
-            .map(|text| parse_within(text).map(|(age, _)| age))
-            .transpose();
+        let within = match &self.keep_within {
+            Some(text) => parse_within(text).map(|(age, _note)| Some(age)),
+            None => Ok(None),
+        };
 
         Ok(Retention {
             last: count("keep_last", self.keep_last)?,
@@ -285,7 +286,8 @@ impl ScheduleSpec {
         fraction.map_err(|cause| InvalidKey::new("sample", cause))
     }
 
-    /// Returns the directory as manifests record it.
+    /// Returns the directory to back up as manifests record it: absolute, and without empty or `.`
+    /// components.
     pub fn source_path(&self) -> String {
         let parts = self.path.as_deref().unwrap_or_default().split('/');
         let parts: Vec<&str> = parts.filter(|part| !matches!(*part, "" | ".")).collect();

@@ -45,7 +45,7 @@ impl OrderedBlocks {
         let Some(file) = entry.data() else { return Ok(()) };
         self.announced_files += 1;
 
-        let mut count = |index: &Index, piece| {
+        let mut count_leaf = |index: &Index, piece| {
             if let Piece::Leaf { cid, .. } = piece {
                 let sql = "INSERT INTO expected VALUES (?1, 1, ?2)
                            ON CONFLICT DO UPDATE SET files = files + 1, last = ?2 WHERE last <> ?2";
@@ -56,8 +56,9 @@ impl OrderedBlocks {
             }
             Ok(())
         };
-        let walked = file.node_cid().and_then(|root| reader.pieces(root, file.size, &mut count));
-        if let Err(reason) = catch_damage(walked)? {
+        let walk_result =
+            file.node_cid().and_then(|root| reader.pieces(root, file.size, &mut count_leaf));
+        if let Err(reason) = catch_damage(walk_result)? {
             // The damage is reported later, when the file is loaded.
             tracing::debug!(reason, "a file of a backup lacks blocks");
         }
@@ -86,7 +87,7 @@ impl OrderedBlocks {
     fn take_waiting(&mut self, db: &Connection, id: &Cid) -> Result<Option<Bytes>> {
         let key = cid::bytes(id);
         let count_use = "UPDATE expected SET files = files - 1 WHERE cid = ? RETURNING files";
-        let files_left: Option<i64> =
+        let remaining_files: Option<i64> =
             db.prepare_cached(count_use)?.query_row([&key], |row| row.get(0)).optional()?;
 
         let select = "SELECT data FROM waiting WHERE cid = ?";
@@ -94,7 +95,7 @@ impl OrderedBlocks {
             db.prepare_cached(select)?.query_row([&key], |row| row.get(0)).optional()?;
         let Some(data) = waiting else { return Ok(None) };
 
-        if files_left.is_none_or(|files| files <= 0) {
+        if remaining_files.is_none_or(|files| files <= 0) {
             db.prepare_cached("DELETE FROM waiting WHERE cid = ?")?.execute([&key])?;
             self.waiting_bytes -= data.len() as u64;
         }
@@ -110,7 +111,7 @@ impl OrderedBlocks {
     ) -> Result<Option<Bytes>> {
         self.drop_oldest(&reader.index.db)?;
 
-        let mut found = None;
+        let mut requested_data = None;
         reader.read_part(part, &mut |index, block| {
             let sql = "INSERT OR IGNORE INTO waiting
                        SELECT cid, ?2 FROM expected WHERE cid = ?1 AND files > 0";
@@ -120,13 +121,14 @@ impl OrderedBlocks {
             }
 
             if block.cid == *id {
-                found = Some(block.data);
+                requested_data = Some(block.data);
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(requested_data)
     }
 
+    /// Drops waiting blocks, oldest first, until they fit in [`MAX_WAITING_BYTES`].
     fn drop_oldest(&mut self, db: &Connection) -> Result<()> {
         let sql = "DELETE FROM waiting WHERE rowid = (SELECT min(rowid) FROM waiting)
                    RETURNING length(data)";

@@ -1,7 +1,9 @@
 //! Reads and verifies the blocks of a stored CAR on two threads.
 //!
-//! One thread decrypts and decompresses, and the caller's consumes the blocks. Hashing can take
-//! longer than both, so it falls to whichever thread would otherwise wait.
+//! A background thread decrypts and decompresses the archive, and queues its blocks in batches. The
+//! calling thread passes them to a visitor. Hashing can take longer than either task, so the two
+//! share it: the background thread hashes a batch if the queue is full, and the calling thread
+//! hashes the rest.
 
 use std::io::Read;
 use std::sync::mpsc::{TrySendError, sync_channel};
@@ -28,6 +30,7 @@ struct Batch {
 }
 
 impl Batch {
+    /// Hashes the unverified sections, and keeps those that match their CIDs as intact blocks.
     fn verify(&mut self) {
         for Section { cid, offset, data } in self.unverified.drain(..) {
             if cid::verify(&cid, &data) == Verdict::Match {
@@ -53,23 +56,28 @@ pub(in crate::archive::backup) fn read_archive(
             batch.verify();
             sender.send(batch).is_ok()
         }
-        sent => sent.is_ok(),
+        result => result.is_ok(),
     };
 
     let mut mismatch = None;
-    let consume = || {
-        batches.into_iter().try_for_each(|mut batch| {
+    let consume = || -> Result<(), BackupError> {
+        for mut batch in batches {
             batch.verify();
             mismatch = mismatch.take().or(batch.mismatch);
-            batch.intact.into_iter().try_for_each(&mut *visit)
-        })
+            for block in batch.intact {
+                visit(block)?;
+            }
+        }
+        Ok(())
     };
-    let (visited, decoded) = side_by_side(consume, move || decode(input, &mut send))?;
-    let roots = match (decoded, mismatch) {
-        (Err(damage), _) | (Ok(_), Some(damage)) => Err(damage),
+    let (visit_result, decode_result) = side_by_side(consume, move || decode(input, &mut send))?;
+
+    // The visitor's error takes precedence over damage, and a decoding error over a mismatch.
+    visit_result?;
+    match (decode_result, mismatch) {
+        (Err(damage), _) | (Ok(_), Some(damage)) => Err(BackupError::Damaged(damage.to_string())),
         (Ok(roots), None) => Ok(roots),
-    };
-    visited.and(roots.map_err(|error| BackupError::Damaged(error.to_string())))
+    }
 }
 
 /// Passes the sections of a CAR to `sink` in batches, until it returns false. Returns the roots, or

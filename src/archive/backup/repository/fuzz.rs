@@ -1,4 +1,8 @@
 //! The body of the `backup_part` fuzz target, which needs private parsers.
+//!
+//! A *part* is a CAR file of a backup, which may be compressed. *Salvaging* searches a damaged part
+//! for the blocks that are still intact. Parse errors are expected and ignored: only a panic is a
+//! finding.
 
 use std::io::{Cursor, Write};
 
@@ -23,8 +27,9 @@ pub fn fuzz_backup_part(input: &[u8]) {
         let name = format!("part.car{}", compression.suffix());
         let reader = codec::decoder(Cursor::new(input.to_vec()), &name, None);
         drop(reader.and_then(|reader| read_archive(reader, &mut visit)));
-        if let Ok(file) =
-            tempfile::tempfile().and_then(|mut file| file.write_all(input).map(|()| file))
+
+        if let Ok(mut file) = tempfile::tempfile()
+            && file.write_all(input).is_ok()
         {
             drop(salvage(file, None, compression, &mut visit));
         }

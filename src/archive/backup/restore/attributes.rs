@@ -26,9 +26,12 @@ pub(super) fn is_privileged(entry: &Entry) -> bool {
             || entry.xattrs.contains_key(acl::CAPABILITIES))
 }
 
+/// Returns the ordinary attributes of an entry. The chattr flags, which a backup stores as an
+/// extended attribute, are left to [`apply_flags`].
 fn saved_attributes(entry: &Entry) -> SavedAttributes {
     let decode = |(name, value): (&String, &String)| {
-        // The filesystem refuses a damaged ACL, after which the mode is narrowed.
+        // A damaged value becomes empty. The filesystem refuses a damaged ACL, after which the mode
+        // is narrowed.
         (unescape_name(name), BASE64.decode(value.as_bytes()).unwrap_or_default())
     };
     let xattrs = entry.xattrs.iter().filter(|(name, _)| *name != InodeFlags::ATTRIBUTE);
@@ -36,7 +39,8 @@ fn saved_attributes(entry: &Entry) -> SavedAttributes {
     SavedAttributes { uid, gid, mode, atime, mtime, xattrs: xattrs.map(decode).collect() }
 }
 
-/// Keeps an existing directory from showing its new files to users whom the backup keeps out.
+/// Narrows the permissions of an existing directory before files are restored into it, so that they
+/// are not exposed to users whom the backup's permissions exclude.
 pub(super) fn restrict(directory: impl AsFd, step: &Step, options: &Options) {
     // A failure is only logged here, because `apply` meets it again at the end and reports it.
     if options.attributes
@@ -75,14 +79,20 @@ pub(super) fn apply_flags(
         return;
     }
 
-    let Some(letters) = step.entry.xattrs.get(InodeFlags::ATTRIBUTE) else { return };
-    let applied = BASE64.decode(letters.as_bytes()).map_err(io::Error::other).and_then(|letters| {
-        InodeFlags::from_letters(&letters)
-            .add_to(&open_for_reading(&destination.resolve(&step.path)?)?)
-    });
-    if let Err(error) = applied {
+    let Some(encoded_flags) = step.entry.xattrs.get(InodeFlags::ATTRIBUTE) else { return };
+    if let Err(error) = add_flags(destination, &step.path, encoded_flags) {
         report.warnings.add(&step.path, format_args!("cannot set the chattr flags: {error}"));
     }
+}
+
+/// Adds flags to the file at `path`. `encoded_flags` has their chattr letters, in Base64.
+fn add_flags(destination: &Destination, path: &[u8], encoded_flags: &str) -> io::Result<()> {
+    let letters = BASE64.decode(encoded_flags.as_bytes()).map_err(io::Error::other)?;
+    let flags = InodeFlags::from_letters(&letters);
+
+    let final_path = destination.resolve(path)?;
+    let file = open_for_reading(&final_path)?;
+    flags.add_to(&file)
 }
 
 /// Sets everything but the policy and the flags. Failures are warnings, because the content is
@@ -92,10 +102,13 @@ pub(super) fn apply(file: impl AsFd, step: &Step, options: &Options, report: &mu
     if !options.attributes {
         return;
     }
-    if !entry.quota.is_empty() && options.into_mount {
-        report.quotas.push((options.path_of(&step.path), entry.quota.clone()));
-    } else if !entry.quota.is_empty() {
-        report.unapplied_rules += 1;
+
+    if !entry.quota.is_empty() {
+        if options.into_mount {
+            report.quotas.push((options.path_of(&step.path), entry.quota.clone()));
+        } else {
+            report.unapplied_rules += 1;
+        }
     }
 
     // Only root can give files away, so for other users that failure is expected.

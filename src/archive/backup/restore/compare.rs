@@ -1,4 +1,8 @@
 //! Compares a file of the destination with one of the backup. Holes are not read.
+//!
+//! A backed-up file is a tree of blocks, whose *leaves* hold its bytes. Each range of the existing
+//! file is hashed and compared with the CID of its leaf, so the leaves rarely have to be loaded. A
+//! leaf is either *raw* (the bytes themselves) or wrapped in a dag-pb node.
 
 use std::fs::File;
 use std::ops::Range;
@@ -17,10 +21,16 @@ use crate::types::{Block, Cid, cid};
 /// Bytes that are read at a time where zeros are expected.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// Returns a range of a file, or `None` if it cannot be read.
+/// Returns a range of a file, or `None` if it cannot be read or is longer than any block.
 fn read_range(file: &File, offset: u64, len: u64) -> Option<Vec<u8>> {
-    let mut data = vec![0; usize::try_from(len).ok().filter(|len| *len <= Block::MAX_LEN)?];
-    file.read_exact_at(&mut data, offset).ok().map(|()| data)
+    let len = usize::try_from(len).ok()?;
+    if len > Block::MAX_LEN {
+        return None;
+    }
+
+    let mut data = vec![0; len];
+    file.read_exact_at(&mut data, offset).ok()?;
+    Some(data)
 }
 
 /// Returns whether a range of a file hashes to the leaf `id`. The result can be false despite equal
@@ -44,7 +54,8 @@ pub(super) fn has_only_zeros(
     let mut buffer = Vec::new();
     while offset < range.end {
         match rustix::fs::seek(file, SeekFrom::Data(offset)) {
-            Ok(data) if data < range.end => offset = data,
+            Ok(data_start) if data_start < range.end => offset = data_start,
+            // The rest of the range is a hole, or lies beyond the end of the file.
             Ok(_) | Err(Errno::NXIO) => break,
             // A filesystem that cannot find holes has to read them.
             Err(_) => {}
@@ -70,7 +81,7 @@ pub(super) fn has_content(
     progress: Progress<'_>,
 ) -> Result<bool> {
     let has_bytes = |offset, data: &[u8]| {
-        read_range(file, offset, data.len() as u64).is_some_and(|found| found == data)
+        read_range(file, offset, data.len() as u64).is_some_and(|actual| actual == data)
     };
     let mut is_same = true;
     let mut leaves_to_load = Vec::new();

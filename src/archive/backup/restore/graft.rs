@@ -4,6 +4,9 @@
 //! was built in any other way would get a new CID. Such a file is therefore *grafted*: the volume
 //! creates it directly from the backup's blocks, under the temporary name that the restore would
 //! have written to. A graft also restores an inode's *origin*, the CID that it was imported with.
+//!
+//! A *profile* is a set of parameters for building a file's DAG, such as the chunk size. A *block
+//! file* is stored with an imported directory, and holds the directory's original nodes.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -42,7 +45,7 @@ pub(crate) enum GraftChange {
 pub(crate) enum GraftFailure {
     /// The backup lacks a block.
     Damaged(String),
-    /// The destination does not take it.
+    /// The destination has rejected the graft.
     Refused(String),
 }
 
@@ -58,7 +61,8 @@ pub(crate) trait Grafter {
     /// Returns the profile of the files that are written to the mount.
     fn profile(&self) -> Profile;
 
-    /// Returns why the volume takes no grafts from this process, if so.
+    /// Returns the reason why the volume refuses grafts from this process, or `None` if it accepts
+    /// them.
     fn obstacle(&self) -> Option<&str>;
 
     /// Makes the grafts below the directory `top`, with blocks from `load`. Returns the failure of
@@ -117,12 +121,12 @@ pub(super) fn keeps_its_cid(
     size: u64,
     profile: &Profile,
 ) -> Result<bool> {
-    let mut nodes =
+    let mut visitor =
         NodeVisitor { reader, declared_leaf_lens: HashMap::new(), size, has_non_raw_leaves: false };
-    match visit_file(root, &mut nodes) {
-        Ok(measured) => Ok(measured.profile == Some(*profile)),
+    match visit_file(root, &mut visitor) {
+        Ok(measurement) => Ok(measurement.profile == Some(*profile)),
         Err(ContentError::Malformed { .. }) => Ok(false),
-        Err(_) if nodes.has_non_raw_leaves => Ok(false),
+        Err(_) if visitor.has_non_raw_leaves => Ok(false),
         Err(error) => Err(BackupError::from(error)),
     }
 }

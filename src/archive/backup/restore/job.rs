@@ -69,7 +69,8 @@ impl Options {
         }
     }
 
-    /// Returns the user's name for a relative path. Files are reached through a `Destination`.
+    /// Joins a relative path to the destination, to show it to the user. The restore itself opens
+    /// files through a `Destination`, which follows no symbolic link below its top.
     pub(super) fn path_of(&self, path: &[u8]) -> PathBuf {
         if path.is_empty() {
             return self.destination.clone();
@@ -122,7 +123,7 @@ pub(super) enum StepKind {
     Directory,
     /// Write a file's content.
     File,
-    /// Create a name that needs no data part: a link, an empty file or a special file.
+    /// Create a name that has no content to write: a link, an empty file or a special file.
     Name,
     /// Set the attributes of a name that is already right.
     Attributes,
@@ -134,8 +135,8 @@ pub(super) struct Step {
     /// The path in the destination.
     pub path: Vec<u8>,
     pub entry: Entry,
-    /// For a hard link, the path of the inode's first name.
-    pub origin: Option<Vec<u8>>,
+    /// For a hard link, the path of the inode's first name. It is stored in the column `origin`.
+    pub link_source: Option<Vec<u8>>,
     /// An existing name may be replaced.
     pub replace: bool,
     /// An earlier run left a temporary file, which is continued.
@@ -148,7 +149,7 @@ impl Step {
             id: row.get("id")?,
             path: row.get("path")?,
             entry: serde_json::from_slice(&row.get::<_, Vec<u8>>("entry")?)?,
-            origin: row.get("origin")?,
+            link_source: row.get("origin")?,
             replace: row.get("replace")?,
             resumed: row.get("resumed")?,
         })
@@ -174,11 +175,11 @@ impl Step {
     }
 }
 
-/// Returns the temporary name of a file. It depends on the content, so a leftover is continued only
-/// by a restore of the same bytes.
-pub(super) fn temporary(final_path: &Path, entry: &Entry) -> PathBuf {
+/// Returns the path under which a file is written until it is complete. The name depends on the
+/// file's CID, so only a restore of the same bytes resumes the file of an interrupted run.
+pub(super) fn temporary_path(final_path: &Path, entry: &Entry) -> PathBuf {
     let name = final_path.file_name().unwrap_or_default().as_bytes();
-    let content = entry.cid.as_deref().unwrap_or_default().as_bytes();
-    let hash = cid::sha256(&[name, b"/", content].concat());
+    let content_cid = entry.cid.as_deref().unwrap_or_default().as_bytes();
+    let hash = cid::sha256(&[name, b"/", content_cid].concat());
     final_path.with_file_name(format!(".cairn-restore-{}", hex(&hash[..12])))
 }

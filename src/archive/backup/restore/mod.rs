@@ -3,6 +3,9 @@
 //! `plan` compares the backup with the destination and changes nothing. `write` then reads each
 //! needed part once, in whatever order the files' blocks lie there. A file is written under a
 //! temporary name and renamed when it is complete, so a second run continues where one stopped.
+//!
+//! A *part* is one of the CAR files in which a backup target stores its blocks. A *drill* is a
+//! trial restore into a temporary directory, which shows that a backup can be restored.
 
 mod attributes;
 mod compare;
@@ -30,7 +33,7 @@ use crate::archive::destination::Destination;
 
 /// The mode of a new destination until it gets its saved mode at the end.
 const PRIVATE_MODE: u32 = 0o700;
-/// The prefix of the temporary directory of a *drill*, a trial restore.
+/// The prefix of the temporary directory of a drill.
 const DRILL_PREFIX: &str = "cairn-drill-";
 /// A file in a drill's directory that is locked while the drill runs.
 const DRILL_LOCK: &str = "lock";
@@ -66,11 +69,16 @@ fn remove_abandoned_drills(scratch: &Path) {
         metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw()
     };
     for entry in std::fs::read_dir(scratch).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with(DRILL_PREFIX)
-            && entry.metadata().is_ok_and(is_own)
-            && File::open(entry.path().join(DRILL_LOCK)).is_ok_and(|lock| lock.try_lock().is_ok())
-            && let Err(error) = std::fs::remove_dir_all(entry.path())
-        {
+        let is_own_drill = entry.file_name().to_string_lossy().starts_with(DRILL_PREFIX)
+            && entry.metadata().is_ok_and(is_own);
+        if !is_own_drill {
+            continue;
+        }
+
+        // A running drill holds its lock, so one that can be locked has ended.
+        let is_abandoned =
+            File::open(entry.path().join(DRILL_LOCK)).is_ok_and(|lock| lock.try_lock().is_ok());
+        if is_abandoned && let Err(error) = std::fs::remove_dir_all(entry.path()) {
             tracing::warn!(%error, "cannot remove the files of an earlier drill");
         }
     }
@@ -104,9 +112,9 @@ pub(crate) fn drill(
 
     let mut report = restore(target, manifest, &options, None, progress)?;
     // A second restore compares each file with the backup, and skips those that differ.
-    let differing = restore(target, manifest, &options, None, progress)?.skipped;
-    report.failed.count += differing.count;
-    report.failed.first.extend(differing.first);
+    let mismatches = restore(target, manifest, &options, None, progress)?.skipped;
+    report.failed.count += mismatches.count;
+    report.failed.first.extend(mismatches.first);
     directory.close().map_err(BackupError::at(scratch))?;
     Ok(report)
 }

@@ -18,7 +18,7 @@ use rusqlite::{OptionalExtension, params};
 use super::attributes::is_privileged;
 use super::compare::{has_content, has_leaf, has_only_zeros};
 use super::graft::{Grafter, keeps_its_cid};
-use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
+use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary_path};
 use super::selection::{Resolved, Selection};
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
@@ -209,6 +209,8 @@ impl Planner<'_, '_> {
         self.is_fresh || self.options.on_conflict == OnConflict::Overwrite
     }
 
+    /// Plans a directory, and opens its listing. `source` is its path in the backup, and `path` the
+    /// one in the destination.
     fn plan_directory(
         &mut self,
         source: Vec<u8>,
@@ -222,7 +224,7 @@ impl Planner<'_, '_> {
         let may_update = if path.is_empty() { self.is_fresh } else { self.updates_existing() };
         if !exists || may_update {
             self.add_step(StepKind::Directory, &path, entry, existing)?;
-        } else if self.is_more_open(&path, entry) {
+        } else if self.is_more_permissive(&path, entry) {
             let reason = format!(
                 "this directory exists and keeps its permissions, so it lets in users whom the \
                  backup's mode {:o} keeps out",
@@ -235,7 +237,7 @@ impl Planner<'_, '_> {
     }
 
     /// Returns whether more users can enter an existing directory than `entry` allows.
-    fn is_more_open(&self, path: &[u8], entry: &Entry) -> bool {
+    fn is_more_permissive(&self, path: &[u8], entry: &Entry) -> bool {
         let metadata = self.destination.directory(path).and_then(|open| open.itself().metadata());
         metadata.is_ok_and(|metadata| metadata.mode() & !entry.mode & SEARCHABLE_BY_OTHERS != 0)
     }
@@ -272,9 +274,11 @@ impl Planner<'_, '_> {
         {
             self.add_step(StepKind::Name, path, entry, existing)?;
         } else {
+            // Special files are restored only together with attributes.
             return Ok(());
         }
 
+        // The first name of an inode is the source of its later hard links.
         if let Some(link) = link {
             let sql = "INSERT OR IGNORE INTO links VALUES (?, ?)";
             self.reader.index.db.prepare_cached(sql)?.execute(params![link, path])?;
@@ -286,7 +290,7 @@ impl Planner<'_, '_> {
     /// this user is continued, because another user could still have theirs open.
     fn open_leftover(&self, path: &[u8], entry: &Entry) -> Option<File> {
         let final_path = self.destination.resolve(path).ok()?;
-        let leftover = temporary(&final_path, entry);
+        let leftover = temporary_path(&final_path, entry);
         if !is_own_file(&leftover.symlink_metadata().ok()?) {
             return None;
         }
@@ -311,14 +315,14 @@ impl Planner<'_, '_> {
 
         let leftover = self.open_leftover(path, entry);
         let step = self.add_step(StepKind::File, path, entry, existing)?;
-        let mut planned = self.plan_ranges(step, entry, leftover.as_ref(), priority);
+        let mut is_resumable = self.plan_ranges(step, entry, leftover.as_ref(), priority);
         // The leftover turned out to be unusable, so the ranges that it had are needed after all.
-        if leftover.is_some() && matches!(planned, Ok(false)) {
-            planned = self.plan_ranges(step, entry, None, priority);
+        if leftover.is_some() && matches!(is_resumable, Ok(false)) {
+            is_resumable = self.plan_ranges(step, entry, None, priority);
         }
 
         let db = &self.reader.index.db;
-        match planned {
+        match is_resumable {
             Ok(false) => {}
             Ok(true) => {
                 db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?;
@@ -328,7 +332,7 @@ impl Planner<'_, '_> {
                 db.execute("DELETE FROM steps WHERE id = ?", [step])?;
             }
         }
-        planned.map(drop)
+        is_resumable.map(drop)
     }
 
     /// Returns whether a file would get another CID in the mount, and the volume can prevent that.
@@ -355,19 +359,19 @@ impl Planner<'_, '_> {
         priority: bool,
     ) -> Result<bool> {
         let progress = &mut *self.progress;
-        let mut end = 0;
+        let mut previous_end = 0;
         self.reader.pieces(entry.node_cid()?, entry.size, &mut |index: &Index, piece| {
             let range = piece.range();
             let (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. }) = piece;
             if let Some(file) = leftover
-                && !has_only_zeros(file, end..range.start, progress)?
+                && !has_only_zeros(file, previous_end..range.start, progress)?
             {
                 leftover = None;
             }
-            end = range.end;
+            previous_end = range.end;
 
-            // A file is completed when its last wanted range is written. The first range is
-            // therefore always wanted, even if the leftover has it.
+            // The writer completes a file when it writes its last pending range. The first range is
+            // therefore always recorded, even if the leftover has it.
             let len = range.end - range.start;
             let is_written = range.start > 0
                 && leftover.is_some_and(|file| has_leaf(file, range.start, len, &cid));
@@ -389,7 +393,7 @@ impl Planner<'_, '_> {
         })?;
 
         let Some(file) = leftover else { return Ok(false) };
-        has_only_zeros(file, end..entry.size, progress)
+        has_only_zeros(file, previous_end..entry.size, progress)
     }
 
     /// Plans one entry of `parent`. If it is a directory to enter, returns that directory.
@@ -431,10 +435,10 @@ impl Planner<'_, '_> {
             Err(error) => self.record_failure(b"", error)?,
         }
 
-        let mut compared = 0;
+        let mut compared_count = 0;
         while let Some(directory) = stack.last_mut() {
-            (self.progress)("files compared", compared, None)?;
-            compared += 1;
+            (self.progress)("files compared", compared_count, None)?;
+            compared_count += 1;
             match catch_damage(directory.listing.next_entry())? {
                 Ok(Some((name, entry))) => match self.plan_entry(directory, &name, &entry) {
                     Ok(subdirectory) => stack.extend(subdirectory),
@@ -500,17 +504,13 @@ pub(super) fn plan(
 
     planner.plan_tree(&manifest.root)?;
 
-    match planner.conflicts.first.first() {
-        Some(first) => Err(BackupError::Blocked(Message::with_hint(
-            format!(
-                "{} from the backup, such as `{}`; nothing was restored",
-                counted(planner.conflicts.count, "existing file differs", "existing files differ"),
-                first.path
-            ),
-            "restore into an empty directory, or pass --on-conflict skip, overwrite or rename",
-        ))),
-        None => Ok(()),
-    }
+    let Some(example) = planner.conflicts.first.first() else { return Ok(()) };
+    let summary =
+        counted(planner.conflicts.count, "existing file differs", "existing files differ");
+    Err(BackupError::Blocked(Message::with_hint(
+        format!("{summary} from the backup, such as `{}`; nothing was restored", example.path),
+        "restore into an empty directory, or pass --on-conflict skip, overwrite or rename",
+    )))
 }
 
 /// Returns the error for an `--include` path that names nothing.

@@ -1,4 +1,8 @@
 //! Resolves `--include` to the paths that a restore covers.
+//!
+//! Each argument is a path from the top of the backup, and may contain wildcards. The backup's
+//! directories are searched once for the entries that match. The resulting [`Selection`] covers
+//! those entries, everything below them, and the directories that lead to them.
 
 use std::collections::BTreeSet;
 
@@ -8,32 +12,33 @@ use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::reader::Reader;
 use crate::types::FileKind;
 
-/// Paths with everything below them. Without any, the whole backup.
+/// The subtrees to restore, given by their top paths. An empty set selects the whole backup.
 pub(super) struct Selection {
     paths: BTreeSet<Vec<u8>>,
 }
 
 /// The result of resolving `--include` against a backup.
-pub(super) struct Resolved<'w> {
+pub(super) struct Resolved<'i> {
     pub selection: Selection,
     /// The first path that names nothing in the backup.
-    pub unmatched: Option<&'w [u8]>,
+    pub unmatched: Option<&'i [u8]>,
 }
 
 /// A path that `--include` names.
-struct Wanted<'w> {
-    path: &'w [u8],
+struct IncludeRequest<'i> {
+    path: &'i [u8],
     /// Set if the path has a wildcard. It then also selects whatever it matches.
     pattern: Option<Patterns>,
-    is_found: bool,
+    /// The backup has a matching entry, or a damaged directory that may contain one.
+    is_matched: bool,
 }
 
-impl<'w> Wanted<'w> {
-    fn new(path: &'w [u8]) -> Self {
+impl<'i> IncludeRequest<'i> {
+    fn new(path: &'i [u8]) -> Self {
         let text = std::str::from_utf8(path).ok().filter(|text| text.contains(['*', '?', '[']));
-        // A name such as `[draft` is no valid pattern, and still a valid path.
+        // A name such as `[draft` is not a valid pattern, but is still a valid path.
         let pattern = text.and_then(|text| Patterns::parse([text]).ok());
-        Self { path, pattern, is_found: false }
+        Self { path, pattern, is_matched: false }
     }
 
     fn matches(&self, path: &[u8], is_directory: bool) -> bool {
@@ -41,6 +46,7 @@ impl<'w> Wanted<'w> {
             || self.pattern.as_ref().is_some_and(|pattern| pattern.matches(path, is_directory))
     }
 
+    /// Returns whether `directory` has to be searched. A pattern may match in any directory.
     fn may_match_below(&self, directory: &[u8]) -> bool {
         self.pattern.is_some() || is_below(self.path, directory)
     }
@@ -52,32 +58,36 @@ fn is_below(path: &[u8], directory: &[u8]) -> bool {
 
 impl Selection {
     /// Finds the paths that `include` names, and enters only the directories that may contain one.
-    pub fn resolve<'w>(
+    pub fn resolve<'i>(
         reader: &mut Reader<'_>,
         root: &Entry,
-        include: &'w [Vec<u8>],
-    ) -> Result<Resolved<'w>, BackupError> {
-        let mut wanted: Vec<Wanted<'w>> =
-            include.iter().filter(|path| !path.is_empty()).map(|path| Wanted::new(path)).collect();
+        include: &'i [Vec<u8>],
+    ) -> Result<Resolved<'i>, BackupError> {
+        let mut requests: Vec<IncludeRequest<'i>> = include
+            .iter()
+            .filter(|path| !path.is_empty())
+            .map(|path| IncludeRequest::new(path))
+            .collect();
 
         let mut paths = BTreeSet::new();
         let mut stack = Vec::new();
-        if !wanted.is_empty() {
+        if !requests.is_empty() {
             stack.push((Vec::new(), root.clone()));
         }
         while let Some((directory, entry)) = stack.pop() {
-            let listed = reader.listing(&entry).and_then(|mut listing| {
+            let search_result = reader.listing(&entry).and_then(|mut listing| {
                 while let Some((name, entry)) = listing.next_entry()? {
                     let path = join(&directory, name.as_bytes());
                     let is_directory = entry.kind == FileKind::Directory;
-                    for request in &mut wanted {
+                    for request in &mut requests {
                         if request.matches(&path, is_directory) {
-                            request.is_found = true;
+                            request.is_matched = true;
                             paths.insert(path.clone());
                         }
                     }
 
-                    if is_directory && wanted.iter().any(|request| request.may_match_below(&path)) {
+                    if is_directory && requests.iter().any(|request| request.may_match_below(&path))
+                    {
                         stack.push((path, entry));
                     }
                 }
@@ -86,10 +96,10 @@ impl Selection {
             });
 
             // A damaged directory may contain selected paths, so the restore must report it.
-            if catch_damage(listed)?.is_err() {
-                for request in &mut wanted {
+            if catch_damage(search_result)?.is_err() {
+                for request in &mut requests {
                     if directory.is_empty() || request.may_match_below(&directory) {
-                        request.is_found = true;
+                        request.is_matched = true;
                         paths.insert(join(&directory, b""));
                         paths.insert(request.path.to_vec());
                     }
@@ -101,7 +111,8 @@ impl Selection {
         if include.iter().any(Vec::is_empty) {
             paths.clear();
         }
-        let unmatched = wanted.iter().find(|request| !request.is_found).map(|request| request.path);
+        let unmatched =
+            requests.iter().find(|request| !request.is_matched).map(|request| request.path);
         Ok(Resolved { selection: Self { paths }, unmatched })
     }
 

@@ -4,8 +4,9 @@
 //! the directories. A *step* is one row of the plan, which creates or updates one name.
 //!
 //! Blocks are stored in *parts*, archives that can only be read from their start. Contents are
-//! therefore written in the order of the parts, each block to every range that wants it. A file is
-//! assembled under a temporary name and gets its own only when it is complete.
+//! therefore written in the order of the parts, each block to every range that it fills. The table
+//! `wants` lists the ranges that are still pending. A file is assembled under a temporary name, and
+//! renamed when it is complete.
 
 mod grafts;
 
@@ -19,7 +20,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use self::grafts::Grafting;
 use super::attributes;
-use super::job::{Job, Options, Restored, Step, StepKind, temporary};
+use super::job::{Job, Options, Restored, Step, StepKind, temporary_path};
 use super::plan::is_own_file;
 use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
@@ -63,14 +64,14 @@ struct OpenStep {
 }
 
 /// A row of the table `wants`: a range of a file that a block has yet to fill.
-struct WantedRange {
+struct PendingRange {
     step: i64,
     offset: i64,
     len: i64,
 }
 
-impl WantedRange {
-    /// Returns any range that wants the block whose binary CID is `key`.
+impl PendingRange {
+    /// Returns any range that needs the block whose binary CID is `key`.
     fn find(db: &Connection, key: &[u8]) -> Result<Option<Self>> {
         let sql = "SELECT step, offset, len FROM wants WHERE cid = ? LIMIT 1";
         let range = db.prepare_cached(sql)?.query_row([key], |row| {
@@ -101,7 +102,7 @@ struct Writer<'w, 'p> {
     report: &'w mut Restored,
     progress: Progress<'p>,
     /// The file that was written last, which is usually the next one too.
-    open: Option<OpenStep>,
+    last_open: Option<OpenStep>,
     /// Starts writing large files to disk early, which shortens the final sync.
     writeback: Writeback,
     done_bytes: u64,
@@ -131,7 +132,7 @@ impl Writer<'_, '_> {
     /// Creates a directory with a private mode. If that fails, the steps below it are cancelled.
     fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
         let created = self.destination.resolve(&step.path).and_then(|final_path| {
-            if final_path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+            if final_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
                 attributes::restrict(&*self.destination.directory(&step.path)?, step, self.options);
             } else {
                 if step.replace {
@@ -147,10 +148,14 @@ impl Writer<'_, '_> {
         if created.is_err() {
             // Cancel everything below the directory. Its name may be taken by a symbolic link,
             // which later steps must not follow.
-            let below = "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
-            let key = params![step.id, [step.path.as_slice(), b"/"].concat()];
-            db.execute(&format!("DELETE FROM wants WHERE step IN ({below})"), key)?;
-            db.execute(&format!("UPDATE steps SET kind = NULL WHERE id IN ({below})"), key)?;
+            let subtree_steps =
+                "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
+            let arguments = params![step.id, [step.path.as_slice(), b"/"].concat()];
+            db.execute(&format!("DELETE FROM wants WHERE step IN ({subtree_steps})"), arguments)?;
+            db.execute(
+                &format!("UPDATE steps SET kind = NULL WHERE id IN ({subtree_steps})"),
+                arguments,
+            )?;
         }
         self.record_failure(&step.path, created)
     }
@@ -162,7 +167,7 @@ impl Writer<'_, '_> {
             Ok(final_path) => final_path,
             Err(error) => return Ok(Err(error)),
         };
-        let path = temporary(&final_path, &step.entry);
+        let path = temporary_path(&final_path, &step.entry);
         let mut select = db.prepare_cached("SELECT inode FROM started WHERE step = ?")?;
         let known_inode: Option<i64> = select.query_row([step.id], |row| row.get(0)).optional()?;
 
@@ -204,7 +209,7 @@ impl Writer<'_, '_> {
     /// Syncs a complete file if it replaces another, sets its attributes and gives it its name.
     fn complete(&mut self, step: &Step, file: File) -> io::Result<()> {
         let final_path = self.destination.resolve(&step.path)?;
-        let path = temporary(&final_path, &step.entry);
+        let path = temporary_path(&final_path, &step.entry);
         if file.metadata()?.len() != step.entry.size {
             file.set_len(step.entry.size)?;
         }
@@ -213,9 +218,9 @@ impl Writer<'_, '_> {
             file.sync_all()?;
         }
 
-        let written = close_written(file)?;
-        attributes::apply(&written, step, self.options, self.report);
-        drop(written);
+        let handle = close_written(file)?;
+        attributes::apply(&handle, step, self.options, self.report);
+        drop(handle);
         publish(&path, &final_path, step.replace)?;
         self.report.files += 1;
         self.report.bytes += step.entry.size;
@@ -227,18 +232,18 @@ impl Writer<'_, '_> {
         db.execute("DELETE FROM wants WHERE step = ?", [step.id])?;
         db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
         let final_path = self.destination.resolve(&step.path);
-        if let Err(error) =
-            final_path.and_then(|resolved| remove_if_present(&temporary(&resolved, &step.entry)))
+        if let Err(error) = final_path
+            .and_then(|resolved| remove_if_present(&temporary_path(&resolved, &step.entry)))
         {
             tracing::debug!(%error, "cannot remove a temporary file");
         }
         Ok(())
     }
 
-    /// Writes a block to every range that wants it, and completes the files that then lack nothing.
+    /// Writes a block to every range that needs it, and completes the files that then lack nothing.
     fn write_block(&mut self, db: &Connection, block: &Block) -> Result<()> {
         let key = cid::bytes(&block.cid);
-        let mut next = WantedRange::find(db, &key)?;
+        let mut next = PendingRange::find(db, &key)?;
         if next.is_none() {
             return Ok(());
         }
@@ -246,7 +251,7 @@ impl Writer<'_, '_> {
         let leaf = LeafData::decode(block)?;
         while let Some(range) = next {
             self.write_range(db, &block.cid, &leaf, &range)?;
-            next = WantedRange::find(db, &key)?;
+            next = PendingRange::find(db, &key)?;
         }
         Ok(())
     }
@@ -258,11 +263,11 @@ impl Writer<'_, '_> {
         db: &Connection,
         id: &Cid,
         leaf: &LeafData,
-        range: &WantedRange,
+        range: &PendingRange,
     ) -> Result<()> {
         let step;
         let file;
-        if let Some(open) = self.open.take().filter(|open| open.step.id == range.step) {
+        if let Some(open) = self.last_open.take().filter(|open| open.step.id == range.step) {
             step = open.step;
             file = Ok(open.file);
         } else {
@@ -285,7 +290,7 @@ impl Writer<'_, '_> {
         let is_last = !db.prepare_cached(has_more)?.exists([range.step])?;
 
         let offset = range.offset.cast_unsigned();
-        let written = file.and_then(|file| {
+        let write_result = file.and_then(|file| {
             // Zeros are left as a hole, unless the file may hold other bytes there.
             if !leaf.is_zero || step.resumed {
                 file.write_all_at(&leaf.data, offset)?;
@@ -293,8 +298,8 @@ impl Writer<'_, '_> {
             }
             if is_last { self.complete(&step, file).map(|()| None) } else { Ok(Some(file)) }
         });
-        match written {
-            Ok(file) => self.open = file.map(|file| OpenStep { step, file }),
+        match write_result {
+            Ok(file) => self.last_open = file.map(|file| OpenStep { step, file }),
             Err(error) => {
                 self.record_failure(&step.path, Err(error))?;
                 self.abandon(db, &step)?;
@@ -306,18 +311,20 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
-    /// Reads the parts that hold a wanted block of at least this priority. A block that is damaged
-    /// in one part stays wanted, and is then taken from the next.
+    /// Reads the parts that hold a pending block of at least this priority. A block that is damaged
+    /// in one part stays pending, and is then taken from the next.
     fn read_parts(&mut self, reader: &mut Reader<'_>, priority: bool) -> Result<()> {
-        let holders = "SELECT DISTINCT part FROM wants JOIN blocks USING (cid) WHERE priority >= ?
+        let select_parts =
+            "SELECT DISTINCT part FROM wants JOIN blocks USING (cid) WHERE priority >= ?
                        ORDER BY part";
-        let parts: Vec<u32> = (reader.index.db.prepare(holders)?)
+        let parts: Vec<u32> = (reader.index.db.prepare(select_parts)?)
             .query_map([priority], |row| row.get(0))?
             .collect::<Result<_, _>>()?;
         for part in parts {
-            let needed =
+            // The parts read so far may have supplied all that this one holds.
+            let has_pending_block =
                 "SELECT 1 FROM blocks JOIN wants USING (cid) WHERE part = ? AND priority >= ?";
-            if reader.index.db.prepare_cached(needed)?.exists(params![part, priority])? {
+            if reader.index.db.prepare_cached(has_pending_block)?.exists(params![part, priority])? {
                 reader.read_part(part as usize, &mut |index, block| {
                     self.write_block(&index.db, &block)
                 })?;
@@ -327,33 +334,36 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
-    /// Writes the blocks that are inlined in their CIDs, and abandons the files that need others.
+    /// Writes the blocks that are inlined in their CIDs. This runs after the parts have been read,
+    /// so any other pending block is lost, and its files are abandoned.
     fn write_inline_blocks(&mut self, reader: &Reader<'_>) -> Result<()> {
-        while let Some((key, id)) =
-            (reader.index.db.prepare_cached("SELECT cid, step FROM wants LIMIT 1")?)
-                .query_row([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get(1)?)))
-                .optional()?
-        {
+        let db = &reader.index.db;
+        let select_pending = "SELECT cid, step FROM wants LIMIT 1";
+        loop {
+            let pending: Option<(Vec<u8>, i64)> = db
+                .prepare_cached(select_pending)?
+                .query_row([], |row| Ok((row.get(0)?, row.get(1)?)))
+                .optional()?;
+            let Some((key, step_id)) = pending else { return Ok(()) };
+
             let cid = Cid::try_from(key).map_err(io::Error::other)?;
-            let db = &reader.index.db;
-            let data = inline_block(&cid).ok_or_else(|| missing(&cid));
-            if let Err(reason) =
-                catch_damage(data.and_then(|data| self.write_block(db, &Block { cid, data })))?
-            {
-                let step = Step::load(db, id)?;
+            let write_result = match inline_block(&cid) {
+                Some(data) => self.write_block(db, &Block { cid, data }),
+                None => Err(missing(&cid)),
+            };
+            if let Err(reason) = catch_damage(write_result)? {
+                let step = Step::load(db, step_id)?;
                 self.report.damaged.add(&step.path, reason);
                 self.abandon(db, &step)?;
             }
         }
-
-        Ok(())
     }
 
     /// Creates a link, an empty file or a special file.
     fn make_name(&mut self, db: &Connection, step: &Step) -> Result<()> {
         let is_abandoned = "SELECT 1 FROM abandoned WHERE path = ?";
-        if let Some(origin) = &step.origin
-            && db.prepare_cached(is_abandoned)?.exists([origin])?
+        if let Some(link_source) = &step.link_source
+            && db.prepare_cached(is_abandoned)?.exists([link_source])?
         {
             self.report.damaged.add(&step.path, "a hard link to a file that was not restored");
             return Ok(());
@@ -369,14 +379,15 @@ impl Writer<'_, '_> {
         self.record_failure(&step.path, published)
     }
 
+    /// Creates the entry of a step under its temporary name, and then renames it.
     fn create_name(&mut self, step: &Step) -> io::Result<()> {
         let entry = &step.entry;
         let final_path = self.destination.resolve(&step.path)?;
-        let path = temporary(&final_path, entry);
+        let path = temporary_path(&final_path, entry);
         remove_if_present(&path)?;
 
-        if let Some(origin) = &step.origin {
-            fs::hard_link(&*self.destination.resolve(origin)?, &path)?;
+        if let Some(link_source) = &step.link_source {
+            fs::hard_link(&*self.destination.resolve(link_source)?, &path)?;
         } else {
             let created =
                 create_empty(&path, entry.kind, &unescape_name(&entry.target), entry.rdev)?;
@@ -408,21 +419,23 @@ impl Writer<'_, '_> {
     /// Sets the attributes of the directories, each after those below it.
     fn finish_directories(&mut self, db: &Connection) -> Result<()> {
         Step::each(db, &steps_of_kind(StepKind::Directory, "DESC"), &mut |step| {
-            let opened = self.destination.directory(&step.path);
-            let finished =
-                opened.map(|opened| attributes::apply(&*opened, &step, self.options, self.report));
-            self.record_failure(&step.path, finished)
+            let directory = match self.destination.directory(&step.path) {
+                Ok(directory) => directory,
+                Err(error) => return self.record_failure(&step.path, Err(error)),
+            };
+            attributes::apply(&*directory, &step, self.options, self.report);
+            Ok(())
         })
     }
 
     /// Sets the immutable and append-only flags. This comes last, because they forbid other
     /// changes.
     fn apply_flags(&mut self, db: &Connection) -> Result<()> {
-        let flagged = format!(
+        let has_flags = format!(
             "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",
             InodeFlags::ATTRIBUTE
         );
-        Step::each(db, &flagged, &mut |step| {
+        Step::each(db, &has_flags, &mut |step| {
             attributes::apply_flags(self.destination, &step, self.options, self.report);
             Ok(())
         })
@@ -433,9 +446,12 @@ impl Writer<'_, '_> {
         let final_path = self.destination.resolve(&step.path)?;
         let existing = File::from(open_entry(&final_path)?);
         let metadata = existing.metadata()?;
+
+        // The plan rewrites a file whose owner is to change. A different kind or owner therefore
+        // means that the name was replaced after it was compared.
         let changes_owner =
             rustix::process::geteuid().is_root() && metadata.uid() != step.entry.uid;
-        if kind_of(&metadata) != step.entry.kind || changes_owner && self.options.attributes {
+        if kind_of(&metadata) != step.entry.kind || (changes_owner && self.options.attributes) {
             return Err(replaced());
         }
 
@@ -491,7 +507,7 @@ pub(super) fn write(
 ) -> Result<()> {
     let top_error = || BackupError::at(&destination.path);
     let top = destination.directory(b"").map_err(top_error())?;
-    // The final mode may forbid opening the directory.
+    // The directory is opened now for the final sync, because its saved mode may forbid opening it.
     let directory = File::open(top.itself()).map_err(top_error())?;
     let marker = top.entry(IN_PROGRESS);
     if is_fresh && marker.symlink_metadata().is_err() {
@@ -504,7 +520,7 @@ pub(super) fn write(
         destination,
         report,
         progress,
-        open: None,
+        last_open: None,
         writeback: Writeback::default(),
         done_bytes: 0,
         total_bytes,
@@ -521,7 +537,7 @@ pub(super) fn write(
         }
     }
 
-    writer.open = None;
+    writer.last_open = None;
     writer.write_inline_blocks(reader)?;
     writer.make_names(&reader.index.db)?;
 

@@ -92,12 +92,13 @@ pub(super) struct BackendStore {
     spec: BackendSpec,
     backend: Arc<dyn Backend>,
     bridge: Bridge,
-    /// The number of parts at the last listing, and of those added since.
-    parts: AtomicUsize,
+    /// The number of parts at the last listing, plus those added since.
+    part_count: AtomicUsize,
 }
 
 impl BackendStore {
-    /// Opens the target at a backend's address, in whichever layout it has.
+    /// Opens the target at a backend's address. If the address holds the plain files of a directory
+    /// target instead of a backend, the result is a [`CopiedStore`].
     pub fn open(url: &str, mode: OpenMode) -> Result<Box<dyn Store>> {
         let create = mode == OpenMode::CreateIfMissing;
         let spec = BackendSpec::parse(url, &[])
@@ -141,21 +142,21 @@ impl BackendStore {
         };
         let backend = wrap::for_spec(opened, CALL_DEADLINE, &spec);
         let bridge = Bridge::start(BRIDGE_THREADS)?;
-        Ok(Box::new(Self { spec, backend, bridge, parts: AtomicUsize::new(0) }))
+        Ok(Box::new(Self { spec, backend, bridge, part_count: AtomicUsize::new(0) }))
     }
 
     /// Downloads an object into a temporary file.
     fn download(&self, name: &str, on_damage: DamagedLeaf) -> Result<File> {
         let missing = || BackupError::Damaged("the object is missing".into());
         let root = self.root_of(name)?.ok_or_else(missing)?;
-        let mut leaves = self.bridge.block_on(self.blocks(root))?;
+        let mut leaves = self.bridge.block_on(self.object_blocks(root))?;
         leaves.retain(|id| id.codec() == cid::RAW);
 
         let mut file = self.stage()?.into_file();
         let leaf_size = Profile::UNIXFS_V1_2025.chunk_size as usize;
         self.bridge.block_on(async {
             let mut downloads =
-                stream::iter(leaves).map(|id| self.block(id)).buffered(BATCH_BLOCKS);
+                stream::iter(leaves).map(|id| self.fetch_block(id)).buffered(BATCH_BLOCKS);
             while let Some(data) = downloads.next().await {
                 match data {
                     Err(BackupError::Damaged(_)) if on_damage == DamagedLeaf::FillWithZeros => {
@@ -177,18 +178,21 @@ impl BackendStore {
     fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let names = self.bridge.block_on(self.backend.names(prefix))?;
         if prefix.strip_prefix(PREFIX) == Some("parts/") {
-            self.parts.store(names.len(), Ordering::Relaxed);
+            self.part_count.store(names.len(), Ordering::Relaxed);
         }
         Ok(names)
     }
 
+    /// Returns the root of the object `name`, or `None` if there is no such object.
     fn root_of(&self, name: &str) -> Result<Option<Cid>> {
         let name = format!("{PREFIX}{name}");
-        Ok(self.names(&name)?.into_iter().find(|(found, _)| *found == name).map(|(_, root)| root))
+        let candidates = self.names(&name)?;
+        let exact_match = candidates.into_iter().find(|(candidate, _)| *candidate == name);
+        Ok(exact_match.map(|(_, root)| root))
     }
 
     /// Downloads and verifies a block. One that is missing or corrupt is reported as `Damaged`.
-    async fn block(&self, cid: Cid) -> Result<Bytes> {
+    async fn fetch_block(&self, cid: Cid) -> Result<Bytes> {
         let block = match self.backend.get(&cid, None).await {
             Err(error) if error.kind == ErrorKind::NotFound && self.has_met_archived() => {
                 return Err(BackupError::Damaged(format!("block {cid} is archived or missing")));
@@ -205,26 +209,27 @@ impl BackendStore {
     }
 
     /// Returns the blocks of an object: each node before its children, and the leaves in order.
-    async fn blocks(&self, root: Cid) -> Result<Vec<Cid>> {
+    async fn object_blocks(&self, root: Cid) -> Result<Vec<Cid>> {
         let mut blocks = Vec::new();
         let mut stack = vec![root];
         while let Some(id) = stack.pop() {
             blocks.push(id);
             if id.codec() != cid::RAW {
-                let node = parse_node(&id, &self.block(id).await?)?;
+                let node = parse_node(&id, &self.fetch_block(id).await?)?;
                 stack.extend(node.children().into_iter().rev());
             }
         }
         Ok(blocks)
     }
 
-    /// Like [`Self::blocks`], but a damaged object yields only its root.
+    /// Like [`Self::object_blocks`], but a damaged object yields only its root.
     fn known_blocks(&self, root: Cid) -> Result<Vec<Cid>> {
-        Ok(catch_damage(self.bridge.block_on(self.blocks(root)))?.unwrap_or_else(|_| vec![root]))
+        let blocks = catch_damage(self.bridge.block_on(self.object_blocks(root)))?;
+        Ok(blocks.unwrap_or_else(|_| vec![root]))
     }
 
     /// Removes the blocks that a remaining part still needs from `unused`.
-    fn spare_shared_blocks(&self, unused: &mut Vec<Cid>) -> Result<()> {
+    fn exclude_shared_blocks(&self, unused: &mut Vec<Cid>) -> Result<()> {
         let mut shared: HashSet<Cid> = HashSet::new();
         let candidates: HashSet<Cid> = unused.iter().copied().collect();
         for (_, root) in self.names(&format!("{PREFIX}parts/"))? {
@@ -235,16 +240,16 @@ impl BackendStore {
         Ok(())
     }
 
-    /// Returns whether the leaves of an object can be read, without reading them. `listed` reveals
+    /// Returns whether the leaves of an object can be read, without reading them. `listing` reveals
     /// the deleted leaves. Only the first leaf is checked for being archived: the others have the
     /// same age and size, so a lifecycle rule treats them alike.
-    async fn is_available(&self, root: Cid, listed: Option<&ListedBlocks>) -> Result<bool> {
-        let Ok(blocks) = catch_damage(self.blocks(root).await)? else { return Ok(false) };
+    async fn is_available(&self, root: Cid, listing: Option<&ListedBlocks>) -> Result<bool> {
+        let Ok(blocks) = catch_damage(self.object_blocks(root).await)? else { return Ok(false) };
         let mut leaves = blocks.into_iter().filter(|id| id.codec() == cid::RAW);
 
-        // A listing can be stale, so the backend is asked for each leaf that it omits.
+        // A listing can be stale, so each leaf that it omits is checked with the backend.
         let mut to_check = Vec::from_iter(leaves.next());
-        to_check.extend(leaves.filter(|id| listed.is_some_and(|listed| !listed.contains(id))));
+        to_check.extend(leaves.filter(|id| listing.is_some_and(|listing| !listing.contains(id))));
         Ok(!self.backend.presence(&to_check).await?.contains(&Presence::Absent))
     }
 }
@@ -255,7 +260,9 @@ impl Store for BackendStore {
     }
 
     fn commit(&self, name: &str, file: NamedTempFile) -> Result<()> {
-        if name.starts_with("parts/") && self.parts.fetch_add(1, Ordering::Relaxed) >= MAX_PARTS {
+        if name.starts_with("parts/")
+            && self.part_count.fetch_add(1, Ordering::Relaxed) >= MAX_PARTS
+        {
             let text = format!("a target on a backend holds at most {MAX_PARTS} parts");
             let full = backends::BackendError::new(ErrorKind::Full, text);
             return Err(full
@@ -307,7 +314,7 @@ impl Store for BackendStore {
         // Only parts can share blocks: unencrypted ones may have equal leaves, whereas every other
         // object contains its own name.
         if names.iter().any(|name| name.starts_with("parts/")) {
-            self.spare_shared_blocks(&mut unused)?;
+            self.exclude_shared_blocks(&mut unused)?;
         }
 
         // A backend that has a node must have its children, so nodes are deleted first.
@@ -317,8 +324,10 @@ impl Store for BackendStore {
             self.bridge.block_on(self.backend.delete(node))?;
         }
 
-        let mut batches = leaves.chunks(DELETE_BATCH);
-        Ok(batches.try_for_each(|batch| self.bridge.block_on(self.backend.delete_many(batch)))?)
+        for batch in leaves.chunks(DELETE_BATCH) {
+            self.bridge.block_on(self.backend.delete_many(batch))?;
+        }
+        Ok(())
     }
 
     fn claim(&self) -> Result<()> {
@@ -340,14 +349,14 @@ impl Store for BackendStore {
         // everything else that the node stores.
         let needs_listing =
             self.backend.capabilities().layout == Layout::Packs && !names.is_empty();
-        let listed = if needs_listing {
+        let listing = if needs_listing {
             Some(self.bridge.block_on(ListedBlocks::read(&*self.backend))?)
         } else {
             None
         };
 
         let checks =
-            stream::iter(&names).map(|(_, root)| self.is_available(*root, listed.as_ref()));
+            stream::iter(&names).map(|(_, root)| self.is_available(*root, listing.as_ref()));
         let availability: Vec<bool> =
             self.bridge.block_on(checks.buffered(BATCH_BLOCKS).try_collect())?;
 
@@ -365,8 +374,10 @@ impl Store for BackendStore {
     }
 
     fn archived_error(&self) -> Option<Error> {
-        self.has_met_archived()
-            .then(|| backends::archived_error(ErrorCode::Damaged, &self.spec, &*self.backend))
+        if !self.has_met_archived() {
+            return None;
+        }
+        Some(backends::archived_error(ErrorCode::Damaged, &self.spec, &*self.backend))
     }
 
     fn reclaim(&self) -> Result<()> {

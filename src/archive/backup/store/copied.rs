@@ -1,5 +1,7 @@
 //! Storage for a backup target that was created in a local directory, and then copied or moved to a
 //! server. Its objects are plain files there, which are accessed through a backend's client.
+//!
+//! That client is asynchronous, while a [`Store`] is not, so each request blocks on a [`Bridge`].
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -34,8 +36,11 @@ impl CopiedStore {
     /// Returns `None` unless the folder holds a target.
     pub fn open(folder: Arc<dyn PlainFolder>) -> Result<Option<Self>> {
         let store = Self { folder, bridge: Bridge::start(BRIDGE_THREADS)? };
-        let is_target = store.list("config")?.iter().any(|name| name == "target.json")
-            || store.list("spare")?.iter().any(|name| name == "target.json");
+
+        // The configuration has two copies, either of which identifies a target.
+        let has_config =
+            |folder| store.list(folder).map(|names| names.iter().any(|name| name == "target.json"));
+        let is_target = has_config("config")? || has_config("spare")?;
         Ok(is_target.then_some(store))
     }
 
@@ -61,12 +66,12 @@ impl Store for CopiedStore {
 
     fn commit(&self, name: &str, mut file: NamedTempFile) -> Result<()> {
         let len = file.as_file().metadata()?.len();
-        let mut data = Vec::new();
         if len > MAX_FILE_BYTES {
             let problem = "a target that was copied to a server takes parts of up to 256 MiB";
             return Err(BackupError::Usage(Message::with_hint(problem, "lower --split")));
         }
 
+        let mut data = Vec::new();
         file.rewind()?;
         file.read_to_end(&mut data)?;
         self.call(len, self.folder.write(name, data.into()))

@@ -1,4 +1,7 @@
 //! A backup target in a directory, with one file per object.
+//!
+//! An object is written in the staging folder, synced, and then renamed into place, so it appears
+//! atomically. Its directory is synced after each creation or deletion to make the change durable.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -50,12 +53,13 @@ fn ensure_directory(path: &Path) -> Result<()> {
 }
 
 impl DirectoryStore {
+    /// Opens the directory `root`. `CreateIfMissing` creates it, but its parent must exist.
     pub fn open(root: &Path, mode: OpenMode) -> Result<Self> {
         let create = mode == OpenMode::CreateIfMissing;
-        let required = if create { root.parent().unwrap_or(root) } else { root };
-        if !required.try_exists().map_err(BackupError::at(required))? {
+        let required_dir = if create { root.parent().unwrap_or(root) } else { root };
+        if !required_dir.try_exists().map_err(BackupError::at(required_dir))? {
             return Err(BackupError::NotFound(Message::with_hint(
-                format!("{} does not exist", printable(&required.to_string_lossy())),
+                format!("{} does not exist", printable(&required_dir.to_string_lossy())),
                 "check the path, and that its disk is mounted",
             )));
         }
@@ -89,7 +93,7 @@ impl Store for DirectoryStore {
         let folder = path.parent().unwrap_or(&self.root);
         ensure_directory(folder)?;
         file.as_file().sync_all().map_err(BackupError::at(&path))?;
-        file.persist(&path).map_err(|failed| BackupError::at(&path)(failed.error))?;
+        file.persist(&path).map_err(|failure| BackupError::at(&path)(failure.error))?;
         sync_directory(folder)
     }
 
@@ -129,22 +133,26 @@ impl Store for DirectoryStore {
     }
 
     fn claim(&self) -> Result<()> {
-        match self.list("")?.iter().find(|name| !TOLERATED_ENTRIES.contains(&name.as_str())) {
-            Some(name) => Err(BackupError::Usage(Message::with_hint(
-                format!(
-                    "{} is neither empty nor a backup target: it holds `{}`",
-                    printable(&self.root.to_string_lossy()),
-                    printable(name)
-                ),
-                "name a new directory inside it",
-            ))),
-            None => Ok(()),
-        }
+        let names = self.list("")?;
+        let foreign_name = names.iter().find(|name| !TOLERATED_ENTRIES.contains(&name.as_str()));
+        let Some(name) = foreign_name else { return Ok(()) };
+
+        Err(BackupError::Usage(Message::with_hint(
+            format!(
+                "{} is neither empty nor a backup target: it holds `{}`",
+                printable(&self.root.to_string_lossy()),
+                printable(name)
+            ),
+            "name a new directory inside it",
+        )))
     }
 
     fn reclaim(&self) -> Result<()> {
-        let mut staged =
-            self.list(STAGING)?.into_iter().filter(|name| name.starts_with(STAGED_PREFIX));
-        staged.try_for_each(|name| self.remove(&format!("{STAGING}/{name}")))
+        for name in self.list(STAGING)? {
+            if name.starts_with(STAGED_PREFIX) {
+                self.remove(&format!("{STAGING}/{name}"))?;
+            }
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,10 @@
-//! Named objects in a backup target: files in a directory, or `UnixFS` files on a backend.
+//! The storage of a backup target, which is a set of immutable, named objects.
+//!
+//! A [`Location`] is the address of a target, and opens the [`Store`] that fits it:
+//!
+//! - `directory` keeps each object as a file in a local directory.
+//! - `backend` keeps each object as a `UnixFS` file on a storage backend.
+//! - `copied` accesses a directory target whose files were copied to a server.
 
 mod backend;
 mod copied;
@@ -48,10 +54,8 @@ impl Location {
     /// encrypted anyway.
     pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<()> {
         let is_directory = matches!(Self::parse(text)?, Self::Directory(_));
-        if !text.contains("://")
-            || !UrlOptions::of(text).is_encrypted()
-            || (has_keys && is_directory)
-        {
+        let requests_encryption = text.contains("://") && UrlOptions::of(text).is_encrypted();
+        if !requests_encryption || (has_keys && is_directory) {
             return Ok(());
         }
 

@@ -78,7 +78,7 @@ pub(crate) trait Store: Send + Sync {
             Err(BackupError::Backend(error)) if Condition::DeletionRefused.is_cause_of(&error) => {
                 Ok(false)
             }
-            deleted => deleted.map(|()| true),
+            result => result.map(|()| true),
         }
     }
 
@@ -89,7 +89,7 @@ pub(crate) trait Store: Send + Sync {
         self.commit(name, file)
     }
 
-    /// Stores an object whose only meaning is that it exists.
+    /// Stores a *marker*: an object whose only meaning is that it exists.
     fn put_marker(&self, name: &str) -> Result<()> {
         self.put(name, format!("{name}\n").as_bytes())
     }

@@ -14,10 +14,11 @@ use crate::archive::backup::error::Result;
 use crate::archive::backup::reader::Reader;
 use crate::archive::backup::reader::blocks::OrderedBlocks;
 use crate::archive::backup::restore::graft::{Graft, GraftChange, GraftFailure, Grafter};
-use crate::archive::backup::restore::job::{Step, temporary};
+use crate::archive::backup::restore::job::{Step, temporary_path};
 use crate::archive::destination::remove_if_present;
 use crate::types::Cid;
 
+/// The maximum number of steps in one request to the volume.
 const BATCH_STEPS: usize = 256;
 /// An interrupted restore repeats its last batch, so a batch ends at this size of files.
 const BATCH_DATA_BYTES: u64 = 256 << 20;
@@ -28,8 +29,8 @@ const BATCH_TEXT_BYTES: usize = 64 << 10;
 const HAS_ORIGIN: &str =
     "kind IS NOT NULL AND instr(entry, '\"origin\"') AND path NOT IN (SELECT path FROM abandoned)";
 
-/// Returns the next steps that `condition` selects after the step `last_step_id`, and none at the
-/// end.
+/// Returns the next batch of the steps that `condition` selects, and advances the cursor
+/// `last_step_id` past it. An empty batch means that no steps remain.
 fn next_batch(db: &Connection, condition: &str, last_step_id: &mut i64) -> Result<Vec<Step>> {
     let mut batch = Vec::new();
     let mut data_bytes = 0;
@@ -59,7 +60,8 @@ impl<'g> Grafting<'g> {
         Ok(Self { grafter, blocks: OrderedBlocks::new(reader)? })
     }
 
-    /// Announces the data of the steps that `condition` selects.
+    /// Registers the data of the steps that `condition` selects with [`OrderedBlocks`], which then
+    /// keeps the blocks that it reads before they are needed.
     fn announce_data(&mut self, reader: &mut Reader<'_>, condition: &str) -> Result<()> {
         let mut last_step_id = 0;
         loop {
@@ -151,24 +153,26 @@ fn file_graft(writer: &Writer<'_, '_>, step: &Step) -> Graft {
     let entry = &step.entry;
     let final_path = writer.destination.resolve(&step.path);
     if let Err(error) =
-        final_path.and_then(|final_path| remove_if_present(&temporary(&final_path, entry)))
+        final_path.and_then(|final_path| remove_if_present(&temporary_path(&final_path, entry)))
     {
         // The graft then fails, and is reported.
         tracing::debug!(%error, "cannot remove a temporary file");
     }
 
-    let path = temporary(OsStr::from_bytes(&step.path).as_ref(), entry);
+    let path = temporary_path(OsStr::from_bytes(&step.path).as_ref(), entry);
     let root = entry.cid.clone().unwrap_or_default();
     let change = GraftChange::File { root, policy: entry.policy.clone() };
     Graft { path: path.into_os_string().into_vec(), change }
 }
 
+/// Returns the graft that records the origin of a step's entry, or `None` if it has no origin.
 fn origin_graft(Step { path, entry, .. }: Step) -> Option<Graft> {
     let blocks = entry.block_file.map(|(root, _)| root);
     Some(Graft { path, change: GraftChange::Origin { origin: entry.origin?, blocks } })
 }
 
-/// Gives a grafted file its attributes and its name.
+/// Gives a grafted file its attributes and its name. If that or the graft has failed, reports the
+/// failure and abandons the file.
 fn finish_file(
     writer: &mut Writer<'_, '_>,
     db: &Connection,
@@ -181,12 +185,12 @@ fn finish_file(
         Some(GraftFailure::Damaged(reason)) => writer.report.damaged.add(&step.path, reason),
         Some(GraftFailure::Refused(reason)) => writer.report.failed.add(&step.path, reason),
         None => {
-            let completed =
+            let completion =
                 writer.open_file(db, &step)?.and_then(|file| writer.complete(&step, file));
-            if completed.is_ok() {
+            if completion.is_ok() {
                 return Ok(());
             }
-            writer.record_failure(&step.path, completed)?;
+            writer.record_failure(&step.path, completion)?;
         }
     }
 
