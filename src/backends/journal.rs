@@ -1,8 +1,8 @@
 //! [`JournalStore`]: the named objects in which a backend keeps the replicated journal.
 //!
-//! The journal carries recent changes to a backend before a checkpoint has them. Its records are
-//! written to objects called *segments*. This module defines only their storage, and `replication`
-//! defines their content.
+//! The journal is a log that carries recent changes to a backend before a *checkpoint*, a saved
+//! state of the whole volume, includes them. Its records are written to objects called *segments*.
+//! This module defines only their storage, and `replication` defines their content.
 
 pub(crate) mod vote;
 
@@ -40,7 +40,7 @@ pub trait RecordCipher: Send + Sync {
     /// Returns `None` unless it is authentic.
     fn decrypt(&self, bytes: &[u8]) -> Option<(Vec<u8>, usize)>;
 
-    /// Returns whether the backend is still being converted, so that bare records are valid.
+    /// Returns whether the backend is still being converted, so that plaintext is valid.
     fn accepts_plaintext(&self) -> bool;
 }
 

@@ -34,11 +34,12 @@ pub(super) enum Merged {
     },
 }
 
+/// Returns whether `keyring` has every epoch of `other`.
 fn contains_epochs(keyring: &Keyring, other: &Keyring) -> bool {
     other.epochs.iter().all(|epoch| keyring.epochs.contains(epoch))
 }
 
-fn unauthenticated() -> BackendError {
+fn unauthenticated_error() -> BackendError {
     let text = "its keyring lacks this volume's newest key, and nothing shows who made it; nothing \
                 was changed";
     BackendError::new(ErrorKind::Denied, text).with_hint(
@@ -74,12 +75,13 @@ pub(super) fn merge(
     }
 
     // The copies have diverged. A fingerprint, if there is one, has been checked above.
+    // An endorsement is an HMAC of the epochs, which only the holder of a slot's secret can make.
     let is_endorsed = |slot: &SlotSecret| own.has_slot(&slot.recipient) && slot.has_endorsed(other);
     let is_authentic = evidence.is_from_leader
         || evidence.fingerprint.is_some()
         || evidence.opened.is_some_and(is_endorsed);
     if !is_authentic {
-        return Err(unauthenticated());
+        return Err(unauthenticated_error());
     }
 
     let slots = slots_to_keep(own, other, evidence);
@@ -100,9 +102,9 @@ fn replace_if_later(
     epochs: Vec<Epoch>,
     evidence: Evidence<'_>,
 ) -> Merged {
-    let is_later = !contains_epochs(own, other)
-        || other.revision > own.revision
-        || evidence.is_from_leader && other != own;
+    let has_new_epochs = !contains_epochs(own, other);
+    let is_leader_update = evidence.is_from_leader && other != own;
+    let is_later = has_new_epochs || other.revision > own.revision || is_leader_update;
     if !is_later {
         return Merged::Unchanged;
     }

@@ -6,6 +6,9 @@
 //!
 //! The nonce is an HMAC of the name and the target. A recovery script that cannot decrypt can thus
 //! still find the target, by computing that HMAC for each stored block.
+//!
+//! Each key rotation starts a numbered *epoch* with new keys. Values from retired epochs are
+//! rejected.
 
 use multihash::Multihash;
 use ring::aead::{Aad, NONCE_LEN, Nonce};
@@ -20,12 +23,16 @@ pub(super) fn encrypt(key: &EpochKeys, name: &str, target: &Cid) -> Result<Cid, 
     let too_long = || {
         BackendError::new(ErrorKind::Invalid, format!("{target} is too long for an encrypted name"))
     };
+
     let mut data = target.to_bytes();
+    let mac = key.mac(&format!("name {name}"), &data);
     let mut nonce = [0; NONCE_LEN];
-    nonce.copy_from_slice(&key.mac(&format!("name {name}"), &data).as_ref()[..NONCE_LEN]);
+    nonce.copy_from_slice(&mac.as_ref()[..NONCE_LEN]);
+
     key.names
         .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut data)
         .map_err(|_| too_long())?;
+
     let inline = Multihash::wrap(cid::IDENTITY, &[&nonce[..], &data].concat());
     Ok(Cid::new_v1(cid::RAW, inline.map_err(|_| too_long())?))
 }
@@ -48,13 +55,16 @@ pub(super) fn decrypt<'k>(
 ) -> Option<DecryptedName<'k>> {
     if value.hash().code() != cid::IDENTITY {
         // The value is not encrypted, which is valid only while the backend is being converted.
-        return (oldest_epoch == PLAINTEXT_EPOCH)
-            .then_some(DecryptedName { target: *value, key_id: "" });
+        if oldest_epoch != PLAINTEXT_EPOCH {
+            return None;
+        }
+        return Some(DecryptedName { target: *value, key_id: "" });
     }
 
     let (nonce, ciphertext) = value.hash().digest().split_first_chunk::<NONCE_LEN>()?;
     // The value does not identify its key, so try each accepted one, newest first.
-    keys.epochs.iter().rev().filter(|key| key.number >= oldest_epoch).find_map(|key| {
+    let mut accepted_keys = keys.epochs.iter().rev().filter(|key| key.number >= oldest_epoch);
+    accepted_keys.find_map(|key| {
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let mut data = ciphertext.to_vec();
         let target = key.names.open_in_place(nonce, Aad::from(name), &mut data).ok()?;

@@ -1,4 +1,8 @@
 //! Builds a compressed or encrypted backend on an unencrypted one.
+//!
+//! Both work on *packs*, which are large objects of many blocks. A new [`PackBackend`] is therefore
+//! built over the [`Storage`] of the plain backend. Encryption also wraps that storage, to protect
+//! the names, the journal and the *head*, which records deleted blocks and retired packs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,6 +25,7 @@ pub(crate) struct Plain {
 }
 
 impl Plain {
+    /// Returns `None` if the backend cannot hold packs.
     fn storage(&self) -> Option<Storage> {
         Storage::of(&self.backend, self.is_on_ipfs)
     }
@@ -58,6 +63,7 @@ impl Plain {
         let base = Arc::new(EncryptedBase::new(Arc::clone(&session), compress));
         let encoding = Encoding { compress, encryption: Some(Arc::clone(&base) as _) };
         let pack_store = Arc::new(AuthenticatedStore { session });
+
         let backend = PackBackend::new(self.backend.kind(), base, pack_store, id, limits, index)?;
         Ok(Arc::new(backend.with_encoding(encoding)))
     }
@@ -82,9 +88,13 @@ impl Plain {
         let session = self.session(state)?;
         session.set_up(convert).await?;
         // During a conversion, the unencrypted backend must work until it is replaced.
-        if convert { Ok(()) } else { AuthenticatedStore { session }.sign().await }
+        if convert {
+            return Ok(());
+        }
+        AuthenticatedStore { session }.sign().await
     }
 
+    /// Reads the backend's copies of the keyring, without authenticating them.
     pub async fn key_files(&self) -> Result<KeyFiles> {
         match self.storage() {
             Some(storage) => KeyFiles::read(&*storage.packs).await,

@@ -19,14 +19,15 @@ pub(crate) const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const COMMENT_MARKS: [&str; 3] = ["#", ";", "//"];
-const EMPTY: &str = "the passphrase is empty";
+const EMPTY_MESSAGE: &str = "the passphrase is empty";
 
 /// A passphrase as the user has supplied it.
 #[derive(Debug, Clone)]
 pub(crate) struct Passphrase {
     /// The text as it was given, with any trailing whitespace.
     given: Secret,
-    /// See [`starts_with_comment`].
+    /// The text looks like a comment (see [`starts_with_comment`]). It may open an existing key,
+    /// but must not protect a new one.
     is_comment: bool,
 }
 
@@ -38,10 +39,10 @@ pub(crate) fn starts_with_comment(text: &str) -> bool {
 }
 
 impl Passphrase {
-    /// Takes all of `text`.
+    /// Uses all of `text` as the passphrase. Fails if it is empty.
     pub fn new(text: &str, is_comment: bool) -> Result<Self> {
         if text.is_empty() {
-            return Err(usage(EMPTY));
+            return Err(usage(EMPTY_MESSAGE));
         }
         Ok(Self { given: Secret::new(text.to_owned()), is_comment })
     }
@@ -52,6 +53,7 @@ impl Passphrase {
         Self::new(text.lines().next().unwrap_or_default(), is_comment)
     }
 
+    /// Takes the first line of `text`, and records whether it looks like a comment.
     fn of_file_text(text: &str) -> Result<Self> {
         Ok(Self { is_comment: starts_with_comment(text), ..Self::first_line(text)? })
     }
@@ -74,18 +76,23 @@ impl Passphrase {
         }
     }
 
+    /// Takes the first line of the text that `source` supplies.
     pub fn read(source: &SecretSource) -> Result<Self> {
         Self::of_file_text(source.read().map_err(usage)?.expose())
     }
 
     /// Reads the passphrase of backends that the environment names, if any.
     pub fn in_environment() -> Result<Option<Self>> {
-        let value = |name| std::env::var(name).ok();
-        let source = std::env::var_os(BACKEND_VARIABLE)
-            .map(|_| SecretSource::Variable(BACKEND_VARIABLE.to_owned()))
-            .or_else(|| value(FILE_VARIABLE).map(|path| SecretSource::File(path.into())))
-            .or_else(|| value(COMMAND_VARIABLE).map(SecretSource::Command));
-        source.as_ref().map(Self::read).transpose()
+        let source = if std::env::var_os(BACKEND_VARIABLE).is_some() {
+            SecretSource::Variable(BACKEND_VARIABLE.to_owned())
+        } else if let Ok(path) = std::env::var(FILE_VARIABLE) {
+            SecretSource::File(path.into())
+        } else if let Ok(command) = std::env::var(COMMAND_VARIABLE) {
+            SecretSource::Command(command)
+        } else {
+            return Ok(None);
+        };
+        Self::read(&source).map(Some)
     }
 
     pub fn given(&self) -> &str {
@@ -118,7 +125,7 @@ impl Passphrase {
             return Err(usage(problem).with_hint("keep only the passphrase there"));
         }
         let text = self.canonical();
-        if text.is_empty() { Err(usage(EMPTY)) } else { Ok(Secret::new(text)) }
+        if text.is_empty() { Err(usage(EMPTY_MESSAGE)) } else { Ok(Secret::new(text)) }
     }
 
     /// Returns the distinct texts that an existing key may be protected with, the likeliest first.

@@ -6,6 +6,9 @@
 //! The *key files* are the backend's own signed copies of the keyring. Each key rotation starts a
 //! numbered *epoch*, and each change of the keyring increments its *revision*. A local state file
 //! remembers the latest of both, so that older data which is put back is detected.
+//!
+//! A *slot* is a credential that opens the keyring. The *pack head* is the backend's record of
+//! deleted blocks and retired packs, and its *generation* counts its versions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,13 +40,13 @@ pub(super) struct Session {
     /// The backend is on IPFS, where anyone may read the ciphertext, so post-quantum keys are
     /// always used.
     is_public: bool,
-    file: StateFile,
+    state_file: StateFile,
     keys: Mutex<LoadedKeys>,
     state: Mutex<State>,
     /// Set once the key files have been read.
-    loaded: OnceCell<()>,
+    key_files_loaded: OnceCell<()>,
     /// Serialises the calls of [`Self::publish`].
-    publishing: AsyncMutex<()>,
+    publish_lock: AsyncMutex<()>,
     /// A name or a journal record could not be decrypted since the key files were last read.
     saw_unknown_key: AtomicBool,
 }
@@ -53,9 +56,9 @@ fn unavailable(text: String) -> BackendError {
 }
 
 impl Session {
-    pub fn new(storage: Storage, file: StateFile, is_public: bool) -> Result<Self> {
-        let version = file.keys.version();
-        let Some(keyring) = file.keys.load()? else {
+    pub fn new(storage: Storage, state_file: StateFile, is_public: bool) -> Result<Self> {
+        let version = state_file.keys.version();
+        let Some(keyring) = state_file.keys.load()? else {
             return Err(Condition::MissingKey.error(format!(
                 "{} needs keys that this volume lacks; run `cairn key unlock` if it is already \
                  encrypted, or else `cairn key add`",
@@ -69,11 +72,11 @@ impl Session {
         Ok(Self {
             storage,
             is_public,
-            file,
+            state_file,
             keys,
             state,
-            loaded: OnceCell::new(),
-            publishing: AsyncMutex::default(),
+            key_files_loaded: OnceCell::new(),
+            publish_lock: AsyncMutex::default(),
             saw_unknown_key: AtomicBool::new(false),
         })
     }
@@ -85,13 +88,14 @@ impl Session {
     /// Returns the current keys. They are reloaded if the keyring file has changed, since the
     /// command `cairn key` edits it from another process.
     pub fn keys(&self) -> Arc<Keys> {
-        let version = self.file.keys.version();
+        let version = self.state_file.keys.version();
         let mut loaded = self.keys.lock();
         if version.is_some() && version != loaded.version {
             loaded.version = version;
-            match self.file.keys.load().and_then(|keyring| keyring.map(Keys::new).transpose()) {
-                Ok(Some(new)) if new.keyring.id == loaded.keys.keyring.id => {
-                    loaded.keys = Arc::new(new);
+            let keyring = self.state_file.keys.load();
+            match keyring.and_then(|keyring| keyring.map(Keys::new).transpose()) {
+                Ok(Some(keys)) if keys.keyring.id == loaded.keys.keyring.id => {
+                    loaded.keys = Arc::new(keys);
                 }
                 other => tracing::warn!(error = ?other.err(), "ignoring the changed keyring"),
             }
@@ -126,7 +130,7 @@ impl Session {
     /// Applies `change` to the state file, and adopts the result.
     pub fn update_state(&self, change: impl Fn(&mut State)) -> Result<()> {
         let mut state = self.state.lock();
-        *state = self.file.update(self.storage.id, change)?;
+        *state = self.state_file.update(self.storage.id, change)?;
         Ok(())
     }
 
@@ -147,7 +151,7 @@ impl Session {
 
     /// Reads the key files on first use.
     pub async fn ready(&self) -> Result<()> {
-        self.loaded.get_or_try_init(|| self.load_key_files()).await.map(drop)
+        self.key_files_loaded.get_or_try_init(|| self.load_key_files()).await.map(drop)
     }
 
     /// Adopts the backend's key files, and schedules a repair if too few of them are current.
@@ -178,7 +182,7 @@ impl Session {
     /// rotated the keys. The reader would otherwise take the writer's changes for damage, and show
     /// an old state as the current one.
     pub async fn refuse_if_rotated(&self) -> Result<()> {
-        if self.is_reader() && self.saw_unknown_key.load(Ordering::Acquire) {
+        if self.is_read_only() && self.saw_unknown_key.load(Ordering::Acquire) {
             self.apply_key_files(&self.authentic_key_files().await?)?;
             self.saw_unknown_key.store(false, Ordering::Release);
         }
@@ -190,19 +194,19 @@ impl Session {
         let keys = self.keys();
         let is_lagging = self.oldest_epoch() < keys.newest.number
             || self.state.lock().revision < keys.keyring.revision;
-        if is_lagging && self.is_reader() {
+        if is_lagging && self.is_read_only() {
             self.apply_key_files(&self.authentic_key_files().await?)?;
         }
         Ok(())
     }
 
-    fn is_reader(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         self.storage.base.capabilities().read_only
     }
 
     /// Returns the content of the state file, if it is about this backend.
     fn saved_state(&self) -> Result<Option<State>> {
-        Ok(self.file.load()?.filter(|state| state.backend == self.storage.id))
+        Ok(self.state_file.load()?.filter(|state| state.backend == self.storage.id))
     }
 
     /// Returns the key files that this keyring has signed, newest first.
@@ -219,8 +223,8 @@ impl Session {
             return Err(self.unknown_key());
         }
 
-        let oldest = self.saved_state()?.map_or(PLAINTEXT_EPOCH, |state| state.oldest_epoch);
-        Ok(ours.into_iter().filter(|file| file.is_authentic(&keys, oldest)).collect())
+        let oldest_epoch = self.saved_state()?.map_or(PLAINTEXT_EPOCH, |state| state.oldest_epoch);
+        Ok(ours.into_iter().filter(|file| file.is_authentic(&keys, oldest_epoch)).collect())
     }
 
     /// Adopts what authentic key files say, unless this machine has seen something later.
@@ -230,23 +234,25 @@ impl Session {
         let is_trusted = |file: &KeyFile| file.key() == keys.newest.id;
         let is_later =
             |file: &&KeyFile| is_trusted(file) && file.body.revision > keys.keyring.revision;
-        if let Some(later) =
-            files.iter().find(is_later).and_then(|file| file.open(&keys.newest.identities()))
+        if let Some(file) = files.iter().find(is_later)
+            && let Some(later_keyring) = file.open(&keys.newest.identities())
         {
-            self.file.keys.import(&later, Evidence::default())?;
+            self.state_file.keys.import(&later_keyring, Evidence::default())?;
         }
 
         let epoch_of = |id: &str| keys.find(id).map(|key| key.number);
         self.update_state(|state| {
             for file in files {
                 // A file cannot make this machine reject the epoch that has signed it.
-                let oldest_epoch =
-                    file.body.oldest_epoch.min(epoch_of(file.key()).unwrap_or(PLAINTEXT_EPOCH));
+                let signing_epoch = epoch_of(file.key()).unwrap_or(PLAINTEXT_EPOCH);
+                let oldest_epoch = file.body.oldest_epoch.min(signing_epoch);
                 state.oldest_epoch = state.oldest_epoch.max(oldest_epoch);
+
                 // A file with an older key may be forged, so it cannot claim the current revision.
                 if is_trusted(file) || file.body.revision < keys.keyring.revision {
                     state.revision = state.revision.max(file.body.revision);
                 }
+
                 // New data uses the newest key that the backend is known to hold.
                 if epoch_of(file.key()) > epoch_of(&state.key) {
                     file.key().clone_into(&mut state.key);
@@ -258,7 +264,7 @@ impl Session {
     /// Stores the current keyring on the backend unless it is there, and rejects the epochs before
     /// `oldest_epoch` from then on.
     pub async fn publish(&self, oldest_epoch: u32) -> Result<()> {
-        let _publishing = self.publishing.lock().await;
+        let _guard = self.publish_lock.lock().await;
         let files = self.authentic_key_files().await?;
         self.apply_key_files(&files)?;
 

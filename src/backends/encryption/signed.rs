@@ -4,6 +4,9 @@
 //! A document is a line of JSON, followed by a line with its SHA-256. An unencrypted head has the
 //! same form with a lower format number, so older releases refuse an encrypted backend. The
 //! checksum distinguishes a damaged document from one whose HMAC was made with an unknown key.
+//!
+//! Each key rotation starts a numbered *epoch* with new keys, and a document names the key that has
+//! signed it.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +15,7 @@ use super::epoch::{EpochKeys, Keys};
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::types::{cid, hex};
 
+/// The format number that is written, and the highest one that can be read.
 const FORMAT: u64 = 2;
 
 /// Returns the first line of a document, if it matches the checksum in the second.

@@ -3,6 +3,9 @@
 //! Signatures cannot reveal that a provider has put back older, authentic data. This machine
 //! therefore records the newest state that it has seen of each backend, in a file in the volume's
 //! `keys` folder. An *epoch* is the period between two key rotations.
+//!
+//! A backend's *key files* are its signed copies of the keyring. Its *pack head* records deleted
+//! blocks and retired packs.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -35,15 +38,17 @@ named_enum! {
 /// rollback.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
-    /// The ID in the backend's marker.
+    /// The ID that the backend itself stores. Another backend may later have the same address.
     pub backend: Uuid,
     /// Names, heads and journal records of earlier epochs are rejected. 0 admits plaintext.
     pub oldest_epoch: u32,
-    /// The newest key, and the revision of the keyring, that the backend's key files have held.
+    /// The ID of the newest key that the backend's key files have held.
     pub key: String,
+    /// The highest revision of the keyring that the key files have held.
     pub revision: u64,
     /// The highest generation of the pack head.
     pub generation: u64,
+    /// Damage or tampering was detected, and has not been repaired yet.
     pub needs_repair: bool,
 }
 
@@ -63,20 +68,20 @@ impl StateFile {
         let address = [url.split('?').next().unwrap_or(url), &endpoint.unwrap_or_default()];
         let digest = cid::sha256(address.join(" ").as_bytes());
         let stem = format!("backend-{}", hex(&digest[..8]));
-        let of_address = Self { keys, name: format!("{stem}.json") };
-        let Some(disk) = pinned_disk(url) else { return of_address };
-        let of_disk = Self { name: format!("{stem}-{disk}.json"), ..of_address.clone() };
 
-        if of_disk.path().exists() {
-            return of_disk;
+        let address_file = Self { keys, name: format!("{stem}.json") };
+        let Some(disk) = pinned_disk(url) else { return address_file };
+        let disk_file = Self { name: format!("{stem}-{disk}.json"), ..address_file.clone() };
+        if disk_file.path().exists() {
+            return disk_file;
         }
 
         // A disk keeps the file that it had before its URL was pinned.
-        match of_address.load() {
-            Ok(Some(state)) if disk_id(state.backend) == disk => of_address,
-            Ok(_) => of_disk,
+        match address_file.load() {
+            Ok(Some(state)) if disk_id(state.backend) == disk => address_file,
+            Ok(_) => disk_file,
             // The error is reported when the file is used.
-            Err(_) => of_address,
+            Err(_) => address_file,
         }
     }
 
@@ -90,7 +95,8 @@ impl StateFile {
         Ok(self.keys.read(&self.name)?.and_then(|text| serde_json::from_str(&text).ok()))
     }
 
-    /// Changes the state of `backend`, and returns the result.
+    /// Changes the state of `backend`, and returns the result. If the file is missing, damaged or
+    /// about another backend, the change starts from the default state.
     pub(super) fn update(
         &self,
         backend: Uuid,
@@ -125,6 +131,7 @@ impl StateFile {
             epoch if epoch < keyring.epoch() => EncryptionState::Rotating,
             _ => EncryptionState::Encrypted,
         };
-        (progress, !state.needs_repair && state.revision >= keyring.revision)
+        let is_current = !state.needs_repair && state.revision >= keyring.revision;
+        (progress, is_current)
     }
 }

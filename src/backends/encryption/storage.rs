@@ -1,7 +1,8 @@
 //! The storage below an encrypted backend. It only ever receives ciphertext.
 //!
-//! An encrypted backend keeps its blocks in *packs*, which are large objects of many blocks. Most
-//! kinds of backend store packs and names directly. On IPFS, both go through a [`UnixfsStore`].
+//! An encrypted backend keeps its blocks in *packs*, which are large objects of many blocks. Its
+//! *names* are small mutable entries that point to CIDs. Most kinds of backend store packs and
+//! names directly. On IPFS, both go through a [`UnixfsStore`].
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ pub(super) struct Storage {
     /// Holds the names and the journal, and the blocks of an earlier unencrypted layout.
     pub base: Arc<dyn Backend>,
     pub packs: Arc<dyn PackStore>,
-    /// In bytes.
+    /// The target size of a pack, in bytes.
     pub pack_size: usize,
     /// The backend's ID, or the nil UUID if it has none.
     pub id: Uuid,

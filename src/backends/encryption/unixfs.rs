@@ -3,6 +3,9 @@
 //! IPFS backends store only blocks and names, but encryption works on packs. Each object of the
 //! pack layout is therefore imported as a file, and its root is recorded under a name that starts
 //! with [`PREFIX`]. A read looks up the root, and fetches only the leaves that overlap its range.
+//!
+//! A *pack* is an immutable object of many blocks. A *name* is a mutable entry that points to a
+//! CID. The *leaves* of a file are its data blocks.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -67,7 +70,7 @@ pub(super) struct UnixfsStore {
 }
 
 /// Maps a missing or damaged block to `None`.
-fn unless_lost<T>(result: Result<T>) -> Result<Option<T>> {
+fn none_if_lost<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => Ok(None),
         result => result.map(Some),
@@ -75,8 +78,8 @@ fn unless_lost<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 /// Splits a stored name into a pack's name and its length.
-fn split_pack_name(stored: &str) -> Option<(&str, u64)> {
-    let (name, len) = stored.strip_prefix(PREFIX)?.rsplit_once('.')?;
+fn split_pack_name(stored_name: &str) -> Option<(&str, u64)> {
+    let (name, len) = stored_name.strip_prefix(PREFIX)?.rsplit_once('.')?;
     let len = len.parse().ok()?;
     is_pack(name).then_some((name, len))
 }
@@ -89,28 +92,29 @@ impl UnixfsStore {
         Self { backend, roots, leaves, values }
     }
 
-    /// Returns the root of the file that the name `stored` points to.
-    async fn target(&self, stored: &str) -> Result<Option<Cid>> {
-        let names = self.backend.names(stored).await?;
-        Ok(names.into_iter().find(|(name, _)| name == stored).map(|(_, root)| root))
+    /// Returns the root of the file that `stored_name` points to.
+    async fn root_of(&self, stored_name: &str) -> Result<Option<Cid>> {
+        let names = self.backend.names(stored_name).await?;
+        Ok(names.into_iter().find(|(name, _)| name == stored_name).map(|(_, root)| root))
     }
 
     /// Looks up an object among the backend's names.
-    async fn find(&self, name: &str) -> Result<Option<StoredObject>> {
-        let exact = format!("{PREFIX}{name}");
-        let is_match = |stored: &str| {
-            stored == exact || split_pack_name(stored).is_some_and(|(pack, _)| pack == name)
+    async fn find_object(&self, name: &str) -> Result<Option<StoredObject>> {
+        let prefixed_name = format!("{PREFIX}{name}");
+        let is_match = |stored_name: &str| {
+            stored_name == prefixed_name
+                || split_pack_name(stored_name).is_some_and(|(pack, _)| pack == name)
         };
-        let names = self.backend.names(&exact).await?;
-        let entry = names.into_iter().find(|(stored, _)| is_match(stored));
+        let names = self.backend.names(&prefixed_name).await?;
+        let entry = names.into_iter().find(|(stored_name, _)| is_match(stored_name));
         Ok(entry.map(|(stored_name, root)| StoredObject { stored_name, root }))
     }
 
     /// Returns a block's data, or `None` if it is missing or damaged.
-    async fn block(&self, cid: Cid) -> Result<Option<Bytes>> {
-        let block =
-            unless_lost(self.backend.get(&cid, None).await)?.map(|data| Block { cid, data });
-        Ok(block.filter(Block::is_intact).map(|block| block.data))
+    async fn read_block(&self, cid: Cid) -> Result<Option<Bytes>> {
+        let Some(data) = none_if_lost(self.backend.get(&cid, None).await)? else { return Ok(None) };
+        let block = Block { cid, data };
+        Ok(block.is_intact().then_some(block.data))
     }
 
     /// Returns the leaves of an object, or `None` if its root is lost.
@@ -131,7 +135,7 @@ impl UnixfsStore {
                 }
             }
         } else {
-            match self.block(root).await?.map(|data| parse_node(&root, &data)) {
+            match self.read_block(root).await?.map(|data| parse_node(&root, &data)) {
                 Some(Ok(Node::File { links, .. })) => {
                     links.iter().map(|link| Leaf { cid: link.cid, len: link.size }).collect()
                 }
@@ -148,6 +152,7 @@ impl UnixfsStore {
         let Some(leaves) = self.leaves(root).await? else {
             return Ok(RangeData { data: Bytes::new(), is_complete: false });
         };
+
         let mut reads = Vec::new();
         let mut leaf_start = 0;
         for leaf in leaves.iter().copied() {
@@ -169,15 +174,15 @@ impl UnixfsStore {
     async fn read_leaf(&self, leaf: Leaf, part: Range<u64>) -> Result<RangeData> {
         let size = part.end - part.start;
         let range = (size < leaf.len).then_some(part);
-        Ok(match unless_lost(self.backend.get(&leaf.cid, range).await)? {
+        Ok(match none_if_lost(self.backend.get(&leaf.cid, range).await)? {
             Some(data) => RangeData { data, is_complete: true },
             None => RangeData { data: vec![0; size as usize].into(), is_complete: false },
         })
     }
 
     /// Stores a file and points a name at it. Then deletes the file that it replaces.
-    async fn store(&self, stored: &str, bytes: Bytes) -> Result<Cid> {
-        check::name(stored)?;
+    async fn store_file(&self, stored_name: &str, bytes: Bytes) -> Result<Cid> {
+        check::name(stored_name)?;
         let split_into_blocks = move || {
             let mut blocks = Vec::new();
             let link = import_file(&Profile::UNIXFS_V1_2025, &mut &bytes[..], &mut |cid, data| {
@@ -189,11 +194,14 @@ impl UnixfsStore {
 
         let imported = tokio::task::spawn_blocking(split_into_blocks).await.map_err(failure)?;
         let (root, blocks) = imported.map_err(failure)?;
-        let old = self.target(stored).await?;
+
+        let old_root = self.root_of(stored_name).await?;
         self.backend.put_many(&blocks).await?;
-        self.backend.put_name(stored, &root).await?;
-        if let Some(old) = old.filter(|old| *old != root) {
-            self.delete_file(old).await?;
+        self.backend.put_name(stored_name, &root).await?;
+        if let Some(old_root) = old_root
+            && old_root != root
+        {
+            self.delete_file(old_root).await?;
         }
         Ok(root)
     }
@@ -209,9 +217,9 @@ impl UnixfsStore {
     }
 
     /// Deletes a name and its file.
-    pub async fn remove(&self, stored: &str) -> Result<()> {
-        let root = self.target(stored).await?;
-        self.backend.delete_name(stored).await?;
+    pub async fn remove(&self, stored_name: &str) -> Result<()> {
+        let root = self.root_of(stored_name).await?;
+        self.backend.delete_name(stored_name).await?;
         match root {
             Some(root) => self.delete_file(root).await,
             None => Ok(()),
@@ -220,22 +228,23 @@ impl UnixfsStore {
 
     /// Stores the value of a name as a file, because an encrypted value does not fit into a pin.
     pub async fn put_value(&self, name: &str, value: &Cid) -> Result<()> {
-        let root = self.store(name, format!("{value}\n").into()).await?;
+        let root = self.store_file(name, format!("{value}\n").into()).await?;
         self.values.insert(root, *value);
         Ok(())
     }
 
     /// Returns `name` with the value in the file at `root`, or `None` if the name has been deleted.
-    async fn value(&self, name: String, root: Cid) -> Result<Option<(String, Cid)>> {
+    /// A lost or damaged file gives the value [`cid::of_nothing`], so that the name stays listed.
+    async fn read_value(&self, name: String, root: Cid) -> Result<Option<(String, Cid)>> {
         if let Some(value) = self.values.get(&root) {
             return Ok(Some((name, value)));
         }
 
-        let (root, text) = match self.block(root).await? {
+        let (root, text) = match self.read_block(root).await? {
             Some(text) => (root, Some(text)),
             // The name may have been replaced or deleted since the listing.
-            None => match self.target(&name).await? {
-                Some(root) => (root, self.block(root).await?),
+            None => match self.root_of(&name).await? {
+                Some(root) => (root, self.read_block(root).await?),
                 None => return Ok(None),
             },
         };
@@ -251,7 +260,7 @@ impl UnixfsStore {
     pub async fn values(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let names = self.backend.names(prefix).await?.into_iter();
         let names = names.filter(|(name, _)| !name.starts_with(PREFIX));
-        let reads: Vec<_> = names.map(|(name, root)| self.value(name, root)).collect();
+        let reads: Vec<_> = names.map(|(name, root)| self.read_value(name, root)).collect();
         let values: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         Ok(values.into_iter().flatten().collect())
     }
@@ -265,7 +274,7 @@ impl PackStore for UnixfsStore {
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let suffix = if is_pack(name) { format!(".{}", bytes.len()) } else { String::new() };
-        self.store(&format!("{PREFIX}{name}{suffix}"), bytes).await.map(drop)
+        self.store_file(&format!("{PREFIX}{name}{suffix}"), bytes).await.map(drop)
     }
 
     async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
@@ -282,7 +291,7 @@ impl PackStore for UnixfsStore {
                 }
             }
 
-            let Some(current) = self.find(name).await? else { return Ok(None) };
+            let Some(current) = self.find_object(name).await? else { return Ok(None) };
             if root == Some(current.root) {
                 // The object is unchanged, so its missing blocks are lost.
                 break;
@@ -299,7 +308,7 @@ impl PackStore for UnixfsStore {
     }
 
     async fn length(&self, name: &str) -> Result<Option<u64>> {
-        let Some(StoredObject { stored_name, root }) = self.find(name).await? else {
+        let Some(StoredObject { stored_name, root }) = self.find_object(name).await? else {
             return Ok(None);
         };
         if let Some((_, len)) = split_pack_name(&stored_name) {
@@ -314,7 +323,7 @@ impl PackStore for UnixfsStore {
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let names = self.backend.names(PREFIX).await?;
-        let packs = names.iter().filter_map(|(stored, _)| split_pack_name(stored));
+        let packs = names.iter().filter_map(|(stored_name, _)| split_pack_name(stored_name));
         let later = packs.filter(|(name, _)| *name > after).take(limit);
         Ok(later.map(|(name, len)| (name.to_owned(), len)).collect())
     }
@@ -322,7 +331,7 @@ impl PackStore for UnixfsStore {
     async fn delete(&self, names: &[String]) -> Result<()> {
         for name in names {
             self.roots.remove(name);
-            if let Some(object) = self.find(name).await? {
+            if let Some(object) = self.find_object(name).await? {
                 self.remove(&object.stored_name).await?;
             }
         }
@@ -330,18 +339,19 @@ impl PackStore for UnixfsStore {
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
-        let Some(object) = self.find(HEAD).await? else { return Ok(HeadState::None) };
+        let Some(object) = self.find_object(HEAD).await? else { return Ok(HeadState::None) };
         let tag = Tag(object.root.to_string());
         if known == Some(&tag) {
             return Ok(HeadState::Same);
         }
-        Ok(self.read(HEAD, None).await?.map_or(HeadState::None, |head| HeadState::Is(head, tag)))
+        let Some(head) = self.read(HEAD, None).await? else { return Ok(HeadState::None) };
+        Ok(HeadState::Is(head, tag))
     }
 
     /// IPFS has no conditional write, so the comparison and the write are not atomic. Concurrent
     /// writers are kept apart by the volume's ownership protocol instead, as on SFTP.
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
-        let current = self.find(HEAD).await?.map(|object| Tag(object.root.to_string()));
+        let current = self.find_object(HEAD).await?.map(|object| Tag(object.root.to_string()));
         if current.as_ref() != before {
             return Ok(false);
         }

@@ -3,6 +3,9 @@
 //!
 //! Each kind of server describes its URL conventions in a [`Scheme`]. An [`Address`] is parsed from
 //! the scheme, host, port and path of a URL, and then receives the URL's settings one at a time.
+//!
+//! Kubo is the reference IPFS node. A *folder* is a namespace that separates the volumes which
+//! share a server.
 
 use std::path::PathBuf;
 
@@ -45,7 +48,7 @@ pub(crate) struct Scheme {
 
 impl Scheme {
     /// Parses a URL of this scheme that has no settings.
-    fn bare_url(&self, text: &str) -> Option<Url> {
+    fn parse_url_without_settings(&self, text: &str) -> Option<Url> {
         let url = Url::parse(text).ok().filter(|url| url.query().is_none())?;
         [self.plain, self.tls].contains(&url.scheme()).then_some(url)
     }
@@ -112,14 +115,17 @@ impl Address {
     /// Parses the value of the setting `key`, which names a further service of a backend.
     pub(crate) fn of_setting(scheme: &'static Scheme, key: &str, value: &str) -> Result<Self> {
         let url = scheme
-            .bare_url(value)
+            .parse_url_without_settings(value)
             .ok_or_else(|| usage(format!("{key}={value}: {}", scheme.usage)))?;
         Self::with_root(scheme, &url)
     }
 
     /// Parses a server without a folder. Returns `None` for any other text.
     pub(crate) fn of_server(scheme: &'static Scheme, text: &str) -> Result<Option<Self>> {
-        let address = scheme.bare_url(text).map(|url| Self::of(scheme, &url)).transpose()?;
+        let address = scheme
+            .parse_url_without_settings(text)
+            .map(|url| Self::of(scheme, &url))
+            .transpose()?;
         Ok(address.filter(|address| address.folder.is_empty()))
     }
 
@@ -135,7 +141,7 @@ impl Address {
     }
 
     /// Returns the address of another service on the same host, without TLS or credentials.
-    pub(crate) fn beside(&self, scheme: &'static Scheme, port: u16) -> Self {
+    pub(crate) fn on_same_host(&self, scheme: &'static Scheme, port: u16) -> Self {
         Self {
             scheme,
             tls: false,
@@ -166,16 +172,15 @@ impl Address {
     /// Returns the URL for display, without settings.
     pub(crate) fn shown(&self) -> String {
         let scheme = if self.tls { self.scheme.tls } else { self.scheme.plain };
-        if let Some(root) = &self.root {
-            let root = root.trim_end_matches('/');
-            let separator = if self.folder.is_empty() { "" } else { "?folder=" };
-            return format!(
-                "{scheme}://{}:{}{root}{separator}{}",
-                self.host, self.port, self.folder
-            );
+        let server = format!("{scheme}://{}:{}", self.host, self.port);
+        let root = self.root.as_deref().map(|root| root.trim_end_matches('/'));
+        let folder = &self.folder;
+        match root {
+            Some(root) if folder.is_empty() => format!("{server}{root}"),
+            Some(root) => format!("{server}{root}?folder={folder}"),
+            None if folder.is_empty() => server,
+            None => format!("{server}/{folder}"),
         }
-        let slash = if self.folder.is_empty() { "" } else { "/" };
-        format!("{scheme}://{}:{}{slash}{}", self.host, self.port, self.folder)
     }
 
     /// Returns the base URL of the API.
@@ -202,11 +207,13 @@ impl Address {
 
     /// Returns whether the server is on this machine.
     pub fn is_loopback(&self) -> bool {
-        client::is_loopback(Host::parse(&self.host).ok().as_ref().map(|host| match host {
+        let Ok(host) = Host::parse(&self.host) else { return false };
+        let borrowed_host = match &host {
             Host::Domain(name) => Host::Domain(name.as_str()),
             Host::Ipv4(address) => Host::Ipv4(*address),
             Host::Ipv6(address) => Host::Ipv6(*address),
-        }))
+        };
+        client::is_loopback(Some(borrowed_host))
     }
 
     /// Returns whether traffic crosses the network without TLS.

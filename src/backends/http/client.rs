@@ -39,15 +39,15 @@ pub(crate) fn client(ca: Option<&Path>, is_loopback: bool, queues: &SendQueues) 
     })
 }
 
-/// Like [`client`], for a caller that sets more options. A `direct` client bypasses any proxy.
-pub(crate) fn builder(ca: Option<&Path>, direct: bool) -> Result<ClientBuilder> {
-    builder_with_identity(ca, direct, None)
+/// Like [`client`], for a caller that sets more options.
+pub(crate) fn builder(ca: Option<&Path>, bypass_proxy: bool) -> Result<ClientBuilder> {
+    builder_with_identity(ca, bypass_proxy, None)
 }
 
 /// Like [`builder`]. `identity` has the client's certificate and key in PEM form.
 pub(crate) fn builder_with_identity(
     ca: Option<&Path>,
-    direct: bool,
+    bypass_proxy: bool,
     identity: Option<&[u8]>,
 ) -> Result<ClientBuilder> {
     // The provider is process-wide. An error only means that it is already installed.
@@ -58,18 +58,19 @@ pub(crate) fn builder_with_identity(
         .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")))
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
-    if direct {
+    if bypass_proxy {
         builder = builder.no_proxy();
     }
 
-    let invalid = "cert= and key= must name a certificate and its key, in PEM form";
+    let identity_error =
+        || usage("cert= and key= must name a certificate and its key, in PEM form");
     if let Some(path) = ca {
         let trust =
             Trust::read(path).map_err(|reason| usage(format!("ca={}{reason}", path.display())))?;
-        builder = builder
-            .tls_backend_preconfigured(trust.into_config(identity).ok_or_else(|| usage(invalid))?);
+        let config = trust.into_config(identity).ok_or_else(identity_error)?;
+        builder = builder.tls_backend_preconfigured(config);
     } else if let Some(pem) = identity {
-        builder = builder.identity(Identity::from_pem(pem).map_err(|_| usage(invalid))?);
+        builder = builder.identity(Identity::from_pem(pem).map_err(|_| identity_error())?);
     }
 
     Ok(builder)
@@ -201,9 +202,9 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
 /// Escapes and truncates untrusted text, such as a server's response, for use in a one-line
 /// message.
 pub(crate) fn printable_excerpt(text: &str) -> String {
-    let shown = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
+    let escaped = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
     // Truncate again, because escaping can lengthen the text.
-    shown.chars().take(EXCERPT_MAX).collect()
+    escaped.chars().take(EXCERPT_MAX).collect()
 }
 
 /// Returns the `Retry-After` delay in milliseconds. Accepts seconds or an HTTP date.
@@ -212,14 +213,14 @@ pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
     if let Ok(seconds) = text.parse::<u64>() {
         return Some(seconds.saturating_mul(1000));
     }
-    let until = humantime::parse_rfc3339(&rfc3339(text)?).ok()?;
-    let remaining = until.duration_since(std::time::SystemTime::now()).unwrap_or_default();
+    let retry_at = humantime::parse_rfc3339(&http_date_to_rfc3339(text)?).ok()?;
+    let remaining = retry_at.duration_since(std::time::SystemTime::now()).unwrap_or_default();
     Some(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Converts an HTTP date such as `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110, 5.6.7) to
 /// `1994-11-06T08:49:37Z`.
-fn rfc3339(date: &str) -> Option<String> {
+fn http_date_to_rfc3339(date: &str) -> Option<String> {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let (_weekday, rest) = date.split_once(", ")?;
@@ -327,7 +328,7 @@ where
         let message = format!("{location}: timed out: check the server and the network");
         BackendError::new(ErrorKind::Unavailable, message)
     };
-    let no_thread = |error: io::Error| {
+    let thread_error = |error: io::Error| {
         BackendError::new(
             ErrorKind::Other,
             format!("cannot start a thread to open the backend: {error}"),
@@ -337,11 +338,12 @@ where
     let work = move || Ok(Bridge::start(1)?.wait_unless_stalled(deadline, probe()));
     // Allow an extra second so that the bridge's own timeout fires first.
     let thread_deadline = deadline + Duration::from_secs(1);
-    let Some(bridge_result) = unless_stalled_blocking(thread_deadline, work).map_err(no_thread)?
+    let Some(bridge_result) =
+        unless_stalled_blocking(thread_deadline, work).map_err(thread_error)?
     else {
         return Err(timed_out());
     };
-    let probe_result = bridge_result.map_err(no_thread)?;
+    let probe_result = bridge_result.map_err(thread_error)?;
     probe_result.map_err(|_| timed_out())?
 }
 
@@ -369,7 +371,7 @@ mod tests {
 
     #[test]
     fn recognizes_local_host_names() {
-        for (url, here) in [
+        for (url, is_local) in [
             ("http://localhost:1", true),
             ("http://127.0.0.9", true),
             ("ipfs://127.0.0.1:5001/x", true),
@@ -378,20 +380,20 @@ mod tests {
             ("https://localhost.example.org", false),
         ] {
             let url: url::Url = url.parse().unwrap();
-            assert_eq!(is_loopback(url.host()), here, "{url}");
+            assert_eq!(is_loopback(url.host()), is_local, "{url}");
         }
     }
 
     #[test]
     fn parses_retry_after_seconds_and_date() {
-        let waits = |text: &str| {
+        let delay_ms = |text: &str| {
             let mut headers = HeaderMap::new();
             headers.insert("retry-after", text.parse().unwrap());
             retry_after_ms(&headers)
         };
-        assert_eq!(waits("7"), Some(7_000));
-        assert_eq!(waits("soon"), None);
-        assert_eq!(waits("Sun, 06 Nov 1994 08:49:37 GMT"), Some(0));
+        assert_eq!(delay_ms("7"), Some(7_000));
+        assert_eq!(delay_ms("soon"), None);
+        assert_eq!(delay_ms("Sun, 06 Nov 1994 08:49:37 GMT"), Some(0));
 
         let later = std::time::SystemTime::now() + Duration::from_secs(100);
         let text = humantime::format_rfc3339_seconds(later).to_string();
@@ -401,15 +403,15 @@ mod tests {
             ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"]
                 [parts[1].parse::<usize>().unwrap() - 1];
         let http = format!("Mon, {} {month} {} {time} GMT", parts[2], parts[0]);
-        let wait = waits(&http).unwrap();
+        let wait = delay_ms(&http).unwrap();
         assert!((90_000..=100_000).contains(&wait), "{http}: {wait}");
     }
 
     #[test]
     fn unresponsive_server_times_out() {
-        let late = block_on_open("p", Duration::from_millis(10), || {
+        let result = block_on_open("p", Duration::from_millis(10), || {
             std::future::pending::<Result<(), BackendError>>()
         });
-        assert_eq!(late.unwrap_err().kind, ErrorKind::Unavailable);
+        assert_eq!(result.unwrap_err().kind, ErrorKind::Unavailable);
     }
 }

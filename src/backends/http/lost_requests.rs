@@ -3,6 +3,9 @@
 //! hyper passes a request to its connection through a channel. If the server closes a pooled
 //! connection at that moment, the request can stay in the closed channel, and neither a response
 //! nor an error ever arrives.
+//!
+//! The request's body is therefore wrapped to signal when a connection takes it. If that signal
+//! does not come in time, the request is sent once more.
 
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
@@ -27,12 +30,13 @@ pub(crate) async fn execute(client: &Client, request: Request) -> reqwest::Resul
 /// Sends a copy of `request` first. If no connection takes that within [`START_TIMEOUT`], abandons
 /// it and sends the original. Nothing of a lost request was written, so resending it is safe.
 async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F) -> F::Output {
-    if let Some(mut first) = request.try_clone() {
-        let (unstarted, started) = oneshot::channel();
-        let inner = first.body_mut().take().unwrap_or_default();
-        *first.body_mut() = Some(Body::wrap(WatchedBody { inner, unstarted: Some(unstarted) }));
+    if let Some(mut copy) = request.try_clone() {
+        let (start_signal, started) = oneshot::channel();
+        let inner = copy.body_mut().take().unwrap_or_default();
+        *copy.body_mut() =
+            Some(Body::wrap(WatchedBody { inner, start_signal: Some(start_signal) }));
 
-        let mut response = pin!(send(first));
+        let mut response = pin!(send(copy));
         tokio::select! {
             biased;
             response = &mut response => return response,
@@ -53,7 +57,7 @@ async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F
 struct WatchedBody {
     inner: Body,
     /// Dropped at the first read, which wakes the receiver.
-    unstarted: Option<oneshot::Sender<()>>,
+    start_signal: Option<oneshot::Sender<()>>,
 }
 
 impl http_body::Body for WatchedBody {
@@ -64,7 +68,7 @@ impl http_body::Body for WatchedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<reqwest::Result<Frame<Bytes>>>> {
-        drop(self.unstarted.take());
+        drop(self.start_signal.take());
         Pin::new(&mut self.inner).poll_frame(context)
     }
 

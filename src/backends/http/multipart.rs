@@ -1,4 +1,7 @@
 //! Multipart request bodies that carry one CAR file without copying its blocks.
+//!
+//! A CAR file is an IPFS archive of blocks. It is passed as a sequence of shared buffers, and the
+//! text of the form is added as one buffer before them and one after.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

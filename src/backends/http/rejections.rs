@@ -2,7 +2,7 @@
 //!
 //! Nextcloud blocks a whole address after ten failed logins in 30 minutes, and fail2ban after five.
 //! An unreachable backend is reopened for every health probe, so the backend object cannot remember
-//! a rejection. They are kept in a process-wide table instead.
+//! a rejection. Rejections are kept in a process-wide table instead.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -20,8 +20,15 @@ const MAX_REJECTIONS: usize = 256;
 
 /// When a login was last rejected, and for how long it is not tried again.
 struct Rejection {
-    at: Instant,
+    rejected_at: Instant,
     pause: Duration,
+}
+
+impl Rejection {
+    /// Returns whether the pause is still running.
+    fn is_recent(&self) -> bool {
+        self.rejected_at.elapsed() < self.pause
+    }
 }
 
 static REJECTIONS: Mutex<BTreeMap<Login, Rejection>> = Mutex::new(BTreeMap::new());
@@ -37,7 +44,7 @@ impl Login {
 
     /// Returns whether the login was rejected so recently that it must not be sent.
     pub fn is_paused(self) -> bool {
-        REJECTIONS.lock().get(&self).is_some_and(|last| last.at.elapsed() < last.pause)
+        REJECTIONS.lock().get(&self).is_some_and(Rejection::is_recent)
     }
 
     /// Starts a pause. Each further rejection doubles it, up to [`LONGEST_PAUSE`].
@@ -45,7 +52,7 @@ impl Login {
         let mut rejections = REJECTIONS.lock();
         let pause = match rejections.get(&self) {
             // The pause has begun, so this request was sent before it and is no new attempt.
-            Some(last) if last.at.elapsed() < last.pause => return,
+            Some(last) if last.is_recent() => return,
             Some(last) => LONGEST_PAUSE.min(2 * last.pause),
             None => FIRST_PAUSE,
         };
@@ -54,7 +61,7 @@ impl Login {
             // The keys are digests, so this evicts an arbitrary entry.
             rejections.pop_first();
         }
-        rejections.insert(self, Rejection { at: Instant::now(), pause });
+        rejections.insert(self, Rejection { rejected_at: Instant::now(), pause });
     }
 
     /// Forgets earlier rejections, so that the next one starts with [`FIRST_PAUSE`] again.

@@ -2,8 +2,7 @@
 //!
 //! Kubo is the reference IPFS node. All its calls use POST. A 200 response can still end in an
 //! error, reported in the `X-Stream-Error` trailer or in a line of the body. A truncated body is a
-//! transport error.
-//! Dropping a future closes its connection.
+//! transport error. Dropping a future closes its connection.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -42,8 +41,10 @@ pub(crate) struct Rpc {
     client: Client,
     queues: SendQueues,
     base: Url,
+    /// The server's address for messages.
     location: String,
-    source: Option<SecretSource>,
+    /// Where the secret is read from (`auth=`).
+    secret_source: Option<SecretSource>,
     /// Header that carries the secret verbatim, in place of `Authorization`.
     key_header: Option<HeaderName>,
     secret: RwLock<Option<HeaderValue>>,
@@ -58,13 +59,13 @@ fn invalid(message: String) -> BackendError {
 }
 
 /// Returns the arguments of a Kubo command, followed by `offline=true`.
-fn offline<'a>(arguments: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+fn with_offline_flag<'a>(arguments: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
     [arguments, &[("offline", "true")]].concat()
 }
 
 /// Builds the header value from `bearer:TOKEN`, `basic:USER:PASSWORD` or a bare token. With
 /// `is_verbatim`, the secret is used unchanged instead.
-fn header(secret: &Secret, is_verbatim: bool) -> Result<HeaderValue> {
+fn secret_header_value(secret: &Secret, is_verbatim: bool) -> Result<HeaderValue> {
     if is_verbatim {
         client::secret_header(secret.expose().trim())
     } else {
@@ -79,7 +80,7 @@ fn load_secret(
     location: &str,
 ) -> Result<Option<HeaderValue>, BackendError> {
     let Some(source) = source else { return Ok(None) };
-    let secret = source.read_token().and_then(|secret| header(&secret, is_verbatim));
+    let secret = source.read_token().and_then(|secret| secret_header_value(&secret, is_verbatim));
     secret.map(Some).map_err(|reason| {
         BackendError::new(
             ErrorKind::Denied,
@@ -118,7 +119,7 @@ impl Rpc {
         let queues = SendQueues::default();
         let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
             .map_err(|reason| invalid(format!("{location}: {reason}")))?;
-        let source = address.auth.clone();
+        let secret_source = address.auth.clone();
         let secret = RwLock::new(secret);
 
         let key_header = address.key_header().map(HeaderName::from_static);
@@ -130,7 +131,7 @@ impl Rpc {
             queues,
             base,
             location,
-            source,
+            secret_source,
             key_header,
             secret,
             is_secret_rejected,
@@ -138,7 +139,8 @@ impl Rpc {
         })
     }
 
-    /// Limits each request, for a service whose calls have a much longer deadline than that needs.
+    /// Sets a timeout for each request. This suits a service whose operations have a far longer
+    /// deadline than a single request should take.
     #[cfg_attr(not(feature = "filecoin"), expect(dead_code))]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
@@ -157,7 +159,7 @@ impl Rpc {
     /// Reloads the secret if the server rejected it, so that rotated credentials take effect
     /// without reopening the backend.
     pub async fn renew(&self) -> Result<(), BackendError> {
-        let Some(source) = &self.source else { return Ok(()) };
+        let Some(source) = &self.secret_source else { return Ok(()) };
         if !self.is_secret_rejected.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -165,11 +167,10 @@ impl Rpc {
         let source = source.clone();
         let location = self.location.clone();
         let is_verbatim = self.key_header.is_some();
-        let reloaded =
-            tokio::task::spawn_blocking(move || load_secret(Some(&source), is_verbatim, &location))
-                .await;
-        let reloaded =
-            reloaded.map_err(|cause| BackendError::new(ErrorKind::Other, cause.to_string()))?;
+        let reload = move || load_secret(Some(&source), is_verbatim, &location);
+        let reloaded = tokio::task::spawn_blocking(reload)
+            .await
+            .map_err(|cause| BackendError::new(ErrorKind::Other, cause.to_string()))?;
         *self.secret.write() = reloaded?;
         self.is_secret_rejected.store(false, Ordering::Release);
         Ok(())
@@ -181,7 +182,7 @@ impl Rpc {
         path: &str,
         arguments: &[(&str, &str)],
     ) -> Result<RpcResponse, BackendError> {
-        self.request(Method::POST, path, &offline(arguments)).await
+        self.request(Method::POST, path, &with_offline_flag(arguments)).await
     }
 
     /// Like [`Self::command`], with a multipart form as the body.
@@ -191,7 +192,7 @@ impl Rpc {
         arguments: &[(&str, &str)],
         form: ChunkedBody,
     ) -> Result<RpcResponse, BackendError> {
-        self.post_form(path, &offline(arguments), form).await
+        self.post_form(path, &with_offline_flag(arguments), form).await
     }
 
     /// Sends a request with exactly the given arguments and no body.
@@ -347,7 +348,7 @@ impl Rpc {
     }
 }
 
-fn parse<T: DeserializeOwned>(
+fn parse_json<T: DeserializeOwned>(
     hints: &ErrorHints,
     location: &str,
     text: &[u8],
@@ -453,22 +454,23 @@ impl RpcResponse {
     pub async fn json_of<T: DeserializeOwned>(self, max: usize) -> Result<T, BackendError> {
         let hints = self.hints;
         let location = self.location.clone();
-        parse(hints, &location, &self.whole(max).await?)
+        parse_json(hints, &location, &self.whole(max).await?)
     }
 
     /// Parses the next non-blank line as JSON. Returns `None` at the end of the body.
     pub async fn line<T: DeserializeOwned>(&mut self) -> Result<Option<T>, BackendError> {
+        // The length of the buffer's prefix that is known to have no newline.
         let mut searched_bytes = 0;
         loop {
-            if let Some(end) = self.buffer[searched_bytes..].iter().position(|byte| *byte == b'\n')
-            {
+            let newline = self.buffer[searched_bytes..].iter().position(|byte| *byte == b'\n');
+            if let Some(end) = newline {
                 let line = self.buffer.split_to(searched_bytes + end);
                 self.buffer.advance(1);
                 if line.iter().all(u8::is_ascii_whitespace) {
                     searched_bytes = 0;
                     continue;
                 }
-                return parse(self.hints, &self.location, &line).map(Some);
+                return parse_json(self.hints, &self.location, &line).map(Some);
             }
 
             searched_bytes = self.buffer.len();
@@ -480,7 +482,9 @@ impl RpcResponse {
             match self.piece().await? {
                 Some(piece) => self.buffer.extend_from_slice(&piece),
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return parse(self.hints, &self.location, &self.buffer.split()).map(Some),
+                None => {
+                    return parse_json(self.hints, &self.location, &self.buffer.split()).map(Some);
+                }
             }
         }
     }
@@ -492,22 +496,22 @@ mod tests {
 
     #[test]
     fn secret_becomes_authorization_header() {
-        for (secret, wanted) in [
+        for (secret, expected) in [
             ("bearer:abc", "Bearer abc"),
             ("basic:user:pass:word", "Basic dXNlcjpwYXNzOndvcmQ="),
             ("basic:u:p", "Basic dTpw"),
             ("abc\n", "Bearer abc"),
         ] {
-            let value = header(&Secret::new(secret.into()), false).unwrap();
-            assert_eq!(value.to_str().unwrap(), wanted);
+            let value = secret_header_value(&Secret::new(secret.into()), false).unwrap();
+            assert_eq!(value.to_str().unwrap(), expected);
             assert!(value.is_sensitive());
         }
 
         for bad in ["basic:user", "a\nb"] {
-            assert!(header(&Secret::new(bad.into()), false).is_err(), "{bad:?}");
+            assert!(secret_header_value(&Secret::new(bad.into()), false).is_err(), "{bad:?}");
         }
 
-        let key = header(&Secret::new("basic:user\n".into()), true).unwrap();
+        let key = secret_header_value(&Secret::new("basic:user\n".into()), true).unwrap();
         assert_eq!(key.to_str().unwrap(), "basic:user");
     }
 }

@@ -94,6 +94,7 @@ impl SendQueues {
         }
     }
 
+    /// Reports progress whenever a queue has moved, until the future is dropped.
     async fn report_progress(&self) -> std::convert::Infallible {
         let mut last_reported = Some(Instant::now());
         loop {
@@ -111,9 +112,8 @@ impl SendQueues {
     async fn sample_if_due(&self) {
         let watched: Vec<Ports> = {
             let mut samples = self.samples.lock();
-            if samples
-                .sampled_at
-                .is_some_and(|sampled_at| sampled_at.elapsed() < SAMPLE_INTERVAL / 2)
+            if let Some(sampled_at) = samples.sampled_at
+                && sampled_at.elapsed() < SAMPLE_INTERVAL / 2
             {
                 return;
             }
@@ -121,24 +121,23 @@ impl SendQueues {
             samples.queued.keys().copied().collect()
         };
 
-        let mut found = HashMap::new();
+        let mut queue_sizes = HashMap::new();
         for path in SOCKET_TABLES {
             match tokio::fs::read_to_string(path).await {
-                Ok(table) => found.extend(table.lines().filter_map(parse_row)),
+                Ok(table) => queue_sizes.extend(table.lines().filter_map(parse_row)),
                 // A kernel without IPv6 lacks the second table.
                 Err(error) => tracing::debug!(path, %error, "cannot read the send queues"),
             }
         }
-        self.samples.lock().update(&watched, &found);
+        self.samples.lock().update(&watched, &queue_sizes);
     }
 }
 
 impl Samples {
-    /// Stores the queue sizes that were `found` for the `watched` connections, and notes any
-    /// movement.
-    fn update(&mut self, watched: &[Ports], found: &HashMap<Ports, u64>) {
+    /// Stores the queue sizes of the `watched` connections, and notes any movement.
+    fn update(&mut self, watched: &[Ports], queue_sizes: &HashMap<Ports, u64>) {
         for ports in watched {
-            let Some(&bytes) = found.get(ports) else {
+            let Some(&bytes) = queue_sizes.get(ports) else {
                 // The table is not read atomically, and can skip a connection that is still busy.
                 if self.queued.remove(ports).is_some_and(|previous| previous > 0) {
                     self.queued.insert(*ports, 0);

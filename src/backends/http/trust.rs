@@ -34,13 +34,11 @@ fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>,
 /// Returns whether the certificate's common name is `name`. It counts only in a certificate without
 /// alternative names.
 fn has_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
-    let common = certificate
-        .subject()
-        .iter_common_name()
-        .last()
-        .and_then(|attribute| attribute.as_str().ok());
-    matches!(certificate.subject_alternative_name(), Ok(None))
-        && common.is_some_and(|common| common.eq_ignore_ascii_case(&name.to_str()))
+    if !matches!(certificate.subject_alternative_name(), Ok(None)) {
+        return false;
+    }
+    let Some(attribute) = certificate.subject().iter_common_name().last() else { return false };
+    attribute.as_str().is_ok_and(|common_name| common_name.eq_ignore_ascii_case(&name.to_str()))
 }
 
 impl Trust {
@@ -50,6 +48,7 @@ impl Trust {
         let no_certificate = || usage(" has no certificate in PEM form");
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
         let certificates = certificates.map_err(|_| no_certificate())?;
+
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -59,6 +58,7 @@ impl Trust {
     }
 
     /// Returns a client's configuration. `identity` has its certificate and key in PEM form.
+    /// Returns `None` if they are invalid.
     pub(super) fn into_config(self, identity: Option<&[u8]>) -> Option<ClientConfig> {
         let builder =
             ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(self));
@@ -66,9 +66,8 @@ impl Trust {
             None => builder.with_no_client_auth(),
             Some(pem) => {
                 let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
-                builder
-                    .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(pem).ok()?)
-                    .ok()?
+                let key = PrivateKeyDer::from_pem_slice(pem).ok()?;
+                builder.with_client_auth_cert(chain, key).ok()?
             }
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -95,6 +94,7 @@ impl ServerCertVerifier for Trust {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verdict = if self.certificates.contains(end_entity) {
+            // The server's own certificate is trusted, so only its dates and its name are checked.
             let validity = parse(end_entity)?.validity().clone();
             let now = now.as_secs().cast_signed();
             if now < validity.not_before.timestamp() {

@@ -1,4 +1,8 @@
 //! Admission control for uploads: per-block locks and a free-space estimate.
+//!
+//! An upload locks its blocks in [`PutLocks`], so that two uploads never work on one block at once.
+//! It reserves its bytes in [`FreeSpace`], so that the server need not be asked for its free space
+//! each time.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,8 +69,8 @@ pub(crate) struct FreeSpace(AtomicU64);
 impl FreeSpace {
     /// Reserves `bytes`. Returns `false` if the estimate is too small.
     pub fn take(&self, bytes: u64) -> bool {
-        let take = |free_space: u64| free_space.checked_sub(bytes);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        let subtract = |free_space: u64| free_space.checked_sub(bytes);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract).is_ok()
     }
 
     /// Replaces the estimate with a value reported by the backend.
@@ -75,12 +79,15 @@ impl FreeSpace {
     }
 }
 
-/// Runs all futures, `at_once` at a time, and then returns their results or the first error. A
+/// Runs all futures, `concurrency` at a time, and then returns their results or the first error. A
 /// failure does not cancel the others, so a retry need not repeat their work.
-pub(crate) async fn all<T, Work>(at_once: usize, work: Vec<Work>) -> Result<Vec<T>, BackendError>
+pub(crate) async fn all<T, Work>(
+    concurrency: usize,
+    work: Vec<Work>,
+) -> Result<Vec<T>, BackendError>
 where
     Work: Future<Output = Result<T, BackendError>>,
 {
-    let results: Vec<_> = iter(work).buffered(at_once).collect().await;
+    let results: Vec<_> = iter(work).buffered(concurrency).collect().await;
     results.into_iter().collect()
 }

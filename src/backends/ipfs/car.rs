@@ -57,7 +57,7 @@ pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
         let id = raw(&block.cid);
         let level = dependency_level(block, &level_of, levels.len());
 
-        level_of.entry(id).and_modify(|known| *known = level.max(*known)).or_insert(level);
+        level_of.entry(id).and_modify(|previous| *previous = level.max(*previous)).or_insert(level);
         if levels.len() <= level {
             levels.resize_with(level + 1, Vec::new);
         }
@@ -99,12 +99,12 @@ mod tests {
             let roots: Vec<Cid> =
                 (0..count).map(|n| holders.of(&blocks[0].cid, n as u64).unwrap()).collect();
             let mut pieces = form(&roots, &blocks.iter().collect::<Vec<_>>()).unwrap();
-            let wanted = pieces.size_hint().exact().unwrap();
+            let expected_len = pieces.size_hint().exact().unwrap();
             let mut bytes = Vec::new();
             while let Some(piece) = pieces.pieces.pop_front() {
                 bytes.extend_from_slice(&piece);
             }
-            assert_eq!(bytes.len() as u64, wanted);
+            assert_eq!(bytes.len() as u64, expected_len);
 
             let start = bytes.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
             let end = bytes.len() - format!("\r\n--{BOUNDARY}--\r\n").len();

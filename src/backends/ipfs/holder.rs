@@ -19,13 +19,14 @@
 //!                             the folder (8 bytes of the sha2-256 of its name)
 //! ```
 //!
-//! A batch of blocks shares one holder. It links to the batch's dag-cbor *inventory* (`inventory`)
-//! and stores the block count in place of the length.
+//! A batch of blocks shares one holder. It links to the batch's *inventory*, a dag-cbor node that
+//! lists the blocks, and stores the block count in place of the length.
 //!
-//! A name is a direct pin named `cairn:FOLDER:NAME`. It pins an inlined dag-cbor list
-//! `[F..8, number, CID]`, where F is 8 bytes of the sha2-256 of the pin's name. If a name has
-//! several pins, the highest number wins. The pin is direct so that its target need not exist, and
-//! so that names can be listed without the block pins.
+//! A *name* is a backend's mutable pointer to a CID. It is stored as a direct (non-recursive) pin
+//! named `cairn:FOLDER:NAME`. That pins an inlined dag-cbor list `[F..8, number, CID]`, where F is
+//! 8 bytes of the sha2-256 of the pin's name. If a name has several pins, the highest number wins.
+//! The pin is direct so that its target need not exist, and so that names can be listed without the
+//! block pins.
 
 use ::cid::multibase::Base;
 use ipld_core::ipld::Ipld;
@@ -37,9 +38,9 @@ use crate::types::cid::{self, Cid};
 use crate::types::hash::OTHER_256_BIT_CODES;
 
 /// Identifies a holder as Cairn's.
-const MARK: &[u8; 5] = b"cairn";
+const MAGIC: &[u8; 5] = b"cairn";
 /// Prefix of every pin name.
-const NAME_MARK: &str = "cairn";
+const PIN_NAME_PREFIX: &str = "cairn";
 
 /// The length of the tag that identifies a folder or a name.
 const TAG_BYTES: usize = 8;
@@ -52,8 +53,8 @@ const LINK_CID_FIELD: u8 = 0x0a;
 const EMPTY_NAME_AND_LENGTH_FIELD: [u8; 3] = [0x12, 0, 0x18];
 /// A field's key and its length take one byte each.
 const FIELD_HEADER_BYTES: usize = 2;
-/// The node's data consists of the mark, the codec and the folder's tag.
-const DATA_HEADER: [u8; 2] = [NODE_DATA_FIELD, (MARK.len() + 1 + TAG_BYTES) as u8];
+/// The node's data consists of [`MAGIC`], the codec and the folder's tag.
+const DATA_HEADER: [u8; 2] = [NODE_DATA_FIELD, (MAGIC.len() + 1 + TAG_BYTES) as u8];
 
 /// Builds and recognises the holders that belong to one folder.
 #[derive(Debug, Clone)]
@@ -98,24 +99,24 @@ fn tag(text: &str) -> [u8; TAG_BYTES] {
 }
 
 /// Returns a CID that contains `bytes`, or `None` if they are too long.
-fn inline(codec: u64, bytes: &[u8]) -> Option<Cid> {
+fn inline_cid(codec: u64, bytes: &[u8]) -> Option<Cid> {
     Some(Cid::new_v1(codec, Multihash::wrap(cid::IDENTITY, bytes).ok()?))
 }
 
 /// Returns a CID with the same multihash and a different codec.
-fn alias(id: &Cid, codec: u64) -> Cid {
+fn with_codec(id: &Cid, codec: u64) -> Cid {
     Cid::new_v1(codec, *id.hash())
 }
 
 /// Returns the raw-codec CID under which a block is requested from Kubo.
 pub(crate) fn raw(id: &Cid) -> Cid {
-    alias(id, cid::RAW)
+    with_codec(id, cid::RAW)
 }
 
 /// Returns an alias of the block's CID that is never pinned. `block/rm` checks only the given CID
 /// for pins.
 pub(crate) fn unpinned(id: &Cid) -> Cid {
-    alias(id, cid::DAG_CBOR)
+    with_codec(id, cid::DAG_CBOR)
 }
 
 /// Encodes the codec of a block's CID as one byte, with 0 for `CIDv0`.
@@ -130,7 +131,7 @@ pub(crate) fn codec_of(id: &Cid) -> Option<u8> {
 pub(crate) fn cid_of(codec: u8, link: &Cid) -> Option<Cid> {
     match codec {
         0 => Cid::new_v0(*link.hash()).ok(),
-        codec => Some(alias(link, codec.into())),
+        codec => Some(with_codec(link, codec.into())),
     }
 }
 
@@ -143,7 +144,11 @@ pub(crate) fn has_supported_hash(id: &Cid) -> bool {
 impl Holders {
     /// Creates the namespace for a folder on a Kubo node.
     pub fn new(folder: &str) -> Self {
-        Self { tag: tag(folder), prefix: format!("{NAME_MARK}:{folder}:"), codec: cid::DAG_CBOR }
+        Self {
+            tag: tag(folder),
+            prefix: format!("{PIN_NAME_PREFIX}:{folder}:"),
+            codec: cid::DAG_CBOR,
+        }
     }
 
     /// Creates the namespace for a folder on an IPFS Cluster.
@@ -170,14 +175,14 @@ impl Holders {
     /// # Errors
     /// `Invalid` if the CID uses a hash function or codec that Cairn's blocks never use.
     pub fn of(&self, id: &Cid, len: u64) -> Result<Cid, BackendError> {
-        let refuse = || {
+        let invalid = || {
             let message = format!(
                 "{id} has an unsupported hash function or codec; IPFS backends need a 256-bit digest"
             );
             BackendError::new(ErrorKind::Invalid, message)
         };
-        let codec = codec_of(id).ok_or_else(refuse)?;
-        self.encode_node(&raw(id), len, codec).ok_or_else(refuse)
+        let codec = codec_of(id).ok_or_else(invalid)?;
+        self.encode_node(&raw(id), len, codec).ok_or_else(invalid)
     }
 
     /// Returns the holder for an inventory of `count` blocks, or `None` if `id` cannot be an
@@ -194,7 +199,7 @@ impl Holders {
         if ![cid::RAW, cid::DAG_PB].contains(&root.codec()) {
             return None;
         }
-        self.encode_node(&alias(root, root.codec()), 0, codec_of(root)?)
+        self.encode_node(&with_codec(root, root.codec()), 0, codec_of(root)?)
     }
 
     /// Returns the root of the DAG that `holder` pins.
@@ -223,10 +228,10 @@ impl Holders {
         node.extend_from_slice(len);
 
         node.extend_from_slice(&DATA_HEADER);
-        node.extend_from_slice(MARK);
+        node.extend_from_slice(MAGIC);
         node.push(codec);
         node.extend_from_slice(&self.tag);
-        inline(cid::DAG_PB, &node)
+        inline_cid(cid::DAG_PB, &node)
     }
 
     /// Decodes `holder`, if it belongs to this folder and its link has `link_codec`.
@@ -235,13 +240,13 @@ impl Holders {
         let mut rest = holder.hash().digest().get(2 * FIELD_HEADER_BYTES..)?;
         let link = Cid::read_bytes(&mut rest).ok().filter(|link| link.codec() == link_codec)?;
         let (len, rest) = decode::u64(rest.strip_prefix(&EMPTY_NAME_AND_LENGTH_FIELD)?).ok()?;
-        let codec = *rest.strip_prefix(&DATA_HEADER)?.strip_prefix(MARK)?.first()?;
+        let codec = *rest.strip_prefix(&DATA_HEADER)?.strip_prefix(MAGIC)?.first()?;
+
         // Accept only the exact encoding that `encode_node` produces.
-        (self.encode_node(&link, len, codec)? == *holder).then_some(HolderFields {
-            link,
-            len,
-            codec,
-        })
+        if self.encode_node(&link, len, codec)? != *holder {
+            return None;
+        }
+        Some(HolderFields { link, len, codec })
     }
 
     /// Returns the CID and length of the block that `holder` pins, or `None` for a foreign pin.
@@ -271,14 +276,14 @@ impl Holders {
     /// # Errors
     /// `Invalid` if `target` is too long to be inlined.
     pub fn of_name(&self, name: &str, number: u64, target: &Cid) -> Result<Cid, BackendError> {
-        let refuse = || {
+        let invalid = || {
             let message = format!("{target} is too long to be the target of a name");
             BackendError::new(ErrorKind::Invalid, message)
         };
         let tag = tag(&self.pin_name(name)).to_vec();
         let list = [Ipld::Bytes(tag), Ipld::Integer(number.into()), Ipld::Link(*target)];
         let bytes = serde_ipld_dagcbor::to_vec(&Ipld::List(list.to_vec()));
-        inline(self.codec, &bytes.map_err(|_| refuse())?).ok_or_else(refuse)
+        inline_cid(self.codec, &bytes.map_err(|_| invalid())?).ok_or_else(invalid)
     }
 
     /// Decodes a pin as a name in this folder. Returns `None` for a foreign pin.

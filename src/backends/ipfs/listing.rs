@@ -55,15 +55,15 @@ impl Pin {
         }
 
         let holder = self.cid.parse::<Cid>().ok();
-        let found = holder.and_then(|holder| holders.name_of(&self.name, &holder));
-        if found.is_none() {
+        let name_pin = holder.and_then(|holder| holders.name_of(&self.name, &holder));
+        if name_pin.is_none() {
             tracing::warn!(
                 cid = self.cid,
                 name = self.name,
                 "ignoring a pin that has a Cairn name but is not a valid name holder"
             );
         }
-        found
+        name_pin
     }
 }
 
@@ -128,7 +128,7 @@ impl Pins {
 }
 
 /// Returns the error for a server whose pins do not arrive in index order.
-fn unordered_pins(store: &dyn Pinned) -> BackendError {
+fn unordered_pins_error(store: &dyn Pinned) -> BackendError {
     let message = format!(
         "the listing of {} was interrupted and cannot resume because its pins are unordered; \
          restart the listing",
@@ -141,7 +141,7 @@ fn unordered_pins(store: &dyn Pinned) -> BackendError {
 struct Listing {
     pins: Pins,
     /// Holder of the last block returned.
-    last: Cid,
+    cursor: Cid,
     paused_at: Instant,
 }
 
@@ -171,11 +171,12 @@ impl Listings {
         let Some(text) = from else {
             return self.read_page(store, store.pins().await?, None, limit).await;
         };
-        let invalid_cursor = || check::invalid_cursor(text);
-        let last = text.parse::<Cid>().map_err(|_| invalid_cursor())?;
-        store.holders().block_of(&last).ok_or_else(invalid_cursor)?;
 
-        let paused = self.paused.lock().take().filter(|listing| listing.last == last);
+        let invalid_cursor = || check::invalid_cursor(text);
+        let cursor = text.parse::<Cid>().map_err(|_| invalid_cursor())?;
+        store.holders().block_of(&cursor).ok_or_else(invalid_cursor)?;
+
+        let paused = self.paused.lock().take().filter(|listing| listing.cursor == cursor);
         if let Some(listing) = paused {
             // The stream may have been closed, for example by a Kubo restart.
             match self.read_page(store, listing.pins, None, limit).await {
@@ -183,7 +184,7 @@ impl Listings {
                 Err(error) => tracing::debug!(%error, "pin stream failed; restarting the listing"),
             }
         }
-        self.read_page(store, store.pins().await?, Some(&last), limit).await
+        self.read_page(store, store.pins().await?, Some(&cursor), limit).await
     }
 
     /// Reads one page from `pins`, first skipping up to and including `after` if it is given.
@@ -202,7 +203,7 @@ impl Listings {
             if let Some(cursor_key) = &cursor_key {
                 let key = store.order(&holder);
                 if previous_key >= key {
-                    return Err(unordered_pins(store));
+                    return Err(unordered_pins_error(store));
                 }
 
                 previous_key = key;
@@ -214,7 +215,7 @@ impl Listings {
             page.blocks.push((id, len));
             if page.blocks.len() == limit {
                 page.next = Some(holder.to_string());
-                let listing = Listing { pins, last: holder, paused_at: Instant::now() };
+                let listing = Listing { pins, cursor: holder, paused_at: Instant::now() };
                 *self.paused.lock() = Some(listing);
                 return Ok(page);
             }

@@ -16,11 +16,9 @@ use crate::types::Cid;
 pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(String, Cid)>> {
     let mut newest: BTreeMap<String, NamePin> = BTreeMap::new();
     for pin in store.name_pins(prefix).await? {
-        match newest.get(&pin.name) {
-            Some(previous) if sort_key(previous) >= sort_key(&pin) => {}
-            _ => {
-                newest.insert(pin.name.clone(), pin);
-            }
+        let is_newer = newest.get(&pin.name).is_none_or(|other| sort_key(other) < sort_key(&pin));
+        if is_newer {
+            newest.insert(pin.name.clone(), pin);
         }
     }
 
@@ -63,6 +61,7 @@ pub(crate) async fn forget(store: &dyn NameStore, name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns the pins of exactly `name`, without those of longer names that start with it.
 async fn pins_of(store: &dyn NameStore, name: &str) -> Result<Vec<NamePin>> {
     let mut pins = store.name_pins(name).await?;
     pins.retain(|pin| pin.name == name);

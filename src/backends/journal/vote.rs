@@ -48,7 +48,9 @@ pub struct InSyncSet {
 impl InSyncSet {
     /// Replaces `known` if this set is newer.
     pub fn update(&self, known: &mut Option<Self>) {
-        if known.as_ref().is_none_or(|old| (old.epoch, old.version) < (self.epoch, self.version)) {
+        let is_newer =
+            known.as_ref().is_none_or(|old| (old.epoch, old.version) < (self.epoch, self.version));
+        if is_newer {
             *known = Some(self.clone());
         }
     }

@@ -22,11 +22,13 @@ pub(super) struct Md5Transport {
 
 impl Md5Transport {
     pub fn new(inner: Transport, account: &str, key: Option<&AzureKey>) -> Self {
-        let signer = key.and_then(|key| {
-            let AzureKey::Account(key) = key else { return None };
-            let provider = StaticCredentialProvider::new_shared_key(account, key.expose());
-            Some(Signer::new(Context::new(), provider, RequestSigner::new()))
-        });
+        let signer = match key {
+            Some(AzureKey::Account(key)) => {
+                let provider = StaticCredentialProvider::new_shared_key(account, key.expose());
+                Some(Signer::new(Context::new(), provider, RequestSigner::new()))
+            }
+            Some(AzureKey::Sas(_)) | None => None,
+        };
         Self { inner, signer }
     }
 

@@ -8,6 +8,7 @@ mod checksum;
 pub(crate) mod descriptor;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use opendal::services::Azblob;
@@ -36,6 +37,10 @@ const SAS_TOKEN_VARIABLES: [&str; 1] = ["azure_storage_sas_token"];
 const AZURE_HOST_SUFFIXES: [&str; 3] =
     [".blob.core.windows.net", ".blob.core.chinacloudapi.cn", ".blob.core.usgovcloudapi.net"];
 
+/// See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
+const CONTAINER_NAME_LENGTHS: RangeInclusive<usize> = 3..=63;
+const ACCOUNT_NAME_LENGTHS: RangeInclusive<usize> = 3..=24;
+
 /// Settings parsed from the URL of an Azure backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AzureSettings {
@@ -46,7 +51,7 @@ pub(crate) struct AzureSettings {
 
 /// Returns whether `text` has one of the `lengths`, and consists of lowercase letters, digits and
 /// the characters in `extra`.
-fn is_valid_name(text: &str, lengths: std::ops::RangeInclusive<usize>, extra: &str) -> bool {
+fn is_valid_name(text: &str, lengths: RangeInclusive<usize>, extra: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || extra.contains(c);
     lengths.contains(&text.len()) && text.chars().all(is_allowed)
 }
@@ -56,8 +61,7 @@ impl AzureSettings {
     pub(crate) fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
         let container = url.host_str().unwrap_or_default();
-        // See "Naming and referencing containers, blobs, and metadata" in the Azure REST API docs.
-        if !is_valid_name(container, 3..=63, "-") || url.port().is_some() {
+        if !is_valid_name(container, CONTAINER_NAME_LENGTHS, "-") || url.port().is_some() {
             return Err(usage(format!(
                 "`{container}` is not a valid container name (3 to 63 of a-z, 0-9, -): write \
                  azblob://CONTAINER/PREFIX?account=NAME"
@@ -192,7 +196,7 @@ impl AzureKey {
 impl BackendConfig for AzureSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "account" if is_valid_name(value, 3..=24, "") => {
+            "account" if is_valid_name(value, ACCOUNT_NAME_LENGTHS, "") => {
                 self.account = Some(value.to_owned());
                 Ok(())
             }

@@ -47,13 +47,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug, Default, Deserialize)]
 struct Identity {
     #[serde(default)]
-    pub(super) id: String,
+    id: String,
     #[serde(default)]
-    pub(super) ipfs: Option<IpfsIdentity>,
+    ipfs: Option<IpfsIdentity>,
     #[serde(default)]
     version: String,
     #[serde(default)]
-    pub(super) error: String,
+    error: String,
     #[serde(default)]
     cluster_peers: Option<Vec<String>>,
 }
@@ -62,14 +62,15 @@ struct Identity {
 #[derive(Debug, Default, Deserialize)]
 struct IpfsIdentity {
     #[serde(default)]
-    pub(super) id: String,
+    id: String,
 }
 
+/// A Kubo node's response to the `id` command.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct KuboIdentity {
     #[serde(rename = "ID")]
-    pub(super) id: String,
+    id: String,
 }
 
 /// A Kubo node that blocks are read from.
@@ -84,6 +85,7 @@ impl KuboNode {
         self.id.lock().clone()
     }
 
+    /// Fetches the node's peer ID, unless it is already known.
     async fn identify(&self) -> Result<()> {
         if self.id().is_none() {
             let KuboIdentity { id } = self.rpc.call_json("id", &[]).await?;
@@ -96,6 +98,7 @@ impl KuboNode {
 /// A backend that stores blocks in an IPFS Cluster.
 pub struct ClusterBackend {
     pub(super) rpc: Rpc,
+    /// The Kubo nodes that blocks are read from, in the order in which they are tried.
     pub(super) nodes: Vec<KuboNode>,
     pub(super) holders: Holders,
     pub(super) options: PlaceOptions,
@@ -106,8 +109,8 @@ pub struct ClusterBackend {
     pub(super) peer: Option<String>,
     /// Whether a Kubo node may fetch a block from other peers when none of `nodes` has it.
     pub(super) fetch: bool,
-    /// The failure domain.
-    domain: String,
+    /// Backends that share this value are assumed to fail together.
+    failure_domain: String,
     /// Whether stored blocks are expected to survive a crash, and so count as copies.
     pub(super) durable: bool,
     listings: Listings,
@@ -120,9 +123,9 @@ pub struct ClusterBackend {
 /// Result of the handshake.
 struct Discovery {
     /// ID of the peer that serves the REST API.
-    pub(super) id: String,
+    api_peer_id: String,
     /// The number of peers in the cluster.
-    pub(super) peers: usize,
+    peer_count: usize,
     /// The live peers. They are only fetched to validate `peer=`.
     members: Vec<Member>,
     /// The outcome of the handshake with each Kubo node to read from.
@@ -145,23 +148,23 @@ struct KuboInfo {
 
 /// Identifies the cluster and the Kubo nodes to read from. Fails if the cluster is too old.
 async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Discovery> {
-    let reported: Identity = rpc.request(Method::GET, "id", &[]).await?.json().await?;
-    if !reported.error.is_empty() {
-        return Err(super::error::of_message(rpc.location(), &reported.error));
+    let identity: Identity = rpc.request(Method::GET, "id", &[]).await?.json().await?;
+    if !identity.error.is_empty() {
+        return Err(super::error::of_message(rpc.location(), &identity.error));
     }
-    if is_too_old(&reported.version, MIN_VERSION) {
+    if is_too_old(&identity.version, MIN_VERSION) {
         let message = format!(
             "{} is IPFS Cluster {}: 1.0 or newer is needed",
             rpc.location(),
-            reported.version
+            identity.version
         );
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
 
     let members = if lists_members { list_members(rpc).await? } else { Vec::new() };
-    let peers = reported.cluster_peers.unwrap_or_default().len();
+    let peer_count = identity.cluster_peers.unwrap_or_default().len();
     let kubos = join_all(kubos.iter().map(kubo_handshake)).await;
-    Ok(Discovery { id: reported.id, peers, members, kubos })
+    Ok(Discovery { api_peer_id: identity.id, peer_count, members, kubos })
 }
 
 /// Performs the handshake, and blocks the calling thread until it ends. Connections are tied to the
@@ -229,7 +232,7 @@ fn check_blocks_are_readable(
 
     // A maximum of -1 stores blocks on every peer, and 0 leaves the choice to the cluster.
     let max_copies = settings.copies().max;
-    if settings.fetch || max_copies <= 0 || discovery.peers <= discovery.kubos.len() {
+    if settings.fetch || max_copies <= 0 || discovery.peer_count <= discovery.kubos.len() {
         return Ok(());
     }
 
@@ -238,7 +241,7 @@ fn check_blocks_are_readable(
          use only {} Kubo node(s): list all of them with kubo=ipfs://HOST:5001,..., set \
          fetch=1 to fetch blocks over the cluster's network, or set replication_max=-1 \
          to store them on every peer",
-        discovery.peers,
+        discovery.peer_count,
         discovery.kubos.len()
     );
     Err(BackendError::new(ErrorKind::Invalid, message))
@@ -307,7 +310,7 @@ impl ClusterBackend {
         let copies = settings.copies();
         // If the storing peer is not the API peer, both record the pin in their pin sets.
         let recording_peers = match &settings.peer {
-            Some(peer) if discovery.peers > 1 && discovery.id != *peer => 2,
+            Some(peer) if discovery.peer_count > 1 && discovery.api_peer_id != *peer => 2,
             _ => copies.min,
         };
         let durable = address.durable
@@ -318,7 +321,7 @@ impl ClusterBackend {
         };
 
         Ok(Self {
-            domain: options.domain_or(&domain),
+            failure_domain: options.domain_or(&domain),
             peer: settings.peer.clone(),
             holders: Holders::at_cluster(&address.folder),
             pin_options: settings.pin_options(),
@@ -337,17 +340,17 @@ impl ClusterBackend {
     }
 
     /// Returns whether stored blocks are expected to survive a crash. With `create`, fails if they
-    /// are not.
+    /// are not. `recording_peers` is the least number of peers that record each pin.
     fn is_durable(
         may_lose_writes: bool,
-        min_copies: i64,
+        recording_peers: i64,
         location: &str,
         create: bool,
     ) -> Result<bool> {
         let reason = if may_lose_writes {
             "the flatfs of a Kubo node has `sync: false`, Kubo's default, so a power failure may \
              lose acknowledged writes: set it to true in Datastore.Spec and datastore_spec"
-        } else if min_copies < 2 {
+        } else if recording_peers < 2 {
             "the cluster does not flush its pinset, so a pin acknowledged by a single peer may \
              be lost with that peer: set replication_min=2 or more (with replication_max=-1 for \
              copies on all peers)"
@@ -376,7 +379,7 @@ impl ClusterBackend {
     }
 
     /// Returns the query parameters for a pin request named `name`, followed by `extra`.
-    pub(super) fn options_with<'o>(
+    pub(super) fn pin_query<'o>(
         &'o self,
         name: &'o str,
         extra: &[(&'o str, &'o str)],
@@ -420,7 +423,7 @@ impl NameStore for ClusterBackend {
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
         if !is_listed {
-            let options = self.options_with(pin_name, &[]);
+            let options = self.pin_query(pin_name, &[]);
             let path = format!("pins/{holder}");
             let response = self.rpc.request(Method::POST, &path, &options).await?;
             response.whole(ACKNOWLEDGEMENT_MAX).await?;
@@ -452,7 +455,7 @@ impl Backend for ClusterBackend {
             // Ranges are sliced from the whole downloaded block.
             range_reads: false,
             durable: self.durable,
-            ..self.options.capabilities(&self.domain)
+            ..self.options.capabilities(&self.failure_domain)
         }
     }
 
@@ -502,7 +505,7 @@ impl Backend for ClusterBackend {
     }
 
     async fn usage(&self) -> Result<Usage> {
-        self.space().await
+        self.refresh_usage().await
     }
 
     async fn probe(&self) -> Result<()> {
@@ -523,6 +526,6 @@ impl Backend for ClusterBackend {
         {
             return Err(error);
         }
-        self.health().await
+        self.check_health().await
     }
 }

@@ -37,44 +37,45 @@ pub(super) fn is_not_pinned(error: &BackendError) -> bool {
 
 /// Classifies an error message from the cluster or from a peer's Kubo node.
 pub(super) fn of_message(location: &str, text: &str) -> BackendError {
-    let has = |pattern: &str| text.contains(pattern);
-    let (kind, advice) = if has("not part of the pinset") {
+    let mentions = |pattern: &str| text.contains(pattern);
+    let (kind, hint) = if mentions("not part of the pinset") {
         (ErrorKind::NotFound, "")
-    } else if has("not enough peers") || has("not enough allocations") {
+    } else if mentions("not enough peers") || mentions("not enough allocations") {
         (
             ErrorKind::Unavailable,
             ": too few peers are online or have free space: check `ipfs-cluster-ctl health \
              alerts`, or lower replication_min=",
         )
-    } else if has("no space left on device") || has("disk quota exceeded") {
+    } else if mentions("no space left on device") || mentions("disk quota exceeded") {
         (ErrorKind::Full, ": free space on that disk, or run `ipfs-cluster-ctl ipfs gc`")
-    } else if has("follower") {
+    } else if mentions("follower") {
         (ErrorKind::ReadOnly, ": use a peer that has write access")
-    } else if has("unpinning is disallowed") {
+    } else if mentions("unpinning is disallowed") {
         (ErrorKind::Denied, ": set ipfs_connector.ipfshttp.unpin_disable to false there")
-    } else if has("replication factor") {
+    } else if mentions("replication factor") {
         (ErrorKind::Invalid, ": check replication_min= and replication_max=")
-    } else if has("all destinations") || has("failed to put blocks") {
+    } else if mentions("all destinations") || mentions("failed to put blocks") {
         (
             ErrorKind::Unavailable,
             ": no peer's Kubo node accepted the block: check that they are running",
         )
-    } else if has("connection refused") || has("no such host") || has("dial backoff") {
+    } else if mentions("connection refused") || mentions("no such host") || mentions("dial backoff")
+    {
         (ErrorKind::Unavailable, ": a peer or its Kubo node is not running")
-    } else if has("deadline exceeded") || has("i/o timeout") || has("timed out") {
+    } else if mentions("deadline exceeded") || mentions("i/o timeout") || mentions("timed out") {
         (ErrorKind::Timeout, "")
-    } else if has("read-only file system") {
+    } else if mentions("read-only file system") {
         (ErrorKind::ReadOnly, ": a disk there is mounted read-only")
-    } else if has("permission denied") {
+    } else if mentions("permission denied") {
         (ErrorKind::Denied, ": check the owner of its files")
-    } else if has("too many open files") {
+    } else if mentions("too many open files") {
         (ErrorKind::Throttled, ": raise its open file limit")
-    } else if has("context canceled") || has("shutting down") || has("shutdown") {
+    } else if mentions("context canceled") || mentions("shutting down") || mentions("shutdown") {
         (ErrorKind::Unavailable, ": it seems to be shutting down")
     } else {
         (ErrorKind::Other, "")
     };
-    BackendError::new(kind, format!("{location} reported: {}{advice}", printable_excerpt(text)))
+    BackendError::new(kind, format!("{location} reported: {}{hint}", printable_excerpt(text)))
 }
 
 /// Converts an unsuccessful response to an error.
@@ -85,20 +86,20 @@ fn of_response(
     body: &[u8],
 ) -> BackendError {
     if let Ok(ErrorBody { message }) = serde_json::from_slice(body) {
-        let reported = of_message(location, &message);
+        let message_error = of_message(location, &message);
         // The message takes precedence over the status for 500, which says nothing, and for 400 and
         // 404 if the message was recognized.
         let prefers_message = match status {
             StatusCode::INTERNAL_SERVER_ERROR => true,
-            StatusCode::BAD_REQUEST => reported.kind != ErrorKind::Other,
-            StatusCode::NOT_FOUND => reported.kind == ErrorKind::NotFound,
+            StatusCode::BAD_REQUEST => message_error.kind != ErrorKind::Other,
+            StatusCode::NOT_FOUND => message_error.kind == ErrorKind::NotFound,
             _ => false,
         };
         if prefers_message {
-            return reported;
+            return message_error;
         }
         if status == StatusCode::BAD_REQUEST {
-            return BackendError::new(ErrorKind::Invalid, reported.message);
+            return BackendError::new(ErrorKind::Invalid, message_error.message);
         }
     }
 

@@ -5,6 +5,7 @@
 //! factor, the peers to allocate, metadata and an expiry time.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,8 @@ const COPIES_MAX: i64 = 1000;
 const ALL_PEERS: i64 = -1;
 /// The replication factor that leaves the choice to the cluster's configuration.
 const CLUSTER_DEFAULT: i64 = 0;
+/// The accepted lengths of a peer ID, in bytes.
+const PEER_ID_LENGTHS: RangeInclusive<usize> = 8..=120;
 /// Maximum length of a key in `metadata=`, in bytes.
 const METADATA_KEY_MAX: usize = 64;
 /// Maximum length of a value in `metadata=`, in bytes.
@@ -120,7 +123,7 @@ impl ClusterSettings {
     pub(super) fn kubos(&self) -> Vec<Address> {
         let mut addresses = self.kubos.clone();
         if addresses.is_empty() {
-            addresses.push(self.address.beside(&KUBO, PROXY_PORT));
+            addresses.push(self.address.on_same_host(&KUBO, PROXY_PORT));
         }
         for kubo in &mut addresses {
             kubo.auth.clone_from(&self.kubo_auth);
@@ -145,8 +148,8 @@ impl ClusterSettings {
             options.push(("user-allocations".to_owned(), allocations.join(",")));
         }
 
-        if let Some(time) = self.expire_in {
-            options.push(("expire-in".to_owned(), format!("{}s", time.as_secs())));
+        if let Some(lifetime) = self.expire_in {
+            options.push(("expire-in".to_owned(), format!("{}s", lifetime.as_secs())));
         }
 
         for (key, value) in &self.metadata {
@@ -179,8 +182,9 @@ fn parse_replication_factor(key: &str, value: &str) -> Result<i64> {
 }
 
 fn parse_peer_ids(value: &str) -> Result<Vec<String>> {
-    let is_id =
-        |id: &str| (8..=120).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_alphanumeric());
+    let is_id = |id: &str| {
+        PEER_ID_LENGTHS.contains(&id.len()) && id.bytes().all(|b| b.is_ascii_alphanumeric())
+    };
     if value.split(',').all(is_id) {
         return Ok(value.split(',').map(str::to_owned).collect());
     }
@@ -225,10 +229,10 @@ impl BackendConfig for ClusterSettings {
                 .map(|source| self.kubo_auth = Some(source))
                 .map_err(|reason| usage(format!("kubo_{reason}"))),
             "replication_min" => {
-                parse_replication_factor(key, value).map(|n| self.replication_min = Some(n))
+                parse_replication_factor(key, value).map(|min| self.replication_min = Some(min))
             }
             "replication_max" => {
-                parse_replication_factor(key, value).map(|n| self.replication_max = Some(n))
+                parse_replication_factor(key, value).map(|max| self.replication_max = Some(max))
             }
             "allocations" => parse_peer_ids(value).map(|peers| self.allocations = peers),
             "peer" => match parse_peer_ids(value).as_deref() {
@@ -239,7 +243,7 @@ impl BackendConfig for ClusterSettings {
                 _ => Err(usage(format!("peer={value}: write the id of one cluster peer"))),
             },
             "metadata" => parse_metadata(value).map(|metadata| self.metadata = metadata),
-            "expire_in" => parse_expiry(value).map(|time| self.expire_in = Some(time)),
+            "expire_in" => parse_expiry(value).map(|lifetime| self.expire_in = Some(lifetime)),
             "fetch" => flag(key, value).map(|enabled| self.fetch = enabled),
             _ => self.address.set(key, value)?,
         };

@@ -129,18 +129,19 @@ impl PinStatus {
         self.peers.iter().filter(|peer| peer.state == state).count()
     }
 
-    /// Returns how many peers must have the pin: `copies_min` if positive, otherwise a majority of
+    /// Returns how many peers must have the pin: `min_copies` if positive, otherwise a majority of
     /// the allocated peers.
-    pub fn needed(&self, copies_min: i64) -> usize {
-        if let Ok(min @ 1..) = usize::try_from(copies_min) {
+    pub fn required_peers(&self, min_copies: i64) -> usize {
+        if let Ok(min @ 1..) = usize::try_from(min_copies) {
             return min;
         }
-        (self.peers.len() - self.count(State::Elsewhere)) / 2 + 1
+        let allocated_peers = self.peers.len() - self.count(State::Elsewhere);
+        allocated_peers / 2 + 1
     }
 
     /// Returns whether enough peers have the pin.
-    pub fn is_enough(&self, copies_min: i64) -> bool {
-        self.count(State::Pinned) >= self.needed(copies_min)
+    pub fn has_enough_peers(&self, min_copies: i64) -> bool {
+        self.count(State::Pinned) >= self.required_peers(min_copies)
     }
 
     /// Returns the comma-separated names of the peers in `state`, for messages.
@@ -149,23 +150,23 @@ impl PinStatus {
         names.map(|peer| peer.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns an error if waiting cannot bring the pin to `needed` peers.
-    fn failure(&self, location: &str, needed: usize) -> Option<BackendError> {
+    /// Returns an error if waiting cannot bring the pin to `required` peers.
+    fn failure(&self, location: &str, required: usize) -> Option<BackendError> {
         // A peer that reports no pin may simply not have learned of it yet.
         let possible_peers =
             self.count(State::Pinned) + self.count(State::Pinning) + self.count(State::Unpinned);
-        if possible_peers >= needed {
+        if possible_peers >= required {
             return None;
         }
 
-        let progress = format!("{} of {needed} required peers", self.count(State::Pinned));
+        let progress = format!("{} of {required} required peers", self.count(State::Pinned));
         let failed = self.peers.iter().find(|peer| peer.state == State::Failed);
         if let Some(peer) = failed {
-            let reported = of_message(location, &peer.error);
+            let error = of_message(location, &peer.error);
             // A peer's failure to fetch the block does not mean that the block is absent.
             let kind =
-                if reported.kind == ErrorKind::NotFound { ErrorKind::Other } else { reported.kind };
-            let message = format!("{} (peer {}; {progress} have it)", reported.message, peer.name);
+                if error.kind == ErrorKind::NotFound { ErrorKind::Other } else { error.kind };
+            let message = format!("{} (peer {}; {progress} have it)", error.message, peer.name);
             return Some(BackendError::new(kind, message));
         }
 
@@ -226,11 +227,11 @@ impl ClusterBackend {
         let mut retried = HashSet::new();
         let started = Instant::now();
         let mut backoff = POLL_INTERVALS;
-        let min = self.copies.min;
+        let min_copies = self.copies.min;
         loop {
             let statuses = self.statuses(&pending).await?;
-            pending
-                .retain(|holder| !statuses.get(holder).is_some_and(|status| status.is_enough(min)));
+            let is_pinned = |status: &PinStatus| status.has_enough_peers(min_copies);
+            pending.retain(|holder| !statuses.get(holder).is_some_and(is_pinned));
             let Some(first) = pending.first().and_then(|holder| statuses.get(holder)) else {
                 return Ok(());
             };
@@ -248,7 +249,7 @@ impl ClusterBackend {
                     self.rpc.location(),
                     SETTLE_TIMEOUT.as_secs(),
                     first.count(State::Pinned),
-                    first.needed(min),
+                    first.required_peers(min_copies),
                     pending.len()
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
@@ -266,14 +267,14 @@ impl ClusterBackend {
         retried: &mut HashSet<Cid>,
     ) -> Result<()> {
         if status.count(State::Failed) > 0 && retried.insert(*holder) {
-            return self.recover(holder).await;
+            return self.retry_pin(holder).await;
         }
         if self.peer.is_some() && status.count(State::Elsewhere) > 0 {
             // Remove the pin, because a repeated request would keep the wrong allocation.
             self.remove_pin(holder).await?;
             return Err(self.misallocated_error());
         }
-        match status.failure(self.rpc.location(), status.needed(self.copies.min)) {
+        match status.failure(self.rpc.location(), status.required_peers(self.copies.min)) {
             Some(error) => Err(error),
             None => Ok(()),
         }
@@ -317,7 +318,7 @@ impl ClusterBackend {
     }
 
     /// Makes the peers retry a failed pin.
-    async fn recover(&self, holder: &Cid) -> Result<()> {
+    async fn retry_pin(&self, holder: &Cid) -> Result<()> {
         tracing::warn!(backend = self.rpc.location(), %holder, "retrying a failed pin");
         let path = format!("pins/{holder}/recover");
         let response = self.rpc.request(Method::POST, &path, &[]).await?;
@@ -330,7 +331,7 @@ impl ClusterBackend {
 mod tests {
     use super::*;
 
-    fn seen(states: &[&str]) -> PinStatus {
+    fn status_with(states: &[&str]) -> PinStatus {
         let peers = states.iter().enumerate().map(|(number, status)| {
             let error = if *status == "pin_error" { "no space left on device" } else { "" };
             format!(
@@ -358,31 +359,31 @@ mod tests {
             (&["unpinned", "unpinned"], 0, false),
             (&[], 0, false),
         ] {
-            assert_eq!(seen(states).is_enough(min), enough, "{states:?} {min}");
+            assert_eq!(status_with(states).has_enough_peers(min), enough, "{states:?} {min}");
         }
-        assert_eq!(seen(&["pinned"]).len, Some(7));
+        assert_eq!(status_with(&["pinned"]).len, Some(7));
 
-        for (status, wanted) in [
+        for (status, expected) in [
             ("pin_queued", State::Pinning),
             ("unexpectedly_unpinned", State::Failed),
             ("unpin_queued", State::Unpinned),
             ("undefined", State::Unknown),
             ("error", State::Unknown),
         ] {
-            assert_eq!(parse_state(status), wanted, "{status}");
+            assert_eq!(parse_state(status), expected, "{status}");
         }
     }
 
     #[test]
     fn permanent_failures_are_reported_immediately() {
-        let failure = |states: &[&str], needed| seen(states).failure("h", needed);
+        let failure = |states: &[&str], required| status_with(states).failure("h", required);
         assert!(failure(&["pinned", "pinning"], 2).is_none());
         assert!(failure(&["pinned", "pin_error", "pinning"], 2).is_none());
         let full = failure(&["pinned", "pin_error"], 2).unwrap();
         assert_eq!(full.kind, ErrorKind::Full);
         assert!(full.message.contains("peer n1") && full.message.contains("1 of 2"), "{full}");
-        let away = failure(&["pinned", "cluster_error"], 2).unwrap();
-        assert_eq!(away.kind, ErrorKind::Unavailable);
-        assert!(away.message.contains("n1"), "{away}");
+        let offline = failure(&["pinned", "cluster_error"], 2).unwrap();
+        assert_eq!(offline.kind, ErrorKind::Unavailable);
+        assert!(offline.message.contains("n1"), "{offline}");
     }
 }

@@ -36,7 +36,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One entry of an `/add` response.
 #[derive(Deserialize)]
-struct Added {
+struct AddedEntry {
     #[serde(default)]
     cid: String,
 }
@@ -61,18 +61,18 @@ impl ClusterBackend {
     /// Uploads and pins `blocks`, children before their parents.
     pub(super) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
-        for generation in generations(blocks) {
+        for level in generations(blocks) {
             let mut seen = HashSet::new();
             let distinct: Vec<&Block> =
-                generation.into_iter().filter(|block| seen.insert(block.cid)).collect();
-            let missing = self.needing_upload(&distinct).await?;
+                level.into_iter().filter(|block| seen.insert(block.cid)).collect();
+            let missing = self.blocks_to_upload(&distinct).await?;
             if missing.is_empty() {
                 continue;
             }
 
             self.refuse_beyond_capacity(&missing).await?;
-            let adds: Vec<_> = missing.iter().map(|block| self.add(block)).collect();
-            let holders = all(UPLOAD_CONCURRENCY, adds).await?;
+            let uploads: Vec<_> = missing.iter().map(|block| self.upload(block)).collect();
+            let holders = all(UPLOAD_CONCURRENCY, uploads).await?;
             self.wait_until_pinned(&holders).await?;
         }
 
@@ -80,7 +80,7 @@ impl ClusterBackend {
     }
 
     /// Returns the blocks that need uploading: too few peers have them, or a replica is damaged.
-    async fn needing_upload<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>> {
+    async fn blocks_to_upload<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>> {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
         let statuses = self.statuses(&holders).await?;
         let no_status = PinStatus::default();
@@ -101,7 +101,9 @@ impl ClusterBackend {
         block: &'b Block,
         status: &PinStatus,
     ) -> Result<Option<&'b Block>> {
-        if status.is_enough(self.copies.min) && self.replicas_look_intact(block, status).await? {
+        if status.has_enough_peers(self.copies.min)
+            && self.replicas_look_intact(block, status).await?
+        {
             return Ok(None);
         }
 
@@ -131,19 +133,20 @@ impl ClusterBackend {
     }
 
     /// Uploads a block and returns the holder that the cluster will pin.
-    async fn add(&self, block: &Block) -> Result<Cid> {
+    async fn upload(&self, block: &Block) -> Result<Cid> {
         let holder = self.holder(&block.cid)?;
         let length_key = format!("meta-{LENGTH}");
         let length = block.data.len().to_string();
         let upload_options =
             [("format", "car"), ("stream-channels", "false"), (&length_key, &length)];
-        let options = self.options_with(self.holders.block_name(), &upload_options);
+        let options = self.pin_query(self.holders.block_name(), &upload_options);
         let body = form(&[holder], &[block])
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
+
         let response = self.rpc.post_form("add", &options, body).await?;
-        let added: Option<Vec<Added>> = response.json().await?;
-        let ids = added.unwrap_or_default();
-        if ids.iter().any(|added| added.cid.parse::<Cid>().is_ok_and(|id| id == holder)) {
+        let entries: Option<Vec<AddedEntry>> = response.json().await?;
+        let is_holder = |entry: &AddedEntry| entry.cid.parse::<Cid>().is_ok_and(|id| id == holder);
+        if entries.unwrap_or_default().iter().any(is_holder) {
             return Ok(holder);
         }
 
@@ -168,7 +171,7 @@ impl ClusterBackend {
 
     /// Reads a block from the first Kubo node that has an intact copy.
     pub(super) async fn read_block(&self, id: &Cid) -> Result<Bytes> {
-        let mut corrupt = None;
+        let mut corrupt_data = None;
         let mut last_error = None;
         for node in &self.nodes {
             match node.rpc.bytes(id).await {
@@ -178,7 +181,7 @@ impl ClusterBackend {
                     if self.nodes.len() > 1
                         && cid::verify(id, &bytes) == cid::Verdict::Mismatch =>
                 {
-                    corrupt = Some(bytes);
+                    corrupt_data = Some(bytes);
                 }
                 Ok(bytes) => return Ok(bytes),
                 Err(error) if is_absent(&error) => {}
@@ -186,7 +189,7 @@ impl ClusterBackend {
             }
         }
 
-        if let Some(bytes) = corrupt {
+        if let Some(bytes) = corrupt_data {
             return Ok(bytes);
         }
         if let Some(error) = last_error {
@@ -240,6 +243,7 @@ impl ClusterBackend {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
+    /// Returns the presence of each block, in the order of `cids`.
     pub(super) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let holders = self.holders_of(cids)?;
         let statuses = self.statuses(&holders).await?;
@@ -260,13 +264,13 @@ impl ClusterBackend {
         let mut len = status.len;
         if copies > 0 && len.is_none() {
             // The status omits the metadata if one peer has not learned of the pin yet.
-            len = self.length_of(&self.holder(id)?).await?;
+            len = self.recorded_length(&self.holder(id)?).await?;
         }
 
         if let Some(len) = len {
             for node in self.nodes_pinning(status) {
                 match node.rpc.length(id).await {
-                    Ok(found) if found == Some(len) => return Ok(Presence::Present(len)),
+                    Ok(stored_len) if stored_len == Some(len) => return Ok(Presence::Present(len)),
                     // The peer reports the pin, but its node lacks the block or has another length.
                     Ok(_) => copies -= 1,
                     Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {
@@ -289,7 +293,7 @@ impl ClusterBackend {
     }
 
     /// Returns the block length recorded in the metadata of a pin in the cluster's pin set.
-    async fn length_of(&self, holder: &Cid) -> Result<Option<u64>> {
+    async fn recorded_length(&self, holder: &Cid) -> Result<Option<u64>> {
         let path = format!("allocations/{holder}");
         match self.rpc.request(Method::GET, &path, &[]).await {
             Ok(response) => Ok(response.json::<Pin>().await?.length()),

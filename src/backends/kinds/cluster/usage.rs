@@ -1,4 +1,8 @@
 //! Derives free space and health from the cluster's metrics.
+//!
+//! Each peer of an IPFS Cluster reports *metrics*, such as its free space and a ping. The cluster
+//! raises an *alert* when a peer stops reporting one. The usable space follows from the free space
+//! of the peers and the number of replicas. The backend is healthy while enough peers are up.
 
 use reqwest::Method;
 use serde::Deserialize;
@@ -51,8 +55,8 @@ impl ClusterBackend {
     where
         T: DeserializeOwned + Default,
     {
-        let reported: Option<T> = self.rpc.request(Method::GET, path, &[]).await?.json().await?;
-        Ok(reported.unwrap_or_default())
+        let value: Option<T> = self.rpc.request(Method::GET, path, &[]).await?.json().await?;
+        Ok(value.unwrap_or_default())
     }
 
     /// Returns the valid values of the metric `name` for the peers that may store blocks.
@@ -65,23 +69,21 @@ impl ClusterBackend {
     }
 
     /// Queries the free space of the peers, and updates the cached estimate that admits uploads.
-    pub(super) async fn space(&self) -> Result<Usage> {
+    pub(super) async fn refresh_usage(&self) -> Result<Usage> {
         let metrics = self.metrics("freespace").await?;
         let free: Vec<u64> =
             metrics.iter().filter_map(|metric| metric.value.parse().ok()).collect();
-        let max = self.copies.max;
-        // -1 means every peer. 0 means the cluster's setting, which defaults to every peer.
-        let copies = usize::try_from(max).ok().filter(|n| *n > 0).unwrap_or(free.len());
-        let copies = copies.min(free.len());
+        let copies = match usize::try_from(self.copies.max) {
+            Ok(max @ 1..) => max.min(free.len()),
+            // -1 means every peer. 0 means the cluster's setting, which defaults to every peer.
+            _ => free.len(),
+        };
         let available = (!free.is_empty()).then(|| usable_bytes(free, copies));
         self.free_space.found(available.unwrap_or(NO_LIMIT));
 
-        Ok(Usage {
-            used_bytes: None,
-            capacity_bytes: self.options.capacity,
-            available_bytes: available
-                .map(|available| available.min(self.options.capacity.unwrap_or(NO_LIMIT))),
-        })
+        let capacity_bytes = self.options.capacity;
+        let available_bytes = available.map(|bytes| bytes.min(capacity_bytes.unwrap_or(NO_LIMIT)));
+        Ok(Usage { used_bytes: None, capacity_bytes, available_bytes })
     }
 
     /// Fails with `Full` if `blocks` exceed the free space. Kubo does not enforce `StorageMax`
@@ -93,7 +95,7 @@ impl ClusterBackend {
         }
 
         // The cached estimate may be stale, so refresh it before refusing.
-        let usage = self.space().await?;
+        let usage = self.refresh_usage().await?;
         if self.free_space.take(bytes) {
             return Ok(());
         }
@@ -109,23 +111,23 @@ impl ClusterBackend {
 
     /// Checks that enough peers are up to accept a put, and logs the cluster's alerts when they
     /// change.
-    pub(super) async fn health(&self) -> Result<()> {
+    pub(super) async fn check_health(&self) -> Result<()> {
         let alerts: Vec<Metric> = self.get_json("health/alerts").await?;
-        let mut reported: Vec<String> =
+        let mut alert_texts: Vec<String> =
             alerts.iter().map(|alert| format!("{} of {}", alert.name, alert.peer)).collect();
-        reported.sort_unstable();
-        reported.dedup();
+        alert_texts.sort_unstable();
+        alert_texts.dedup();
 
-        let up = self.metrics("ping").await?.len();
-        self.log_changed_alerts(&reported);
+        let online_peers = self.metrics("ping").await?.len();
+        self.log_changed_alerts(&alert_texts);
 
         let min_copies = self.copies.min;
-        if usize::try_from(min_copies).is_ok_and(|min_copies| up < min_copies) {
+        if usize::try_from(min_copies).is_ok_and(|min_copies| online_peers < min_copies) {
             let message = format!(
-                "{}: {up} of {min_copies} required peers are up (missing: {}): start them, or \
+                "{}: {online_peers} of {min_copies} required peers are up (missing: {}): start them, or \
                  lower replication_min=",
                 self.rpc.location(),
-                reported.join(", ")
+                alert_texts.join(", ")
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         }
@@ -152,7 +154,7 @@ mod tests {
 
     #[test]
     fn free_space_accounts_for_replication() {
-        for (free, copies, wanted) in [
+        for (free, copies, expected) in [
             (&[100, 50, 10][..], 1, 160),
             (&[100, 50, 10], 2, 60),
             (&[100, 50, 10], 3, 10),
@@ -162,7 +164,7 @@ mod tests {
             (&[], 1, 0),
             (&[5], 0, 0),
         ] {
-            assert_eq!(usable_bytes(free.to_vec(), copies), wanted, "{free:?} {copies}");
+            assert_eq!(usable_bytes(free.to_vec(), copies), expected, "{free:?} {copies}");
         }
     }
 }
