@@ -1,13 +1,13 @@
 //! [`PackBackend`]: the state of the pack layout, and how it finds, reads and deletes blocks.
 //!
-//! Small blocks are stored together in immutable *packs*, and large ones go to the inner backend.
-//! A local index maps each block to its pack. A deletion marks the block's position as dead in the
-//! *head*, which is replaced by compare-and-swap, and compaction reclaims the space later. Other
-//! writers may repack blocks at any time, so a lookup that finds a pack gone refreshes the index
-//! and tries again.
+//! Small blocks are stored together in immutable *packs*. Large ones go to the *inner backend*,
+//! which stores one object per block. A local index maps each block to its pack. Other writers may
+//! repack blocks at any time, so a lookup that finds a pack gone refreshes the index and retries.
 //!
-//! The head refers to *dead lists*, which are the objects that hold the dead positions. It also
-//! names the *retired* packs, which exist but whose blocks do not count.
+//! A deletion only marks the block's position in its pack as *dead*, and compaction reclaims the
+//! space later. Dead positions are stored in *dead lists*. The *head*, a small object that is
+//! replaced by compare-and-swap, names the current lists. It also names the *retired* packs, which
+//! still exist but which readers ignore.
 //!
 //! `interface` builds the [`Backend`] trait from these steps.
 
@@ -28,7 +28,7 @@ use uuid::Uuid;
 
 use super::coalesce::ReadCoalescer;
 use super::commit::QueuedPut;
-use super::encoded::decoder::{EncodedPack, Tables};
+use super::encoded::decoder::{EncodedPack, TableCache};
 use super::encoded::encoding::Encoding;
 use super::format::PackFormat;
 use super::head::{Head, LISTS_MAX, Positions, dead_name, encode_dead};
@@ -68,6 +68,8 @@ pub(super) enum Refresh {
 #[derive(Clone)]
 pub(super) struct CachedHead {
     pub(super) head: Head,
+    /// The version that a compare-and-swap must match. `None` if it is unknown, or if the store has
+    /// no head.
     pub(super) tag: Option<Tag>,
     pub(super) dead: Positions,
     /// The stored head is damaged, and `head` is an empty one.
@@ -87,6 +89,7 @@ pub(crate) struct PackBackend {
     pub(super) limits: Limits,
     /// Readahead cache of recently read pack ranges.
     pub(super) readahead: Readahead,
+    /// Merges concurrent reads of adjacent *leaves*, the data blocks of a file.
     leaf_reads: ReadCoalescer,
     /// Locked while the head is read or swapped, so that the index applies heads in order.
     pub(super) cached_head: AsyncMutex<Option<Arc<CachedHead>>>,
@@ -95,27 +98,27 @@ pub(crate) struct PackBackend {
     /// `Some` if the saved index is large. The cell is set once the newest packs have been added to
     /// it.
     pub(super) resumed: Option<OnceCell<()>>,
-    /// The limit on which packs are indexed, if one was set. See [`Backend::index_only`].
+    /// If set, only the named pack is indexed, or none at all. See [`Backend::index_only`].
     pub(super) only: OnceLock<Option<String>>,
     /// Whether lookups rely on the index without confirming that a pack still exists. See
     /// [`Backend::trust_listing`].
     pub(super) trusts_listing: AtomicBool,
     /// The puts that are queued for the next pack.
-    pub(super) waiting: Mutex<Vec<QueuedPut>>,
+    pub(super) queued_puts: Mutex<Vec<QueuedPut>>,
     pub(super) upload_permits: Semaphore,
     /// Packs the leaves of large files too. This is used where a request or a flush costs more than
     /// a larger transfer, and for compressed or encrypted packs.
     leaf_packs: Option<LeafPacks>,
     pub(super) encoding: Encoding,
     /// A cache of the frame tables of compressed or encrypted packs.
-    tables: Tables,
+    tables: TableCache,
     /// Held during compaction and other maintenance that rewrites or deletes packs.
     pub(super) compacting: AsyncMutex<()>,
     /// The groups of packs that an unfinished compaction has left to merge.
-    pub(super) planned: Mutex<VecDeque<Vec<String>>>,
+    pub(super) planned_groups: Mutex<VecDeque<Vec<String>>>,
     /// The retired packs that this handle has replaced. Any other retired pack may be a new one,
     /// which another writer is about to activate.
-    pub(super) replaced: Mutex<BTreeSet<String>>,
+    pub(super) replaced_packs: Mutex<BTreeSet<String>>,
 }
 
 impl PackBackend {
@@ -148,14 +151,14 @@ impl PackBackend {
             resumed: is_large.then(OnceCell::new),
             only: OnceLock::new(),
             trusts_listing: AtomicBool::new(false),
-            waiting: Mutex::default(),
+            queued_puts: Mutex::default(),
             upload_permits: Semaphore::new(UPLOADS_MAX),
             leaf_packs: None,
             encoding: Encoding::default(),
-            tables: Tables::default(),
+            tables: TableCache::default(),
             compacting: AsyncMutex::default(),
-            planned: Mutex::default(),
-            replaced: Mutex::default(),
+            planned_groups: Mutex::default(),
+            replaced_packs: Mutex::default(),
         })
     }
 
@@ -257,8 +260,8 @@ impl PackBackend {
             let locations = self.find_indexed(cids)?;
             let packs: BTreeSet<String> =
                 locations.iter().flatten().map(|location| location.pack.clone()).collect();
-            let count = packs.len();
-            if self.confirm_packs(packs).await?.len() == count {
+            let pack_count = packs.len();
+            if self.confirm_packs(packs).await?.len() == pack_count {
                 return Ok(locations);
             }
 
@@ -286,11 +289,12 @@ impl PackBackend {
         let mut seen = HashSet::new();
         let mut to_upload = Vec::new();
         let mut verifications = Vec::new();
-        for (block, location) in
-            blocks.iter().zip(locations).filter(|(block, _)| seen.insert(block.cid))
-        {
+        for (block, location) in blocks.iter().zip(locations) {
+            if !seen.insert(block.cid) {
+                continue;
+            }
             if location.is_some_and(|location| location.len as usize == block.data.len()) {
-                verifications.push(self.copy_if_damaged(block));
+                verifications.push(self.block_to_reupload(block));
             } else {
                 to_upload.push(block.clone());
             }
@@ -308,7 +312,7 @@ impl PackBackend {
     /// Reads back the packed copy of `block`, and returns the block if that copy is damaged or
     /// gone. Callers may take a successful put as a verification, so it must not rely on an
     /// unchecked copy.
-    async fn copy_if_damaged(&self, block: &Block) -> Result<Option<Block>> {
+    async fn block_to_reupload(&self, block: &Block) -> Result<Option<Block>> {
         let whole_block = None;
         match self.get_small(&block.cid, whole_block).await {
             Ok(Some(data)) if data == block.data => Ok(None),
@@ -326,6 +330,7 @@ impl PackBackend {
         Ok(())
     }
 
+    /// Adds a pack that this handle has uploaded to the index and to the usage.
     pub(super) fn index_new_pack(&self, name: &str, sealed: &Sealed) {
         // On failure, the next refresh indexes the pack.
         if let Err(error) = self.index.add(name, sealed.bytes.len() as u64, &sealed.label) {
@@ -367,9 +372,11 @@ impl PackBackend {
         if part.is_empty() {
             return Ok(Some(Bytes::new()));
         }
+
         let format = PackFormat::of(&location.pack);
         let stored_range = format.range(location.offset, location.len, &part);
         let Some(stored) = self.read_block(location, stored_range).await? else { return Ok(None) };
+
         match format.data(stored, id, location.len, &part) {
             Ok(data) => Ok(Some(data)),
             Err(reason) => Err(self.corrupt(&location.pack, &reason.to_string())),
@@ -386,9 +393,13 @@ impl PackBackend {
         let len = self.index.length(&location.pack);
         // Clamp to the pack's length. A long range may be split into requests, and stores reject
         // one that starts past the end.
-        if let Some(len) = len.filter(|len| *len > range.start && !is_encoded(pack)) {
+        if let Some(len) = len
+            && len > range.start
+            && !is_encoded(pack)
+        {
             range.end = range.end.min(len);
         }
+
         // The caller has its own readahead for large files.
         let is_large = location.len as usize > BLOCK_MAX;
         if is_large && self.merges_reads() {
@@ -409,7 +420,7 @@ impl PackBackend {
 
     /// Marks every live packed copy of these blocks as dead.
     async fn mark_dead(&self, cids: &[Cid]) -> Result<()> {
-        self.planned.lock().clear();
+        self.planned_groups.lock().clear();
         for _ in 0..ATTEMPTS_MAX {
             let current = self.refresh_head().await?;
             let mut newly_dead = Positions::new();
@@ -431,17 +442,17 @@ impl PackBackend {
     /// `edit` applied. Returns `false` if another writer changed the head first.
     pub(super) async fn swap_head(
         &self,
-        before: Arc<CachedHead>,
+        current: Arc<CachedHead>,
         newly_dead: Positions,
         edit: impl FnOnce(&mut Head),
     ) -> Result<bool> {
-        let CachedHead { mut head, tag, mut dead, .. } = Arc::unwrap_or_clone(before);
-        let mut replaced = Vec::new();
+        let CachedHead { mut head, tag, mut dead, .. } = Arc::unwrap_or_clone(current);
+        let mut superseded_lists = Vec::new();
 
         // Normally one list with the new positions is added to the head. Once the head has too many
         // lists, they are all replaced by one with every dead position.
         let merges_lists = head.dead.len() >= LISTS_MAX;
-        let added = newly_dead.clone();
+        let added_positions = newly_dead.clone();
         for (pack, positions) in newly_dead {
             dead.entry(pack).or_default().extend(positions);
         }
@@ -449,10 +460,10 @@ impl PackBackend {
         if merges_lists {
             // Drop the entries of packs that no longer exist.
             dead.retain(|pack, _| self.index.is_known(pack));
-            replaced = std::mem::take(&mut head.dead);
+            superseded_lists = std::mem::take(&mut head.dead);
         }
 
-        let list = if merges_lists { &dead } else { &added };
+        let list = if merges_lists { &dead } else { &added_positions };
         if !list.is_empty() {
             let text = encode_dead(list);
             let name = dead_name(&text);
@@ -470,20 +481,21 @@ impl PackBackend {
             return Ok(false);
         }
         self.index.set_dead(&dead, head.retired.keys().cloned().collect());
-        replaced.retain(|name| !head.dead.contains(name));
+        superseded_lists.retain(|name| !head.dead.contains(name));
 
         // The new head's tag is unknown until it is read back.
         *cached_head = Some(Arc::new(CachedHead { head, tag: None, dead, is_damaged: false }));
         drop(cached_head);
 
         // A reader of the old head that finds a list missing reloads the head.
-        if let Err(error) = self.pack_store.delete(&replaced).await {
+        if let Err(error) = self.pack_store.delete(&superseded_lists).await {
             tracing::debug!(%error, "cannot delete superseded dead lists");
         }
         Ok(true)
     }
 }
 
+/// Serialises a head for [`PackStore::swap`].
 pub(super) fn encode(head: &Head) -> Result<Bytes> {
     let text = head.encode().map_err(|reason| BackendError::new(ErrorKind::Other, reason))?;
     Ok(text.into())

@@ -11,7 +11,7 @@ use std::ops::Range;
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use super::damage::salvage::rows_by_index;
+use super::damage::salvage::sections_from_index;
 use super::label::{
     self, BLOCKS_MAX, Contents, Label, Offsets, ParsedLabel, Read, Row, Sealed, SizedCid, lost,
 };
@@ -24,12 +24,12 @@ use crate::types::error::{Result, damaged};
 use crate::types::{Block, Cid, cid};
 
 /// Size of the initial read, which covers the header and most labels.
-pub(super) const HEAD: u64 = 32 << 10;
+pub(super) const LABEL_READ_BYTES: u64 = 32 << 10;
 
 /// The maximum length of a `CARv1` header with a single root.
 const HEADER_MAX: u64 = 1024;
 /// Enough bytes of a section to hold its length and its CID.
-const SECTION_HEAD_MAX: u64 = 64;
+const SECTION_PREFIX_MAX: u64 = 64;
 /// The bytes of a pack that hold the `CARv2` header's data size.
 const DATA_SIZE_FIELD: Range<usize> = V2_DATA_OFFSET as usize - 16..V2_DATA_OFFSET as usize - 8;
 /// The maximum length of a 64-bit varint.
@@ -54,6 +54,7 @@ impl Sections {
         Self { rows, end }
     }
 
+    /// Counts the rows that are not placeholders for a corrupt block.
     fn intact_count(&self) -> usize {
         self.rows.iter().filter(|row| **row != lost(row.offset)).count()
     }
@@ -96,8 +97,8 @@ pub(super) fn outline(
     let mut builder = IndexBuilder::default();
     builder.push(&label.cid, header_len);
     for Row { cid, offset, len } in &rows {
-        let section = offset + u64::from(*len) - section_len(cid, u64::from(*len));
-        builder.push(cid, section - V2_DATA_OFFSET);
+        let section_start = offset + u64::from(*len) - section_len(cid, u64::from(*len));
+        builder.push(cid, section_start - V2_DATA_OFFSET);
     }
 
     let mut start = Vec::new();
@@ -138,14 +139,14 @@ fn read_varint(bytes: &[u8]) -> Result<Varint> {
 }
 
 /// Checks the `CARv2` header at the start of a pack, and returns the size of the data in it.
-fn read_data_size(head: &[u8]) -> Result<u64> {
+fn read_data_size(prefix: &[u8]) -> Result<u64> {
     let data_offset = V2_DATA_OFFSET as usize;
     // The minimum is the pragma, the `CARv2` header and the length prefix of the `CARv1` header.
-    if head.len() < data_offset + VARINT_MAX {
+    if prefix.len() < data_offset + VARINT_MAX {
         return Err(damaged("it is too short to be a pack"));
     }
 
-    let size_field = &head[DATA_SIZE_FIELD];
+    let size_field = &prefix[DATA_SIZE_FIELD];
     let data_size = size_field.try_into().map_or(0, u64::from_le_bytes);
     if data_size.checked_add(V2_DATA_OFFSET).is_none() {
         return Err(damaged("its data size overflows"));
@@ -153,28 +154,30 @@ fn read_data_size(head: &[u8]) -> Result<u64> {
 
     let mut expected = Vec::new();
     put_v2_header(&mut expected, data_size).map_err(damaged)?;
-    if head[..data_offset] != expected[..] {
+    if prefix[..data_offset] != expected[..] {
         return Err(damaged("it has no pack header"));
     }
     Ok(data_size)
 }
 
-/// Parses the label from the first bytes of a pack.
-pub(super) fn read_label(head: &[u8]) -> Result<Read> {
-    let data_size = read_data_size(head)?;
+/// Parses the label from the first bytes of a pack. If `prefix` ends within the label, returns the
+/// length to read next.
+pub(super) fn read_label(prefix: &[u8]) -> Result<Read> {
+    let data_size = read_data_size(prefix)?;
     let data_offset = V2_DATA_OFFSET as usize;
-    let prefix = read_varint(&head[data_offset..])?;
-    let header_len = prefix.value.saturating_add(prefix.encoded_len as u64);
+    let length = read_varint(&prefix[data_offset..])?;
+    let header_len = length.value.saturating_add(length.encoded_len as u64);
     if header_len > HEADER_MAX {
         return Err(damaged("its header is too long for a single root"));
     }
 
-    let section = V2_DATA_OFFSET + header_len;
-    if (head.len() as u64) < section + SECTION_HEAD_MAX {
-        return Ok(Read::More(section + SECTION_HEAD_MAX));
+    let section_start = V2_DATA_OFFSET + header_len;
+    if (prefix.len() as u64) < section_start + SECTION_PREFIX_MAX {
+        return Ok(Read::More(section_start + SECTION_PREFIX_MAX));
     }
+
     // The first section holds the label.
-    let rest = &head[section as usize..];
+    let rest = &prefix[section_start as usize..];
     let Varint { value: len, encoded_len } = read_varint(rest)?;
     let id = Cid::read_bytes(&rest[encoded_len..])
         .map_err(|error| damaged(format!("its label has an invalid CID: {error}")))?;
@@ -184,14 +187,14 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
         .ok_or_else(|| damaged("its label exceeds the maximum block size"))?;
 
     let expected_header = encode_header(&[id]).map_err(damaged)?;
-    let header = &head[data_offset..section as usize];
+    let header = &prefix[data_offset..section_start as usize];
     if header != expected_header {
         return Err(damaged("its first block is not its root"));
     }
 
-    let start = section + u64::from(varint_len(len) as u32) + id.encoded_len() as u64;
+    let start = section_start + u64::from(varint_len(len) as u32) + id.encoded_len() as u64;
     let end = start + label_len;
-    let Some(data) = head.get(start as usize..end as usize) else {
+    let Some(data) = prefix.get(start as usize..end as usize) else {
         return Ok(Read::More(end));
     };
     if cid::verify(&id, data) != cid::Verdict::Match {
@@ -211,15 +214,16 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
 /// blocks become placeholder rows, so that later blocks keep their positions.
 pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     // A header with one raw root has a fixed length.
-    let header = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
-    let start = V2_DATA_OFFSET as usize;
+    let header_len = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
+    let start = V2_DATA_OFFSET as usize + header_len;
     let size_field = bytes.get(DATA_SIZE_FIELD).and_then(|field| field.try_into().ok());
-    let end = V2_DATA_OFFSET.saturating_add(size_field.map_or(u64::MAX, u64::from_le_bytes));
+    let data_size = size_field.map_or(u64::MAX, u64::from_le_bytes);
+    let end = V2_DATA_OFFSET.saturating_add(data_size);
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
-    let walked = scan_sections(bytes, start + header..end);
+    let walked = scan_sections(bytes, start..end);
 
     // A walk stops at the first damaged length. Use the index at the end instead if it finds more.
-    let Sections { mut rows, end } = match rows_by_index(bytes) {
+    let Sections { mut rows, end } = match sections_from_index(bytes) {
         Some(indexed) if indexed.intact_count() > walked.intact_count() => indexed,
         _ => walked,
     };
@@ -300,7 +304,7 @@ mod tests {
             assert_eq!(pack.label.rows.len(), count);
 
             // The label is readable from the start of the pack in at most two reads.
-            let some = pack.bytes.len().min(HEAD as usize);
+            let some = pack.bytes.len().min(LABEL_READ_BYTES as usize);
             let read = match read_label(&pack.bytes[..some]).unwrap() {
                 Read::More(len) => read_label(&pack.bytes[..len as usize]).unwrap(),
                 whole @ Read::Whole(_) => whole,
@@ -361,13 +365,14 @@ mod tests {
     #[test]
     fn modified_header_is_rejected() {
         let pack = seal(Uuid::nil(), &blocks(9)).unwrap();
-        let Read::Whole(label) = read_label(&pack.bytes[..HEAD as usize]).unwrap() else {
+        let Read::Whole(label) = read_label(&pack.bytes[..LABEL_READ_BYTES as usize]).unwrap()
+        else {
             panic!("the label should fit in the first read");
         };
         let first = label.rows[0].offset as usize;
         let len_of_first_section = 40;
         for at in 0..first - len_of_first_section {
-            let mut bytes = pack.bytes[..HEAD as usize].to_vec();
+            let mut bytes = pack.bytes[..LABEL_READ_BYTES as usize].to_vec();
             bytes[at] ^= 1;
             match read_label(&bytes) {
                 Err(_) | Ok(Read::More(_)) => {}

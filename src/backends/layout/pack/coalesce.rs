@@ -49,33 +49,34 @@ impl ReadCoalescer {
         &self,
         store: &dyn PackReader,
         pack: &str,
-        wanted: Range<u64>,
+        range: Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let range = wanted.clone();
-        let request = OnceLock::new();
-        let read = Arc::new(PendingRead { pack: pack.to_owned(), range, request });
+        let read = Arc::new(PendingRead {
+            pack: pack.to_owned(),
+            range: range.clone(),
+            request: OnceLock::new(),
+        });
         self.pending.lock().push(Arc::downgrade(&read));
         tokio::time::sleep(BATCHING_DELAY).await;
         self.assign_requests();
 
         // A read that was merged with no other needs no shared request.
-        let Some(request) = read.request.get().filter(|request| request.range != wanted) else {
-            return store.read_content(pack, wanted).await;
+        let Some(request) = read.request.get().filter(|request| request.range != range) else {
+            return store.read_content(pack, range).await;
         };
         debug_assert!(
-            request.range.start <= wanted.start && wanted.end <= request.range.end,
+            request.range.start <= range.start && range.end <= request.range.end,
             "a merged request does not cover one of its reads"
         );
         let send = || store.read_content(pack, request.range.clone());
         let Ok(data) = request.data.get_or_try_init(send).await else {
             // The failure may be in a neighbour's range.
-            return store.read_content(pack, wanted).await;
+            return store.read_content(pack, range).await;
         };
 
-        Ok(data.as_ref().map(|data| {
-            let index = |offset: u64| ((offset - request.range.start) as usize).min(data.len());
-            data.slice(index(wanted.start)..index(wanted.end))
-        }))
+        let Some(data) = data else { return Ok(None) };
+        let index_of = |offset: u64| ((offset - request.range.start) as usize).min(data.len());
+        Ok(Some(data.slice(index_of(range.start)..index_of(range.end))))
     }
 
     /// Groups all pending reads into requests.

@@ -37,9 +37,9 @@ impl PackBackend {
         let mut parts: Vec<Vec<Block>> = Vec::new();
         let mut bytes = 0;
         for block in blocks {
-            let full = bytes + block.data.len() > self.limits.pack;
+            let is_full = bytes + block.data.len() > self.limits.pack;
             match parts.last_mut() {
-                Some(part) if !full && part.len() < BLOCKS_MAX => {
+                Some(part) if !is_full && part.len() < BLOCKS_MAX => {
                     bytes += block.data.len();
                     part.push(block);
                 }
@@ -65,11 +65,11 @@ impl PackBackend {
         }
 
         loop {
-            let (result_sender, mut outcome) = oneshot::channel();
-            self.waiting.lock().push(QueuedPut { blocks: blocks.clone(), result_sender });
+            let (result_sender, mut result_receiver) = oneshot::channel();
+            self.queued_puts.lock().push(QueuedPut { blocks: blocks.clone(), result_sender });
             let permit = tokio::select! {
                 biased;
-                result = &mut outcome => match result {
+                result = &mut result_receiver => match result {
                     Ok(result) => return result,
                     // The caller writing this batch was cancelled, so queue the blocks again.
                     Err(_) => continue,
@@ -82,7 +82,7 @@ impl PackBackend {
                 self.store_batch(batch).await;
             }
             drop(permit);
-            if let Ok(result) = outcome.await {
+            if let Ok(result) = result_receiver.await {
                 return result;
             }
         }
@@ -90,12 +90,12 @@ impl PackBackend {
 
     /// Dequeues as many puts as fit in one pack, discarding cancelled ones.
     fn take_queued(&self) -> Vec<QueuedPut> {
-        let mut waiting = self.waiting.lock();
+        let mut queue = self.queued_puts.lock();
         let mut bytes = 0usize;
         let mut count = 0usize;
-        let mut taken = Vec::new();
-        let mut left_queued = Vec::new();
-        for put in waiting.drain(..) {
+        let mut batch = Vec::new();
+        let mut deferred = Vec::new();
+        for put in queue.drain(..) {
             let size: usize = put.blocks.iter().map(|block| block.data.len()).sum();
             let fits = bytes + size <= self.limits.pack && count + put.blocks.len() <= BLOCKS_MAX;
             if put.result_sender.is_closed() {
@@ -104,17 +104,17 @@ impl PackBackend {
 
             // The first put is always taken. Once one does not fit, the later ones wait too, so
             // that the order is kept.
-            if taken.is_empty() || (fits && left_queued.is_empty()) {
+            if batch.is_empty() || (fits && deferred.is_empty()) {
                 bytes += size;
                 count += put.blocks.len();
-                taken.push(put);
+                batch.push(put);
             } else {
-                left_queued.push(put);
+                deferred.push(put);
             }
         }
 
-        *waiting = left_queued;
-        taken
+        *queue = deferred;
+        batch
     }
 
     /// Stores the distinct blocks of `batch` together, and sends the result to each of its puts.
@@ -182,12 +182,12 @@ impl PackBackend {
         let encoding = self.encoding.clone();
         move |contents| {
             let created = now();
-            let named = |sealed: Sealed| NamedPack {
+            let with_name = |sealed: Sealed| NamedPack {
                 name: pack_name(format, created, &sealed.bytes),
                 sealed,
             };
             let sealed = if encoding.is_plain() {
-                format.seal(id, created, contents).map(named)
+                format.seal(id, created, contents).map(with_name)
             } else {
                 encoding.seal(id, created, contents)
             };
@@ -221,6 +221,7 @@ fn encode_files(
         }
     }
 
+    // The encoder has another error type, so keep the original error of a failed read here.
     let read_error = Cell::new(None);
     let read = |index: usize| {
         let PendingBlock { cid, len, data } = blocks[index];
@@ -241,6 +242,7 @@ fn encode_files(
     }
 }
 
+/// Runs `work` on the blocking pool.
 async fn build_in_background(
     work: impl FnOnce() -> Result<NamedPack> + Send + 'static,
 ) -> Result<NamedPack> {

@@ -2,7 +2,8 @@
 //!
 //! A deleted block stays in its pack, and is marked *dead* in the *head*, the one mutable object of
 //! the layout. The head also lists the *retired* packs, which readers ignore and which are deleted
-//! later, normally after a grace period.
+//! later, normally after a grace period. On an encrypted backend, a pack in plaintext or under an
+//! older key is *outdated*, and is rewritten even if all of its blocks are live.
 //!
 //! New packs are marked retired before they are uploaded. A single head update then activates them,
 //! retires the old packs, and marks blocks that were deleted in the meantime as dead in the new
@@ -84,8 +85,8 @@ impl Placement {
                 continue;
             }
 
-            let full = bytes + block.data.len() > pack_bytes;
-            if parts.last().is_none_or(|part| full || part.len() == BLOCKS_MAX) {
+            let is_full = bytes + block.data.len() > pack_bytes;
+            if parts.last().is_none_or(|part| is_full || part.len() == BLOCKS_MAX) {
                 parts.push(Vec::new());
                 bytes = 0;
             }
@@ -109,32 +110,33 @@ struct Replacement {
 
 /// Groups packs so that the live bytes of each group fill about one pack. Second copies get groups
 /// of their own.
-struct Groups {
+struct PackGrouper {
     target: u64,
     /// The group that packs of first copies are being added to.
-    open_first: Option<OpenGroup>,
+    first_copy_group: Option<OpenGroup>,
     /// The group that packs of second copies are being added to.
-    open_second: Option<OpenGroup>,
+    second_copy_group: Option<OpenGroup>,
     /// The names of the packs in each group.
     members: Vec<Vec<String>>,
 }
 
 /// A group that may take more packs.
 struct OpenGroup {
-    /// The group's position in [`Groups::members`].
+    /// The group's position in [`PackGrouper::members`].
     index: usize,
     /// The live bytes of its packs.
     bytes: u64,
 }
 
-impl Groups {
+impl PackGrouper {
     fn new(target: u64) -> Self {
-        Self { target, open_first: None, open_second: None, members: Vec::new() }
+        Self { target, first_copy_group: None, second_copy_group: None, members: Vec::new() }
     }
 
     /// Adds a pack with `bytes` of live data to the open group, or to a new one if that is full.
     fn add(&mut self, name: String, bytes: u64) {
-        let open = if is_second(&name) { &mut self.open_second } else { &mut self.open_first };
+        let open =
+            if is_second(&name) { &mut self.second_copy_group } else { &mut self.first_copy_group };
         if let Some(group) = open
             && self.members[group.index].len() < MERGE_MAX
             && group.bytes + bytes <= self.target
@@ -169,7 +171,7 @@ impl PackBackend {
     /// Returns whether more groups remain. A *run* is a series of such steps, up to the one that
     /// returns false.
     pub(super) async fn compact_step(&self) -> Result<bool> {
-        let mut groups = std::mem::take(&mut *self.planned.lock());
+        let mut groups = std::mem::take(&mut *self.planned_groups.lock());
         self.ready().await?;
         if groups.is_empty() {
             self.refresh(Refresh::AllPacks).await?;
@@ -206,7 +208,7 @@ impl PackBackend {
                 // outdated, it is as many groups as fit in `STEP_TIME`.
                 if !is_encrypted || start.elapsed() >= STEP_TIME {
                     let has_more = !groups.is_empty();
-                    *self.planned.lock() = groups;
+                    *self.planned_groups.lock() = groups;
                     return Ok(has_more);
                 }
             }
@@ -241,20 +243,21 @@ impl PackBackend {
     /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh
     /// it.
     async fn delete_replaced(&self) -> Result<u64> {
-        self.delete_retired_where(|name, _| self.replaced.lock().contains(name)).await
+        self.delete_retired_where(|name, _| self.replaced_packs.lock().contains(name)).await
     }
 
     /// Deletes the packs of `group` that were retired without a live block. No reader needs a grace
-    /// period for them, and the owner of a disk expects a deleted video to free its space.
+    /// period for them, and users of a local disk expect a deletion to free space promptly.
     async fn delete_dead(&self, group: &[String]) -> Result<u64> {
         let is_dead = |name: &str, _| {
-            group.iter().any(|dead| dead == name) && self.replaced.lock().contains(name)
+            group.iter().any(|dead| dead == name) && self.replaced_packs.lock().contains(name)
         };
         self.delete_retired_where(is_dead).await
     }
 
+    /// Deletes replaced packs early if the free space is below [`LOW_SPACE_PACKS`] packs.
     async fn delete_replaced_if_low_on_space(&self) -> Result<()> {
-        if self.replaced.lock().is_empty() {
+        if self.replaced_packs.lock().is_empty() {
             return Ok(());
         }
         let available = self.inner.usage().await?.available_bytes;
@@ -268,7 +271,7 @@ impl PackBackend {
     /// their number.
     async fn delete_retired_where(&self, is_due: impl Fn(&str, i64) -> bool) -> Result<u64> {
         let head = &self.refresh_head().await?.head;
-        self.replaced.lock().retain(|name| head.retired.contains_key(name));
+        self.replaced_packs.lock().retain(|name| head.retired.contains_key(name));
         let expired = head.retired.iter().filter(|(name, retired_at)| is_due(name, **retired_at));
         let expired: Vec<String> = expired.map(|(name, _)| name.clone()).collect();
         if expired.is_empty() {
@@ -302,17 +305,17 @@ impl PackBackend {
             return Ok(VecDeque::new());
         }
         let dead_blocks = self.index.dead_blocks();
-        let counted = tokio::task::spawn_blocking(move || dead_blocks.count()).await;
-        let counted = counted.map_err(std::io::Error::other).flatten();
-        let counted = counted.map_err(|error| index_error(&error))?;
+        let sizes_by_pack = tokio::task::spawn_blocking(move || dead_blocks.count()).await;
+        let sizes_by_pack = sizes_by_pack.map_err(std::io::Error::other).flatten();
+        let sizes_by_pack = sizes_by_pack.map_err(|error| index_error(&error))?;
 
         let target = self.limits.pack as u64;
-        let mut all_dead = Groups::new(target);
-        let mut to_rewrite = Groups::new(target);
-        let mut small = Groups::new(target);
+        let mut all_dead = PackGrouper::new(target);
+        let mut to_rewrite = PackGrouper::new(target);
+        let mut small = PackGrouper::new(target);
         let is_outdated = self.encoding.outdated();
         for (name, bytes) in self.index.sizes() {
-            let blocks = counted.get(&name).copied().unwrap_or_default();
+            let block_bytes = sizes_by_pack.get(&name).copied().unwrap_or_default();
             let name = name.to_string();
             if head.retired.contains_key(&name) {
                 continue;
@@ -320,17 +323,17 @@ impl PackBackend {
 
             let rows = self.index.rows(&name) as u64;
             let dead_rows = dead.get(&name).map_or(0, BTreeSet::len) as u64;
+            let is_mostly_dead = block_bytes.dead * 2 > block_bytes.total;
+            let is_small = bytes < target / SMALL_PACK_DIVISOR && rows * 2 < BLOCKS_MAX as u64;
             if rows > 0 && dead_rows == rows {
                 all_dead.add(name, 0);
-            } else if blocks.dead * 2 > blocks.total || is_outdated(&name) {
+            } else if is_mostly_dead || is_outdated(&name) {
                 // Estimate the dead part of the pack by proportion, because a pack also holds its
                 // table of contents and may be compressed.
-                let dead_bytes = (bytes * blocks.dead).checked_div(blocks.total).unwrap_or(0);
+                let dead_bytes =
+                    (bytes * block_bytes.dead).checked_div(block_bytes.total).unwrap_or(0);
                 to_rewrite.add(name, bytes.saturating_sub(dead_bytes));
-            } else if bytes < target / SMALL_PACK_DIVISOR
-                && rows * 2 < BLOCKS_MAX as u64
-                && small_packs == SmallPacks::Merge
-            {
+            } else if is_small && small_packs == SmallPacks::Merge {
                 small.add(name, bytes);
             }
         }
@@ -395,8 +398,8 @@ impl PackBackend {
                 tracing::warn!(pack = name, cid = %row.cid, "corrupt block; pack not compacted");
                 return Ok(None);
             };
-            live_blocks
-                .push(LiveBlock { from: PackPosition { pack: name.to_owned(), position }, block });
+            let from = PackPosition { pack: name.to_owned(), position };
+            live_blocks.push(LiveBlock { from, block });
         }
 
         Ok(Some(live_blocks))
@@ -410,33 +413,34 @@ impl PackBackend {
             return Ok(Repacked::default());
         }
 
-        let mut old: Vec<String> = Vec::new();
+        let mut old_packs: Vec<String> = Vec::new();
         let mut live_blocks: Vec<LiveBlock> = Vec::new();
         for name in group.iter().filter(|name| !head.retired.contains_key(*name)) {
             if let Some(blocks) = self.read_pack(name, dead.get(name)).await? {
-                old.push(name.clone());
+                old_packs.push(name.clone());
                 live_blocks.extend(blocks);
             }
         }
 
-        if old.is_empty() {
+        if old_packs.is_empty() {
             return Ok(Repacked::default());
         }
 
         // With packing disabled, keep the existing format.
         let format = match self.limits.block {
             Some(_) => self.limits.form,
-            None => PackFormat::of(&old[0]),
+            None => PackFormat::of(&old_packs[0]),
         };
-        let are_second_copies = is_second(&old[0]);
+        let are_second_copies = is_second(&old_packs[0]);
         debug_assert!(
-            old.iter().all(|name| is_second(name) == are_second_copies),
+            old_packs.iter().all(|name| is_second(name) == are_second_copies),
             "a group mixes first and second copies"
         );
 
         let Replacement { packs, relocations } =
             self.seal_all(format, live_blocks, are_second_copies).await?;
-        if packs.iter().any(|pack| old.contains(&pack.name)) {
+        // Retiring an old pack would also retire a new one of the same name.
+        if packs.iter().any(|pack| old_packs.contains(&pack.name)) {
             return Ok(Repacked::default());
         }
 
@@ -453,13 +457,13 @@ impl PackBackend {
             self.pack_store.put(name, sealed.bytes.clone()).await?;
         }
 
-        self.activate(&old, &packs, &relocations).await
+        self.activate(&old_packs, &packs, &relocations).await
     }
 
-    /// Activates the uploaded `packs` and retires the `old` ones, in one update of the head.
+    /// Activates the uploaded `packs` and retires `old_packs`, in one update of the head.
     async fn activate(
         &self,
-        old: &[String],
+        old_packs: &[String],
         packs: &[NamedPack],
         relocations: &[Relocation],
     ) -> Result<Repacked> {
@@ -487,11 +491,11 @@ impl PackBackend {
                 for pack in packs {
                     head.retired.remove(&pack.name);
                 }
-                head.retired.extend(old.iter().map(|name| (name.clone(), now().seconds)));
+                head.retired.extend(old_packs.iter().map(|name| (name.clone(), now().seconds)));
             };
             if self.swap_head(current, newly_dead, replace_packs).await? {
-                self.replaced.lock().extend(old.iter().cloned());
-                return Ok(Repacked { retired: old.len(), written: packs.len() });
+                self.replaced_packs.lock().extend(old_packs.iter().cloned());
+                return Ok(Repacked { retired: old_packs.len(), written: packs.len() });
             }
         }
 

@@ -40,7 +40,8 @@ impl PackFormat {
 
     /// Returns the format of a pack from its name, defaulting to CAR.
     pub(super) fn of(pack: &str) -> Self {
-        pack.rsplit_once('.').and_then(|(_, end)| Self::named(end)).unwrap_or(Self::Car)
+        let Some((_, extension)) = pack.rsplit_once('.') else { return Self::Car };
+        Self::named(extension).unwrap_or(Self::Car)
     }
 
     /// Encodes distinct blocks, in order, as the pack `id`. `created` is a Unix time in seconds.
@@ -79,18 +80,18 @@ impl PackFormat {
     /// Returns the read size that usually covers the label.
     pub(super) fn label_read_len(self) -> u64 {
         match self {
-            Self::Car => car::HEAD,
+            Self::Car => car::LABEL_READ_BYTES,
             Self::Parquet => parquet::TAIL,
         }
     }
 
     /// Returns the range in which to look for the label of a pack of `len` bytes: its first
-    /// `wanted` bytes for CAR, and its last ones for Parquet.
-    pub(super) fn part(self, wanted: u64, len: u64) -> Range<u64> {
-        let wanted = wanted.min(len);
+    /// `read_len` bytes for CAR, and its last ones for Parquet.
+    pub(super) fn part(self, read_len: u64, len: u64) -> Range<u64> {
+        let read_len = read_len.min(len);
         match self {
-            Self::Car => 0..wanted,
-            Self::Parquet => len - wanted..len,
+            Self::Car => 0..read_len,
+            Self::Parquet => len - read_len..len,
         }
     }
 
@@ -143,7 +144,8 @@ impl PackFormat {
         let index = |offset: u64| offset.saturating_sub(start).min(bytes.len() as u64) as usize;
         let stored = bytes.slice(index(range.start)..index(range.end));
         let data = self.data(stored, &row.cid, row.len, &whole).ok()?;
-        Some(Block { cid: row.cid, data: Bytes::copy_from_slice(&data) }).filter(Block::is_intact)
+        let block = Block { cid: row.cid, data: Bytes::copy_from_slice(&data) };
+        block.is_intact().then_some(block)
     }
 
     /// Extracts `part` of a block from the bytes read for [`Self::range`].
@@ -153,23 +155,28 @@ impl PackFormat {
     ///
     /// # Errors
     /// Fails if the bytes are truncated or do not belong to this block.
-    pub(super) fn data(self, read: Bytes, id: &Cid, len: u32, part: &Range<u64>) -> Result<Bytes> {
-        let wanted = part.start as usize..part.end as usize;
+    pub(super) fn data(
+        self,
+        stored: Bytes,
+        id: &Cid,
+        len: u32,
+        part: &Range<u64>,
+    ) -> Result<Bytes> {
+        let part = part.start as usize..part.end as usize;
         if self == Self::Car {
-            return if read.len() == wanted.len() {
-                Ok(read)
-            } else {
-                Err(damaged("it is truncated"))
-            };
+            if stored.len() != part.len() {
+                return Err(damaged("it is truncated"));
+            }
+            return Ok(stored);
         }
 
-        let block = Page::read(&read)?.value(len as usize)?;
+        let block = Page::read(&stored)?.value(len as usize)?;
         if block.len() != len as usize {
             return Err(damaged(format!("block {id} has {} bytes there, not {len}", block.len())));
         }
-        if wanted.len() < block.len() && cid::verify(id, &block) != cid::Verdict::Match {
+        if part.len() < block.len() && cid::verify(id, &block) != cid::Verdict::Match {
             return Err(damaged(format!("block {id} does not match its hash")));
         }
-        Ok(block.slice(wanted))
+        Ok(block.slice(part))
     }
 }

@@ -20,13 +20,13 @@ pub fn fuzz_pack(input: &[u8]) {
     let len = input.len() as u64;
     for format in [PackFormat::Car, PackFormat::Parquet] {
         let mut rows = format.scan(Uuid::nil(), input).rows;
-        for wanted in [len, len / 2] {
-            let part = format.part(wanted, len);
+        for read_len in [len, len / 2] {
+            let part = format.part(read_len, len);
             let part = &input[part.start as usize..part.end as usize];
             match format.read_label(part, len) {
                 Ok(Read::Whole(label)) => rows.extend(label.rows),
                 Ok(Read::More(needed_len)) => {
-                    assert!(needed_len > wanted, "the reader would not advance");
+                    assert!(needed_len > read_len, "the reader would not advance");
                 }
                 Err(_) => {}
             }
@@ -35,8 +35,8 @@ pub fn fuzz_pack(input: &[u8]) {
         for row in rows.iter().filter(|row| format.is_within(row, len)) {
             let whole = 0..u64::from(row.len);
             let range = format.range(row.offset, row.len, &whole);
-            let read = pack.slice(range.start as usize..range.end.min(len) as usize);
-            drop(format.data(read, &row.cid, row.len, &whole));
+            let stored = pack.slice(range.start as usize..range.end.min(len) as usize);
+            drop(format.data(stored, &row.cid, row.len, &whole));
         }
     }
 }

@@ -1,9 +1,12 @@
 //! `packs/head`, the object that records dead (deleted) blocks, retired packs and index objects.
 //!
-//! The head is small and is updated by compare-and-swap, so when two writers race, one fails and
-//! retries. Dead blocks are identified by pack and position, not by CID, so a block that is
-//! uploaded again is live in its new pack. The positions are kept in *dead lists*: immutable text
-//! objects that the head names.
+//! A *pack* is an immutable object that holds many blocks, so changes to it are recorded here, in
+//! the *head*. The head is small and is updated by compare-and-swap, so when two writers race, one
+//! fails and retries.
+//!
+//! Dead blocks are identified by pack and position, not by CID, so a block that is uploaded again
+//! is live in its new pack. The positions are kept in *dead lists*: immutable text objects that the
+//! head names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -104,8 +107,9 @@ impl Head {
 
     /// Returns whether `bytes` match their checksum, whatever their format version is.
     pub fn is_intact(bytes: &[u8]) -> bool {
-        let lines = std::str::from_utf8(bytes).ok().and_then(|text| text.split_once('\n'));
-        lines.is_some_and(|(text, digest)| digest.trim_end() == digest_of(text))
+        let Ok(text) = std::str::from_utf8(bytes) else { return false };
+        let Some((json, digest)) = text.split_once('\n') else { return false };
+        digest.trim_end() == digest_of(json)
     }
 
     /// Parses a head and verifies its checksum.

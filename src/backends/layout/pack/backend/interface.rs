@@ -4,6 +4,9 @@
 //! A *pack* holds many blocks, and the *inner backend* stores the other blocks as separate objects.
 //! A lookup tries the indexed packs first, then the inner backend, and finally the packs that other
 //! writers have added since the last refresh. Names and the journal always go to the inner backend.
+//!
+//! A file consists of *leaves*, which hold its data, and *nodes*, which link to other blocks. The
+//! *head* is the object that records which packed blocks have been deleted.
 
 use std::any::Any;
 use std::ops::Range;
@@ -30,8 +33,8 @@ use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
 
 /// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
-const IN_PACKS: char = 'p';
-const IN_BLOCKS: char = 'b';
+const PACKED_CURSOR: char = 'p';
+const UNPACKED_CURSOR: char = 'b';
 /// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
 
@@ -48,14 +51,18 @@ impl PackBackend {
     fn list_packed(&self, last: Option<&Cid>, limit: usize) -> Result<Option<ListPage>> {
         let blocks = self.index.page(last, limit).map_err(|error| index_error(&error))?;
         let Some((id, _)) = blocks.last() else { return Ok(None) };
-        let next = if blocks.len() == limit { format!("{IN_PACKS}{id}") } else { IN_BLOCKS.into() };
+        let next = if blocks.len() == limit {
+            format!("{PACKED_CURSOR}{id}")
+        } else {
+            UNPACKED_CURSOR.into()
+        };
         Ok(Some(ListPage { blocks, next: Some(next) }))
     }
 
     /// Lists the inner backend from its own cursor `from`.
     async fn list_unpacked(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let mut page = self.inner.list(from, limit).await?;
-        page.next = page.next.map(|next| format!("{IN_BLOCKS}{next}"));
+        page.next = page.next.map(|next| format!("{UNPACKED_CURSOR}{next}"));
         Ok(page)
     }
 }
@@ -116,8 +123,9 @@ impl Backend for PackBackend {
             }
         }
 
-        let (small, large) = tokio::join!(self.put_small(&small), self.put_unpacked(&large));
-        small.and(large)
+        let (small_result, large_result) =
+            tokio::join!(self.put_small(&small), self.put_unpacked(&large));
+        small_result.and(large_result)
     }
 
     fn leaves_from(&self) -> Option<u64> {
@@ -137,7 +145,7 @@ impl Backend for PackBackend {
         }
 
         match self.leaves_from() {
-            Some(from) if leaves.rows().iter().all(|(_, len)| *len >= from) => {
+            Some(min_len) if leaves.rows().iter().all(|(_, len)| *len >= min_len) => {
                 self.inner.put_leaves(leaves).await?;
                 self.unpacked.add(leaves.bytes());
                 Ok(())
@@ -149,7 +157,8 @@ impl Backend for PackBackend {
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
         // On a disk, checkpoint blocks are mostly separate files, so recovery need not wait for the
         // index.
-        if self.limits.min_blocks > 1
+        let skips_packing_small_batches = self.limits.min_blocks > 1;
+        if skips_packing_small_batches
             && !self.opened.initialized()
             && let Ok(data) = self.inner.get(cid, range.clone()).await
         {
@@ -211,7 +220,8 @@ impl Backend for PackBackend {
     async fn delete(&self, cid: &Cid) -> Result<()> {
         let cids = std::slice::from_ref(cid);
         let deleted = self.delete_many(cids).await;
-        // Keys that cannot delete can still release a packed copy, as a repair needs.
+        // Credentials without the right to delete can still mark a packed copy as dead, which a
+        // repair needs.
         if deleted.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied) {
             self.ready().await?;
             self.refresh(Refresh::RecentPacks).await?;
@@ -242,11 +252,12 @@ impl Backend for PackBackend {
         let last_packed: Option<Cid> = match from {
             None => None,
             Some(cursor) => {
-                if let Some(inner) = cursor.strip_prefix(IN_BLOCKS) {
+                if let Some(inner) = cursor.strip_prefix(UNPACKED_CURSOR) {
                     return self.list_unpacked((!inner.is_empty()).then_some(inner), limit).await;
                 }
-                let last =
-                    cursor.strip_prefix(IN_PACKS).ok_or_else(|| check::invalid_cursor(cursor))?;
+                let last = cursor
+                    .strip_prefix(PACKED_CURSOR)
+                    .ok_or_else(|| check::invalid_cursor(cursor))?;
                 Some(last.parse().map_err(|_| check::invalid_cursor(last))?)
             }
         };
@@ -312,9 +323,8 @@ impl Backend for PackBackend {
                 || self.is_stored_index_due(&cached.head)
         };
         let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
-        (self.opened.initialized() || is_resumed)
-            && !self.capabilities().read_only
-            && cached.is_some_and(is_due)
+        let is_index_loaded = self.opened.initialized() || is_resumed;
+        is_index_loaded && !self.capabilities().read_only && cached.is_some_and(is_due)
     }
 
     async fn maintain(&self) -> Result<()> {
@@ -357,7 +367,8 @@ impl Backend for PackBackend {
             if let Some(location) = indexed.filter(|location| location.len as usize <= BLOCK_MAX)
                 && let Some(len) = self.index.length(&location.pack)
             {
-                // The decoder cuts a range at the end of the content.
+                // An encoded pack's stored length does not bound its decoded offsets. The decoder
+                // clamps the range itself.
                 let len = if is_encoded(&location.pack) { u64::MAX } else { len };
                 self.readahead.include_neighbours(&location.pack, len, location.offset);
             }

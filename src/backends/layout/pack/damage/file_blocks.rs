@@ -1,7 +1,8 @@
 //! Groups the blocks of an upload by file, so that a file's root is stored right behind its leaves.
 //!
-//! A file is unreadable without its root. If the roots of many files lay side by side, one bad
-//! sector would cost all of those files.
+//! A file is a tree of blocks: *leaves* hold its data, and *nodes* link to them, up to one *root*.
+//! A file is unreadable without its root. If the roots of many files were adjacent, one bad sector
+//! would destroy all of those files.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -24,8 +25,8 @@ impl FileBlocks {
     /// `leaves` are the large data blocks, and `trailer` the other blocks. A block whose links
     /// cannot be read gets a group without leaves.
     pub fn group(leaves: &[(Cid, u64)], trailer: &[Block]) -> Vec<Self> {
-        // Number the leaves and then the trailer, and join each node with the children that are
-        // here.
+        // Number the leaves and then the trailer, and join each node with those of its children
+        // that are in this upload.
         let cids = leaves.iter().map(|(cid, _)| *cid).chain(trailer.iter().map(|block| block.cid));
         let indices: HashMap<Cid, usize> = cids.zip(0..).collect();
 
@@ -39,10 +40,10 @@ impl FileBlocks {
 
         let mut groups: BTreeMap<usize, Self> = BTreeMap::new();
         for (index, leaf) in leaves.iter().enumerate() {
-            groups.entry(sets.first_of(index)).or_default().leaves.push(*leaf);
+            groups.entry(sets.representative(index)).or_default().leaves.push(*leaf);
         }
         for (block, index) in trailer.iter().zip(leaves.len()..) {
-            groups.entry(sets.first_of(index)).or_default().trailer.push(block.clone());
+            groups.entry(sets.representative(index)).or_default().trailer.push(block.clone());
         }
         groups.into_values().collect()
     }
@@ -70,9 +71,9 @@ impl DisjointSets {
     }
 
     /// Returns the lowest index in the set of `index`.
-    fn first_of(&mut self, mut index: usize) -> usize {
+    fn representative(&mut self, mut index: usize) -> usize {
         while self.parents[index] != index {
-            // Skipping a step keeps the paths short.
+            // Path halving: link to the grandparent, which shortens later searches.
             self.parents[index] = self.parents[self.parents[index]];
             index = self.parents[index];
         }
@@ -80,8 +81,8 @@ impl DisjointSets {
     }
 
     fn join(&mut self, first: usize, second: usize) {
-        let first = self.first_of(first);
-        let second = self.first_of(second);
+        let first = self.representative(first);
+        let second = self.representative(second);
         self.parents[first.max(second)] = first.min(second);
     }
 }

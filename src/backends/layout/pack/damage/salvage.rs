@@ -1,5 +1,9 @@
 //! Finds the intact blocks of a pack that has unreadable sectors or has lost its label (its
 //! table of contents).
+//!
+//! Unreadable sectors are isolated by bisection and read as zeros. Without a label, blocks are
+//! located through the index at the end of the CAR file, which gives the offset of each *section*:
+//! a block with its length and CID.
 
 use std::ops::Range;
 
@@ -57,18 +61,19 @@ pub(in crate::backends::layout::pack) async fn read_around_damage(
     Ok(Some(recovered.into()))
 }
 
-/// Returns the sections that the index at the end of a CAR names, which end where that index
-/// starts. Unlike a walk, this continues after a section whose length is lost.
-pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<Sections> {
-    let (offsets, end) = find_index(bytes)?;
+/// Returns the sections that the index at the end of a CAR lists, or `None` if it has no usable
+/// index. Unlike a sequential scan, this continues after a section whose length is damaged.
+pub(in crate::backends::layout::pack) fn sections_from_index(bytes: &[u8]) -> Option<Sections> {
+    let (offsets, index_start) = find_index(bytes)?;
 
     // Each section ends where the next one starts.
-    let ends = offsets.iter().copied().skip(1).chain([end]);
-    let rows = offsets.iter().zip(ends).map(|(&start, end)| {
-        let rows = scan_sections(&bytes[..end], start..end).rows;
-        rows.first().copied().unwrap_or_else(|| lost(start as u64))
-    });
-    Some(Sections { rows: rows.collect(), end: end as u64 })
+    let ends = offsets.iter().copied().skip(1).chain([index_start]);
+    let mut rows = Vec::with_capacity(offsets.len());
+    for (&start, end) in offsets.iter().zip(ends) {
+        let section = scan_sections(&bytes[..end], start..end);
+        rows.push(section.rows.first().copied().unwrap_or_else(|| lost(start as u64)));
+    }
+    Some(Sections { rows, end: index_start as u64 })
 }
 
 /// Searches a CAR backwards for its index, because the header with its position may be lost too.
@@ -87,11 +92,11 @@ fn find_index(bytes: &[u8]) -> Option<(Vec<usize>, usize)> {
 /// Returns the sorted offsets in `index`, if it is an index of sections that start before `end`.
 fn section_offsets(mut index: &[u8], end: usize) -> Option<Vec<usize>> {
     let mut offsets = Vec::new();
-    let read = read_index(&mut index, &mut |row| {
+    let result = read_index(&mut index, &mut |row| {
         let offset = usize::try_from(row.offset.saturating_add(V2_DATA_OFFSET)).ok();
         offsets.push(offset.filter(|offset| *offset < end).ok_or("it points beyond the data")?);
         Ok(())
     });
     offsets.sort_unstable();
-    (read.is_ok() && !offsets.is_empty()).then_some(offsets)
+    (result.is_ok() && !offsets.is_empty()).then_some(offsets)
 }

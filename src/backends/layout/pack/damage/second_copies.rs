@@ -25,11 +25,11 @@ const READ_ATTEMPTS: usize = 3;
 #[derive(Default)]
 struct Inspection {
     /// The data of any intact copy.
-    intact: Option<Bytes>,
+    intact_data: Option<Bytes>,
     /// Whether a first copy is intact.
-    has_first: bool,
+    has_intact_first: bool,
     /// Whether a second copy is intact.
-    has_second: bool,
+    has_intact_second: bool,
     damaged_in_packs: Vec<BlockLocation>,
     /// Whether the block exists as a separate object that is damaged.
     has_damaged_unpacked: bool,
@@ -85,29 +85,31 @@ impl PackBackend {
         self.inspect_indexed(cid).await
     }
 
+    /// Reads the packed copies that the index lists, and the separate object unless one of those is
+    /// an intact first copy.
     async fn inspect_indexed(&self, cid: &Cid) -> Result<Inspection> {
         let whole_block = None;
         let mut inspection = Inspection::default();
         for location in self.index.find_all(cid).map_err(|error| index_error(&error))? {
             match verify(cid, || self.read_at(cid, &location, whole_block)).await? {
                 CopyState::Intact(data) => {
-                    inspection.intact = Some(data);
-                    inspection.has_second |= is_second(&location.pack);
-                    inspection.has_first |= !is_second(&location.pack);
+                    inspection.intact_data = Some(data);
+                    inspection.has_intact_second |= is_second(&location.pack);
+                    inspection.has_intact_first |= !is_second(&location.pack);
                 }
                 CopyState::Damaged => inspection.damaged_in_packs.push(location),
                 CopyState::Missing => self.forget([location.pack.as_str()]),
             }
         }
-        if inspection.has_first {
+        if inspection.has_intact_first {
             return Ok(inspection);
         }
 
         let read_unpacked = || async { self.inner.get(cid, whole_block.cloned()).await.map(Some) };
         match verify(cid, read_unpacked).await? {
             CopyState::Intact(data) => {
-                inspection.intact = Some(data);
-                inspection.has_first = true;
+                inspection.intact_data = Some(data);
+                inspection.has_intact_first = true;
             }
             CopyState::Damaged => inspection.has_damaged_unpacked = true,
             CopyState::Missing => {}
@@ -116,11 +118,11 @@ impl PackBackend {
     }
 
     fn needs_repair(&self, cid: &Cid, inspection: &Inspection) -> bool {
-        let lacks_second = !inspection.has_second && self.can_store_twice(cid);
-        !inspection.has_first || lacks_second || !inspection.damaged_in_packs.is_empty()
+        let lacks_second = !inspection.has_intact_second && self.can_store_twice(cid);
+        !inspection.has_intact_first || lacks_second || !inspection.damaged_in_packs.is_empty()
     }
 
-    /// Marks these copies as dead in the head.
+    /// Marks these copies as dead (deleted), so that lookups skip them.
     async fn release_copies(&self, copies: &[BlockLocation]) -> Result<()> {
         let mut dead = Positions::new();
         for location in copies {
@@ -162,13 +164,16 @@ impl SecondCopies for PackBackend {
 
     async fn read_copies(&self, cid: &Cid) -> Result<Copies> {
         let inspection = self.inspect(cid).await?;
-        Ok(Copies { needs_repair: self.needs_repair(cid, &inspection), intact: inspection.intact })
+        Ok(Copies {
+            needs_repair: self.needs_repair(cid, &inspection),
+            intact: inspection.intact_data,
+        })
     }
 
     async fn repair_copies(&self, block: &Block) -> Result<()> {
         let inspection = self.inspect(&block.cid).await?;
         let blocks = std::slice::from_ref(block);
-        if !inspection.has_second && self.can_store_twice(&block.cid) {
+        if !inspection.has_intact_second && self.can_store_twice(&block.cid) {
             self.put_second_copies(blocks).await?;
         }
 
@@ -179,7 +184,7 @@ impl SecondCopies for PackBackend {
                 deleted => deleted?,
             }
         }
-        if !inspection.has_first {
+        if !inspection.has_intact_first {
             if self.is_small(block) {
                 self.commit(blocks.to_vec()).await?;
             } else {

@@ -22,7 +22,8 @@ use crate::types::error::ErrorCode;
 const PACKS_PER_STEP: usize = 16;
 
 impl PackBackend {
-    /// Verifies the next packs whose names sort after `after`.
+    /// Verifies up to [`PACKS_PER_STEP`] packs whose names sort after `after`, and rewrites the
+    /// damaged ones.
     pub(super) async fn scrub_step(&self, after: &str) -> Result<ScrubStep> {
         self.ready().await?;
         let mut packs = self.index.live_packs_after(after, PACKS_PER_STEP);
@@ -54,7 +55,7 @@ impl PackBackend {
         if is_encoded(name) {
             // The check returns the pack's start if that may need a spare copy.
             return match self.encoded(name, len).verify_structure().await? {
-                Some(only_start) => self.keep_spare_start(name, only_start).await,
+                Some(start) => self.keep_spare_start(name, start).await,
                 None => Ok(()),
             };
         }
@@ -83,7 +84,7 @@ impl PackBackend {
 /// Returns whether the `index` at the end of a CAR could stand in for its label.
 fn index_matches_label(mut index: &[u8], label: &Label) -> bool {
     let mut section_starts = HashSet::new();
-    let read = read_index(&mut index, &mut |row| {
+    let result = read_index(&mut index, &mut |row| {
         section_starts.insert(row.offset.saturating_add(V2_DATA_OFFSET));
         Ok(())
     });
@@ -94,7 +95,7 @@ fn index_matches_label(mut index: &[u8], label: &Label) -> bool {
         let len = u64::from(row.len);
         row.offset + len - section_len(&row.cid, len)
     };
-    read.is_ok()
+    result.is_ok()
         && section_starts.iter().all(|start| *start < label.end)
         && label.rows.iter().all(|row| section_starts.contains(&start_of(row)))
 }

@@ -37,7 +37,8 @@ const HEADER_BYTES: usize = 4 << 10;
 pub(super) const PREFIX_BYTES: u64 = HEADER_BYTES as u64 + STORED_CHUNK;
 const FIRST_LINE: &[u8] = b"age-encryption.org/v1\n";
 
-/// Passes calls on to a recipient or to identities, and records the file key.
+/// Passes calls on to a recipient or to identities, and records the file key, from which the
+/// payload key is derived.
 struct KeyRecorder<'k, K: ?Sized> {
     keys: &'k K,
     file_key: Cell<Option<[u8; 16]>>,
@@ -137,7 +138,8 @@ impl ChunkCipher {
 
 /// The header and the key of one new file. Writing the file consumes it, so no key is used twice.
 pub(crate) struct NewFile {
-    start: Vec<u8>,
+    /// The file up to its first chunk: the age header and the nonce.
+    header: Vec<u8>,
     cipher: ChunkCipher,
 }
 
@@ -151,18 +153,21 @@ impl NewFile {
         let recorders: Vec<_> = recipients.into_iter().map(KeyRecorder::new).collect();
         let encryptor =
             age::Encryptor::with_recipients(recorders.iter().map(|recorder| recorder as _));
-        let mut start = Vec::new();
-        drop(encryptor.map_err(io::Error::other)?.wrap_output(&mut start)?);
-        if start.len() > super::age_stream::MAX_HEADER_BYTES {
+        let mut header = Vec::new();
+        // Only the header and the nonce are taken from the `age` crate, so its writer is dropped.
+        drop(encryptor.map_err(io::Error::other)?.wrap_output(&mut header)?);
+        if header.len() > super::age_stream::MAX_HEADER_BYTES {
             return Err(io::Error::other("too many recipients: the age header exceeds 8 MiB"));
         }
-        let cipher = recorders.first().and_then(|recorder| recorder.cipher(&start));
-        Ok(Self { start, cipher: cipher.ok_or_else(|| io::Error::other("no payload key"))? })
+
+        let cipher = recorders.first().and_then(|recorder| recorder.cipher(&header));
+        Ok(Self { header, cipher: cipher.ok_or_else(|| io::Error::other("no payload key"))? })
     }
 
     /// Writes the file up to its first chunk, and returns the cipher of the chunks.
     pub(super) fn write_header(self, out: &mut impl io::Write) -> io::Result<ChunkCipher> {
-        out.write_all(&self.start).map(|()| self.cipher)
+        out.write_all(&self.header)?;
+        Ok(self.cipher)
     }
 
     /// Appends the file to `out`. `fill` appends the plaintext, which is encrypted in place.
@@ -176,7 +181,7 @@ impl NewFile {
 
     /// Returns the length of the file up to its first chunk.
     pub(super) fn header_len(&self) -> usize {
-        self.start.len()
+        self.header.len()
     }
 
     /// Sets the last [`Self::header_len`] bytes of the whole `plaintext` so that they encrypt to
@@ -187,14 +192,14 @@ impl NewFile {
     pub(super) fn copy_header_into(&self, plaintext: &mut [u8]) -> io::Result<()> {
         let number = plaintext.len().saturating_sub(1) / CHUNK as usize;
         let last_chunk = &mut plaintext[number * CHUNK as usize..];
-        let header_start = last_chunk.len().checked_sub(self.start.len());
+        let header_start = last_chunk.len().checked_sub(self.header.len());
         let header_start =
             header_start.ok_or_else(|| io::Error::other("the header exceeds the last chunk"))?;
 
         // Applying the key stream twice restores the header. A second tag for the same nonce would
         // allow forgeries, so this one must never be stored.
         let mut scratch = vec![0; header_start];
-        scratch.extend_from_slice(&self.start);
+        scratch.extend_from_slice(&self.header);
         let is_last = true;
         let _unused_tag = self.cipher.seal(number as u64, is_last, &mut scratch)?;
         last_chunk[header_start..].copy_from_slice(&scratch[header_start..]);
@@ -207,19 +212,19 @@ impl NewFile {
         out: &mut Vec<u8>,
         fill: impl FnOnce(&Self, &mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        const PLAIN: usize = CHUNK as usize;
-        out.extend_from_slice(&self.start);
+        const CHUNK_LEN: usize = CHUNK as usize;
+        out.extend_from_slice(&self.header);
         let start = out.len();
         fill(&self, out)?;
 
         let len = out.len() - start;
-        let chunks = len.div_ceil(PLAIN).max(1);
+        let chunks = len.div_ceil(CHUNK_LEN).max(1);
         out.resize(out.len() + chunks * TAG_BYTES, 0);
         let payload = &mut out[start..];
         // From the end, because each chunk moves up by the tags before it.
         for number in (0..chunks).rev() {
-            let from = number * PLAIN..len.min((number + 1) * PLAIN);
-            let to = number * (PLAIN + TAG_BYTES);
+            let from = number * CHUNK_LEN..len.min((number + 1) * CHUNK_LEN);
+            let to = number * (CHUNK_LEN + TAG_BYTES);
             payload.copy_within(from.clone(), to);
             let (chunk, rest) = payload[to..].split_at_mut(from.len());
             let tag = self.cipher.seal(number as u64, number + 1 == chunks, chunk)?;
@@ -262,9 +267,11 @@ impl Payload {
         let first_whole_chunk =
             suffix_start.saturating_sub(payload.stored.start).div_ceil(STORED_CHUNK);
         let has_several_chunks = len > payload.stored.start + STORED_CHUNK;
-        let range = first_whole_chunk.max(has_several_chunks.into()) * CHUNK..len;
-        let skipped = (payload.stored_range(&range).start - suffix_start) as usize;
-        let plaintext = payload.decrypt(&range, &suffix[skipped..])?;
+        let first_chunk =
+            if has_several_chunks { first_whole_chunk.max(1) } else { first_whole_chunk };
+        let range = first_chunk * CHUNK..len;
+        let offset_in_suffix = (payload.stored_range(&range).start - suffix_start) as usize;
+        let plaintext = payload.decrypt(&range, &suffix[offset_in_suffix..])?;
         Ok(OpenedSuffix { payload, plaintext })
     }
 

@@ -6,7 +6,8 @@
 //! (its *spare start*).
 //!
 //! Offsets exist at three levels: in the *content* (the CAR), in the zstd *stream*, and in the
-//! *stored* object, which is the stream after any encryption.
+//! *stored* object, which is the stream after any encryption. The first frame holds the *label*,
+//! which lists the blocks of the pack.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -52,10 +53,13 @@ struct OpenPack {
     /// The pack can also be opened from its end.
     has_copy: bool,
     payload: Option<Payload>,
+    /// The stored length.
     len: u64,
 }
 
 impl OpenPack {
+    /// Uses the header and the table in the pack's `prefix`. `keys` is `None` for a pack that is
+    /// not encrypted.
     fn from_start(prefix: &[u8], len: u64, keys: Option<&[Identity]>) -> Result<Self> {
         let payload = keys.map(|keys| Payload::open(prefix, len, keys)).transpose()?;
         let Table { frames, has_copy } = match &payload {
@@ -88,9 +92,10 @@ impl OpenPack {
     }
 
     /// Returns the numbers of the frames that overlap a range of the CAR.
-    fn covering(&self, range: &Range<u64>) -> Range<usize> {
+    fn frames_covering(&self, range: &Range<u64>) -> Range<usize> {
         let first = self.frames.partition_point(|frame| frame.content.end <= range.start);
-        first..self.frames.partition_point(|frame| frame.content.start < range.end).max(first)
+        let end = self.frames.partition_point(|frame| frame.content.start < range.end);
+        first..end.max(first)
     }
 
     /// Returns the extent of consecutive frames, which is empty if there are none.
@@ -104,6 +109,7 @@ impl OpenPack {
         }
     }
 
+    /// Returns the range of the stored object that is needed to decode these frames.
     fn stored_range(&self, frame_numbers: &Range<usize>) -> Range<u64> {
         let stream = self.span(frame_numbers).stream;
         match &self.payload {
@@ -115,8 +121,10 @@ impl OpenPack {
     /// Decodes frames from the bytes at [`Self::stored_range`].
     fn decode(&self, frame_numbers: &Range<usize>, stored: &[u8]) -> Result<Bytes> {
         let Span { content, stream } = self.span(frame_numbers);
-        let decrypted = self.payload.as_ref().map(|payload| payload.decrypt(&stream, stored));
-        let decrypted = decrypted.transpose()?;
+        let decrypted = match &self.payload {
+            Some(payload) => Some(payload.decrypt(&stream, stored)?),
+            None => None,
+        };
         let mut frames = decrypted.as_deref().unwrap_or(stored);
         buffers::filled(len_of(&content), |out| {
             for frame in &self.frames[frame_numbers.clone()] {
@@ -190,7 +198,7 @@ fn slice_content(content: &Bytes, base: u64, range: &Range<u64>) -> Bytes {
 pub(in crate::backends::layout::pack) struct EncodedPack<'p> {
     pub store: &'p dyn PackStore,
     pub encoding: &'p Encoding,
-    pub tables: &'p Tables,
+    pub tables: &'p TableCache,
     pub name: &'p str,
     /// The stored length.
     pub len: u64,
@@ -213,11 +221,11 @@ struct CachedTable {
 }
 
 /// The frame tables that were read recently.
-pub(in crate::backends::layout::pack) struct Tables {
+pub(in crate::backends::layout::pack) struct TableCache {
     cache: Cache<TableKey, CachedTable>,
 }
 
-impl Tables {
+impl TableCache {
     /// Returns the cell for a pack's table, or a new one if it has none or that has expired.
     fn cell(&self, key: TableKey) -> TableCell {
         if let Some(cached) = self.cache.get(&key)
@@ -232,7 +240,7 @@ impl Tables {
     }
 }
 
-impl Default for Tables {
+impl Default for TableCache {
     fn default() -> Self {
         Self { cache: Cache::new(CACHED_TABLES) }
     }
@@ -245,7 +253,7 @@ impl EncodedPack<'_> {
     }
 
     /// Runs CPU-bound work on the blocking pool.
-    async fn run<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T, BackendError> {
@@ -271,22 +279,25 @@ impl EncodedPack<'_> {
     }
 
     /// Reads the start of the pack, which covers its header and its frame table.
-    async fn prefix(&self) -> Result<Option<Bytes>, BackendError> {
+    async fn fetch_prefix(&self) -> Result<Option<Bytes>, BackendError> {
         self.fetch_readable(0..self.len.min(PREFIX_BYTES)).await
     }
 
     /// Returns the identities that may decrypt the pack, or `None` if it is not encrypted.
     fn keys(&self) -> Option<Vec<Identity>> {
-        key_of(self.name).map(|key| {
-            self.encoding.encryption.as_ref().map(|keys| keys.identities(key)).unwrap_or_default()
-        })
+        let key_id = key_of(self.name)?;
+        match &self.encoding.encryption {
+            Some(encryption) => Some(encryption.identities(key_id)),
+            None => Some(Vec::new()),
+        }
     }
 
     async fn open_from_start(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
         let keys = self.keys();
         let prefix = prefix.clone();
         let len = self.len;
-        self.run(move || OpenPack::from_start(&prefix, len, keys.as_deref()).map(Arc::new)).await
+        self.run_blocking(move || OpenPack::from_start(&prefix, len, keys.as_deref()).map(Arc::new))
+            .await
     }
 
     async fn open_from_end(&self) -> Result<Arc<OpenPack>, BackendError> {
@@ -294,7 +305,8 @@ impl EncodedPack<'_> {
         let len = self.len;
         let suffix = self.fetch_readable(len.saturating_sub(SUFFIX_BYTES)..len).await?;
         let suffix = suffix.unwrap_or_default();
-        self.run(move || OpenPack::from_end(&suffix, len, keys.as_deref()).map(Arc::new)).await
+        self.run_blocking(move || OpenPack::from_end(&suffix, len, keys.as_deref()).map(Arc::new))
+            .await
     }
 
     async fn open_from_spare(&self) -> Result<Arc<OpenPack>, BackendError> {
@@ -305,7 +317,11 @@ impl EncodedPack<'_> {
     /// Returns `None` unless the pack has an intact spare start.
     async fn intact_spare(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
         match self.open_from_spare().await {
-            Ok(pack) => Ok(Some(pack).filter(|pack| pack.payload.is_some() || pack.has_copy)),
+            Ok(pack) => {
+                // Only encryption or a checksum shows that the table is intact.
+                let is_verified = pack.payload.is_some() || pack.has_copy;
+                Ok(is_verified.then_some(pack))
+            }
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(None),
             Err(error) => Err(error),
         }
@@ -313,7 +329,7 @@ impl EncodedPack<'_> {
 
     /// Opens the pack from its `prefix`, or from a copy if that is damaged.
     async fn open(&self, prefix: &Bytes) -> Result<Arc<OpenPack>, BackendError> {
-        let damage = match self.open_from_start(prefix).await {
+        let start_error = match self.open_from_start(prefix).await {
             Ok(pack) if pack.has_unchecked_table() => {
                 return Ok(self.intact_spare().await?.unwrap_or(pack));
             }
@@ -322,7 +338,7 @@ impl EncodedPack<'_> {
         };
         match self.open_from_end().await {
             Err(error) if error.kind == ErrorKind::Corrupt => {
-                self.intact_spare().await?.ok_or(damage)
+                self.intact_spare().await?.ok_or(start_error)
             }
             opened => opened,
         }
@@ -332,7 +348,7 @@ impl EncodedPack<'_> {
     async fn open_cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
         let cell = self.tables.cell(TableKey { name: self.name.to_owned(), len: self.len });
         let read = || async {
-            match self.prefix().await? {
+            match self.fetch_prefix().await? {
                 Some(prefix) => self.open(&prefix).await.map(Some),
                 None => Ok(None),
             }
@@ -342,25 +358,25 @@ impl EncodedPack<'_> {
 
     /// Widens a range of the CAR to the frames that reading it decodes anyway.
     pub async fn widen(&self, range: &Range<u64>) -> Result<Option<Range<u64>>, BackendError> {
-        Ok(self.open_cached().await?.map(|pack| pack.span(&pack.covering(range)).content))
+        Ok(self.open_cached().await?.map(|pack| pack.span(&pack.frames_covering(range)).content))
     }
 
     /// Reads a range of the CAR, cut at its end.
     pub async fn read(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
         let Some(pack) = self.open_cached().await? else { return Ok(None) };
-        let frame_numbers = pack.covering(&range);
+        let frame_numbers = pack.frames_covering(&range);
         let Some(stored) = self.fetch(pack.stored_range(&frame_numbers)).await? else {
             return Ok(None);
         };
         let base = pack.span(&frame_numbers).content.start;
-        let content = self.run(move || pack.decode(&frame_numbers, &stored)).await?;
+        let content = self.run_blocking(move || pack.decode(&frame_numbers, &stored)).await?;
         Ok(Some(slice_content(&content, base, &range)))
     }
 
     /// Like [`Self::read`], with zeros in place of damaged frames.
     pub async fn read_intact(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
         let Some(pack) = self.open_cached().await? else { return Ok(None) };
-        let frame_numbers = pack.covering(&range);
+        let frame_numbers = pack.frames_covering(&range);
         let stored_range = pack.stored_range(&frame_numbers);
         let start = stored_range.start;
         let Some(stored) = self.fetch_readable(stored_range).await? else { return Ok(None) };
@@ -370,7 +386,7 @@ impl EncodedPack<'_> {
             let whole = pack.decode(&frame_numbers, &stored);
             Ok(whole.unwrap_or_else(|_| pack.decode_intact(frame_numbers, &stored, start).into()))
         };
-        let content = self.run(decode).await?;
+        let content = self.run_blocking(decode).await?;
         Ok(Some(slice_content(&content, base, &range)))
     }
 
@@ -378,7 +394,7 @@ impl EncodedPack<'_> {
     pub async fn read_whole(&self, backend: Uuid) -> Result<Option<DecodedPack>, BackendError> {
         let Some(stored) = self.fetch_readable(0..self.len).await? else { return Ok(None) };
         let pack = self.open(&stored).await?;
-        self.run(move || Ok(Some(pack.salvage(backend, &stored)))).await
+        self.run_blocking(move || Ok(Some(pack.salvage(backend, &stored)))).await
     }
 
     /// Reads the label from the first frame, which may be within `prefix`.
@@ -395,7 +411,7 @@ impl EncodedPack<'_> {
         };
         let Some(stored) = stored else { return Ok(None) };
 
-        match self.run(move || car::read_label(&pack.decode(&(0..1), &stored)?)).await? {
+        match self.run_blocking(move || car::read_label(&pack.decode(&(0..1), &stored)?)).await? {
             Read::Whole(label) => Ok(Some(label)),
             Read::More(_) => Err(self.corrupt("its label is truncated")),
         }
@@ -404,7 +420,7 @@ impl EncodedPack<'_> {
     /// Fails with `Corrupt` unless the label, and each copy of the header and the table, is intact.
     /// Returns the bytes that open the pack, if it is larger than those and has no copy of them.
     pub async fn verify_structure(&self) -> Result<Option<Bytes>, BackendError> {
-        let Some(prefix) = self.prefix().await? else { return Ok(None) };
+        let Some(prefix) = self.fetch_prefix().await? else { return Ok(None) };
         let pack = self.open_from_start(&prefix).await?;
         let has_copy = pack.has_copy;
         if has_copy {
@@ -424,12 +440,13 @@ impl EncodedPack<'_> {
         if has_copy || self.len <= SUFFIX_BYTES {
             return Ok(None);
         }
-        Ok(first_chunk.map(|chunk| prefix.slice_ref(clamped_slice(&prefix, &(0..chunk.end)))))
+        let Some(first_chunk) = first_chunk else { return Ok(None) };
+        Ok(Some(prefix.slice_ref(clamped_slice(&prefix, &(0..first_chunk.end)))))
     }
 
     /// Reads the label, without the blocks that a truncation has removed.
     pub async fn label(&self, backend: Uuid) -> Result<Option<Label>, BackendError> {
-        let Some(prefix) = self.prefix().await? else { return Ok(None) };
+        let Some(prefix) = self.fetch_prefix().await? else { return Ok(None) };
         let pack = self.open(&prefix).await?;
         let starts_in_file = |number: &usize| !pack.stored_range(&(*number..number + 1)).is_empty();
         let stored_frames = (0..pack.frames.len()).take_while(starts_in_file).count();
@@ -442,9 +459,8 @@ impl EncodedPack<'_> {
             }
             label => label?,
         };
-        Ok(label.map(|mut label| {
-            label.rows.retain(|row| row.offset + u64::from(row.len) <= end);
-            label
-        }))
+        let Some(mut label) = label else { return Ok(None) };
+        label.rows.retain(|row| row.offset + u64::from(row.len) <= end);
+        Ok(Some(label))
     }
 }

@@ -53,9 +53,9 @@ impl Encoding {
 
     /// Returns a test for the packs that must be rewritten with the current key.
     pub fn outdated(&self) -> impl Fn(&str) -> bool + use<> {
-        let current = self.encryption.as_ref().map(|encryption| encryption.recipient());
-        let current = current.map(|(key_id, _)| key_id);
-        move |pack| current.is_some() && key_of(pack) != current.as_deref()
+        let current_key = self.encryption.as_ref().map(|encryption| encryption.recipient());
+        let current_id = current_key.map(|(key_id, _)| key_id);
+        move |pack| current_id.is_some() && key_of(pack) != current_id.as_deref()
     }
 
     /// Encodes and names a CAR pack of distinct blocks.
@@ -69,14 +69,18 @@ impl Encoding {
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
         let mut bytes = Buffer::aligned(len + len / 32 + 4 * PADDING_STEP);
+
         let key = self.encryption.as_ref().map(|encryption| encryption.recipient());
-        let written = match &key {
-            Some((_, recipient)) => self.encrypt(&outline, contents, recipient, &mut bytes),
-            None => frames::encode(&outline, contents, self.compress, &mut bytes)
-                .map(|table_copy| bytes.extend(table_copy.unwrap_or_default())),
-        };
-        written.map_err(damaged)?;
-        let name = encoded_name(created, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
+        if let Some((_, recipient)) = &key {
+            self.encrypt(&outline, contents, recipient, &mut bytes).map_err(damaged)?;
+        } else {
+            let table_copy =
+                frames::encode(&outline, contents, self.compress, &mut bytes).map_err(damaged)?;
+            bytes.extend(table_copy.unwrap_or_default());
+        }
+
+        let key_id = key.as_ref().map(|(id, _)| id.as_str());
+        let name = encoded_name(created, key_id, &bytes);
         Ok(NamedPack { name, sealed: Sealed { bytes: bytes.freeze(), label: outline.label } })
     }
 

@@ -1,7 +1,8 @@
 //! Splits a CAR pack into zstd frames that can be read separately.
 //!
 //! The frame table, its checksum, its copy and the padding are skippable frames, so `zstd -d`
-//! yields the CAR.
+//! yields the CAR. A CAR stores each block in a *section*, and its first section is the *label*:
+//! the pack's table of contents.
 //!
 //! The table has one row for each frame. The first frame holds the CAR's headers and label, and the
 //! last one its index. All numbers are little-endian `u32`:
@@ -41,12 +42,13 @@ const ROW_BYTES: usize = 12;
 const FRAME_BYTES: u64 = 128 << 10;
 /// Only a CAR above this size gets a copy of its table. In a smaller one, losing the table costs no
 /// more than losing a single frame.
-const COPIED_FROM_BYTES: u64 = 64 << 10;
+const TABLE_COPY_THRESHOLD: u64 = 64 << 10;
 /// Limits on what a table may declare. The largest frame holds one block, or the label.
 const MAX_FRAME_BYTES: u64 = 4 << 20;
 const MAX_CONTENT_BYTES: u64 = 256 << 20;
+/// The largest block that a zstd frame may contain.
 const MAX_RAW_BLOCK: usize = 128 << 10;
-const LEVEL: i32 = 3;
+const COMPRESSION_LEVEL: i32 = 3;
 /// From this size on, samples of the data are compressed first, to see whether compressing all of
 /// it is worthwhile.
 const MIN_SAMPLED_BYTES: usize = 512 << 10;
@@ -80,7 +82,7 @@ pub(crate) struct FrameWriter {
 
 impl FrameWriter {
     pub fn new(compress: bool) -> io::Result<Self> {
-        let compressor = if compress { Some(Compressor::new(LEVEL)?) } else { None };
+        let compressor = if compress { Some(Compressor::new(COMPRESSION_LEVEL)?) } else { None };
         Ok(Self { compressor })
     }
 
@@ -103,7 +105,6 @@ impl FrameWriter {
 /// Appends a frame that holds `data` without compression.
 fn append_raw_frame(data: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     out.extend(FRAME_MAGIC.to_le_bytes());
-
     out.push(SINGLE_SEGMENT_WITH_U32_SIZE);
     out.extend(u32::try_from(data.len()).map_err(io::Error::other)?.to_le_bytes());
     for start in (0..data.len().max(1)).step_by(MAX_RAW_BLOCK) {
@@ -124,7 +125,7 @@ fn may_shrink(compressor: &mut Compressor<'_>, data: &[u8]) -> io::Result<bool> 
     }
 
     let mut sample = Vec::with_capacity(SAMPLES * SAMPLE_BYTES);
-    // At regular positions, it could always hit the same part of a database's pages.
+    // Sample at random offsets: regular ones could hit the same part of each database page.
     let mut positions = fastrand::Rng::with_seed(0);
     for stride in data.chunks_exact(data.len() / SAMPLES) {
         let start = positions.usize(..stride.len() - SAMPLE_BYTES);
@@ -196,7 +197,7 @@ pub(super) fn encode(
     compress: bool,
     out: &mut Vec<u8>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let has_copy = outline.label.end > COPIED_FROM_BYTES;
+    let has_copy = outline.label.end > TABLE_COPY_THRESHOLD;
     let groups = group_into_frames(&contents.rows);
     let mut writer = FrameWriter::new(compress)?;
     // The label and the index have a frame each. The rows are filled in as the frames are written.
@@ -206,21 +207,21 @@ pub(super) fn encode(
     out.extend(TABLE_MAGIC.to_le_bytes());
     out.extend(((TABLE_TITLE.len() + rows_len) as u32).to_le_bytes());
     out.extend(TABLE_TITLE);
-    let mut row = out.len();
-    let table_end = row + rows_len;
+    let mut row_offset = out.len();
+    let table_end = row_offset + rows_len;
     let checksum_end = table_end + if has_copy { CHECKSUM_FRAME_BYTES } else { 0 };
     out.resize(checksum_end, 0);
 
     // The checksum counts as a part of the first frame, where a reader that does not know it skips
     // it.
-    let mut start = table_end;
+    let mut frame_start = table_end;
     let mut append = |content: &[u8], blocks: usize| -> io::Result<()> {
         writer.append(content, out)?;
-        let fields =
-            [out.len() - start, content.len(), blocks].map(|field| (field as u32).to_le_bytes());
-        out[row..row + ROW_BYTES].copy_from_slice(fields.as_flattened());
-        row += ROW_BYTES;
-        start = out.len();
+        let fields = [out.len() - frame_start, content.len(), blocks]
+            .map(|field| (field as u32).to_le_bytes());
+        out[row_offset..row_offset + ROW_BYTES].copy_from_slice(fields.as_flattened());
+        row_offset += ROW_BYTES;
+        frame_start = out.len();
         Ok(())
     };
 
@@ -237,7 +238,7 @@ pub(super) fn encode(
     }
 
     append(&outline.index, 0)?;
-    debug_assert_eq!(row, table_end, "the table does not have one row for each frame");
+    debug_assert_eq!(row_offset, table_end, "the table does not have one row for each frame");
     if !has_copy {
         return Ok(None);
     }
@@ -284,25 +285,30 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
     }
 
     let len = start.try_get_u32_le().map_err(|_| invalid())? as usize;
-    let rows = start.get(..len).and_then(|table| table.strip_prefix(TABLE_TITLE));
-    let rows = rows.filter(|rows| !rows.is_empty() && rows.len() % ROW_BYTES == 0);
-    let mut stream = (SKIPPABLE_HEADER + len) as u64;
-    let mut content = 0;
+    let table = start.get(..len).ok_or_else(invalid)?;
+    let rows = table.strip_prefix(TABLE_TITLE).ok_or_else(invalid)?;
+    if rows.is_empty() || !rows.len().is_multiple_of(ROW_BYTES) {
+        return Err(invalid());
+    }
+
+    let mut stream_end = (SKIPPABLE_HEADER + len) as u64;
+    let mut content_end = 0;
     let mut total_blocks = 0;
     let mut frames = Vec::new();
-    for mut row in rows.ok_or_else(invalid)?.chunks(ROW_BYTES) {
-        let [stored, plain, blocks] = std::array::from_fn(|_| u64::from(row.get_u32_le()));
+    for mut row in rows.chunks(ROW_BYTES) {
+        let [stored_len, content_len, blocks] =
+            std::array::from_fn(|_| u64::from(row.get_u32_le()));
         let frame = Frame {
-            stream: stream..stream + stored,
-            content: content..content + plain,
+            stream: stream_end..stream_end + stored_len,
+            content: content_end..content_end + content_len,
             blocks: blocks as u32,
         };
 
-        stream = frame.stream.end;
-        content = frame.content.end;
+        stream_end = frame.stream.end;
+        content_end = frame.content.end;
         total_blocks += blocks;
-        if stored.max(plain) > MAX_FRAME_BYTES
-            || stream.max(content) > MAX_CONTENT_BYTES
+        if stored_len.max(content_len) > MAX_FRAME_BYTES
+            || stream_end.max(content_end) > MAX_CONTENT_BYTES
             || total_blocks > BLOCKS_MAX as u64
         {
             return Err(invalid());

@@ -1,5 +1,8 @@
 //! Compaction on an encrypted backend, which also rewrites plaintext and the packs of older keys.
 //!
+//! This *conversion* first moves the blocks that are separate plaintext objects into encrypted
+//! packs. It then rewrites the *outdated* packs, which are those not under the current key.
+//!
 //! A block is always stored in its new pack before its old copy is deleted, and all progress is on
 //! the backend, so a conversion can be interrupted at any point.
 
@@ -22,9 +25,9 @@ enum UnencryptedBlocks {
     /// Every block is in a pack.
     None,
     /// The step has run out of time, and another one will continue.
-    More,
+    Pending,
     /// Only blocks that cannot be packed are left.
-    Stuck,
+    Unpackable,
 }
 
 /// Splits listed blocks into consecutive batches of at most `max_bytes`. A larger block forms a
@@ -41,7 +44,7 @@ fn split_into_batches(blocks: &[(Cid, u64)], max_bytes: u64) -> Vec<&[(Cid, u64)
 }
 
 impl PackBackend {
-    /// Runs one step. Returns whether another one would make progress.
+    /// Runs one step of compaction and conversion. Returns whether another would make progress.
     pub(in crate::backends::layout::pack) async fn compact_encrypted(
         &self,
         encryption: &dyn PackEncryption,
@@ -50,14 +53,14 @@ impl PackBackend {
             return Ok(true);
         }
 
-        let (key, _) = encryption.recipient();
+        let (key_id, _) = encryption.recipient();
         let is_outdated = self.encoding.outdated();
         self.ready().await?;
-        let unpacked = match encryption.unencrypted_blocks() {
-            Some(plain) => self.pack_unencrypted(plain).await?,
+        let remaining = match encryption.unencrypted_blocks() {
+            Some(plaintext_store) => self.pack_unencrypted(plaintext_store).await?,
             None => UnencryptedBlocks::None,
         };
-        if matches!(unpacked, UnencryptedBlocks::More) || self.compact_step().await? {
+        if matches!(remaining, UnencryptedBlocks::Pending) || self.compact_step().await? {
             return Ok(true);
         }
 
@@ -74,40 +77,44 @@ impl PackBackend {
 
         self.delete_retired().await?;
         let has_outdated = self.index.pack_names().iter().any(|name| is_outdated(name));
-        if matches!(unpacked, UnencryptedBlocks::None) && !has_outdated {
-            encryption.blocks_converted(&key).await?;
+        if matches!(remaining, UnencryptedBlocks::None) && !has_outdated {
+            encryption.blocks_converted(&key_id).await?;
         }
         Ok(false)
     }
 
     /// Moves blocks that are stored as separate objects into packs.
-    async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<UnencryptedBlocks> {
+    async fn pack_unencrypted(&self, plaintext_store: &dyn Backend) -> Result<UnencryptedBlocks> {
         let start = Instant::now();
-        let mut from = None::<String>;
+        let mut cursor: Option<String> = None;
         let mut outcome = UnencryptedBlocks::None;
         loop {
-            let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
+            let page = plaintext_store.list(cursor.as_deref(), LISTING_PAGE).await?;
             for batch in split_into_batches(&page.blocks, self.limits.pack as u64) {
-                let moved = self.move_to_pack(plain, batch).await?;
+                let moved = self.move_to_pack(plaintext_store, batch).await?;
                 if moved < batch.len() {
-                    outcome = UnencryptedBlocks::Stuck;
+                    outcome = UnencryptedBlocks::Unpackable;
                 }
                 if moved > 0 && start.elapsed() >= STEP_TIME {
-                    return Ok(UnencryptedBlocks::More);
+                    return Ok(UnencryptedBlocks::Pending);
                 }
             }
 
-            from = page.next;
-            if from.is_none() {
+            cursor = page.next;
+            if cursor.is_none() {
                 return Ok(outcome);
             }
         }
     }
 
-    /// Packs the intact blocks of `batch`, and then deletes them from `plain`. Returns their
-    /// number.
-    async fn move_to_pack(&self, plain: &dyn Backend, batch: &[(Cid, u64)]) -> Result<usize> {
-        let read = |cid: Cid| async move { (cid, plain.get(&cid, None).await) };
+    /// Packs the intact blocks of `batch`, and then deletes them from `plaintext_store`. Returns
+    /// their number.
+    async fn move_to_pack(
+        &self,
+        plaintext_store: &dyn Backend,
+        batch: &[(Cid, u64)],
+    ) -> Result<usize> {
+        let read = |cid: Cid| async move { (cid, plaintext_store.get(&cid, None).await) };
         let reads: Vec<_> = batch.iter().map(|(cid, _)| read(*cid)).collect();
         let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
         let mut blocks = Vec::new();
@@ -126,6 +133,7 @@ impl PackBackend {
 
         self.put_small(&blocks).await?;
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-        plain.delete_many(&cids).await.map(|()| cids.len())
+        plaintext_store.delete_many(&cids).await?;
+        Ok(cids.len())
     }
 }

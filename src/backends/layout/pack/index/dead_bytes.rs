@@ -2,7 +2,7 @@
 //!
 //! A *dead* block has been deleted but still lies in its pack. Compaction uses these counts to
 //! choose the packs that are worth rewriting. The lengths come from the index's rows, which are in
-//! memory (`fresh`) or in sorted files (`runs`).
+//! memory (`memtable`) or in sorted files (`runs`).
 
 use std::collections::HashMap;
 use std::io;
@@ -27,7 +27,7 @@ struct PartlyDeadPack {
 /// The packs that have dead blocks, with the parts of the index that hold their rows.
 pub(in crate::backends::layout::pack) struct DeadBlocks {
     packs: HashMap<u32, PartlyDeadPack>,
-    fresh: Vec<Entry>,
+    memtable: Vec<Entry>,
     runs: Vec<Arc<Run>>,
 }
 
@@ -47,7 +47,7 @@ impl Index {
         // Rows and runs that refer only to packs with lower numbers are not needed.
         let oldest = packs.keys().min().copied().unwrap_or(u32::MAX);
         DeadBlocks {
-            fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),
+            memtable: state.memtable.iter().filter(|row| row.pack >= oldest).copied().collect(),
             runs: state.runs.iter().filter(|run| run.newest_pack >= oldest).cloned().collect(),
             packs,
         }
@@ -58,11 +58,11 @@ impl DeadBlocks {
     /// Returns the sizes for each pack that has dead blocks. This scans whole runs, which is why it
     /// works on a snapshot and holds no lock of the index.
     pub fn count(mut self) -> io::Result<HashMap<Arc<str>, PackBytes>> {
-        let on_disk = self.runs.iter().flat_map(|run| run.from(Key::FIRST));
-        for entry in self.fresh.iter().copied().map(Ok).chain(on_disk) {
+        let on_disk = self.runs.iter().flat_map(|run| run.rows_from(Key::FIRST));
+        for entry in self.memtable.iter().copied().map(Ok).chain(on_disk) {
             let entry = entry?;
             if let Some(pack) = self.packs.get_mut(&entry.pack)
-                && pack.dead.has(entry.position)
+                && pack.dead.contains(entry.position)
             {
                 pack.bytes.dead += u64::from(entry.len);
             }

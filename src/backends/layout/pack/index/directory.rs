@@ -43,23 +43,23 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Locks the directory `wanted`. If another handle holds the lock, as happens while a backend
-    /// is reopened, returns a temporary copy of its manifest and runs. Without `wanted`, returns an
+    /// Locks the directory `path`. If another handle holds the lock, as happens while a backend
+    /// is reopened, returns a temporary copy of its manifest and runs. Without `path`, returns an
     /// empty temporary directory.
-    pub fn open(wanted: Option<&Path>) -> io::Result<Self> {
-        let Some(wanted) = wanted else {
+    pub fn open(path: Option<&Path>) -> io::Result<Self> {
+        let Some(path) = path else {
             // No other handle can find it, so its filesystem need not have locks.
             let dir = tempfile::tempdir()?;
             return Ok(Self { path: dir.path().to_owned(), _temporary: Some(dir), _lock: None });
         };
-        if let Some(lock) = lock(wanted)? {
-            return Ok(Self { path: wanted.to_owned(), _temporary: None, _lock: Some(lock) });
+        if let Some(lock) = lock(path)? {
+            return Ok(Self { path: path.to_owned(), _temporary: None, _lock: Some(lock) });
         }
 
-        let inside = tempfile::Builder::new().prefix(COPY_PREFIX).tempdir_in(wanted);
-        let copy = Self::temporary(inside.or_else(|_| tempfile::tempdir())?)?;
-        if let Err(error) = copy_saved(wanted, &copy.path) {
-            tracing::debug!(dir = %wanted.display(), %error, "cannot copy the pack index");
+        let subdirectory = tempfile::Builder::new().prefix(COPY_PREFIX).tempdir_in(path);
+        let copy = Self::temporary(subdirectory.or_else(|_| tempfile::tempdir())?)?;
+        if let Err(error) = copy_saved(path, &copy.path) {
+            tracing::debug!(dir = %path.display(), %error, "cannot copy the pack index");
         }
         Ok(copy)
     }
@@ -83,7 +83,7 @@ impl Directory {
         temporary.persist(self.path.join(MANIFEST)).map(drop).map_err(|error| error.error)
     }
 
-    /// Deletes what a crash has left beside the manifest and its `runs`.
+    /// Deletes the files that a crash has left behind, keeping the manifest and its `runs`.
     pub fn remove_leftovers(&self, runs: &[String]) -> io::Result<()> {
         remove_except(&self.path, |name| name == MANIFEST || runs.iter().any(|run| run == name))
     }

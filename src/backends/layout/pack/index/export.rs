@@ -32,7 +32,7 @@ pub(super) type Membership = HashMap<u64, PackCount>;
 pub(super) struct Export {
     packs: Vec<IndexedPack>,
     /// Rows that have not been written to a run yet.
-    fresh: Vec<Entry>,
+    memtable: Vec<Entry>,
     runs: Vec<Arc<Run>>,
 }
 
@@ -46,6 +46,7 @@ impl State {
 }
 
 impl Index {
+    /// Counts the exportable packs of each index object. Packs that are in none count under ID 0.
     pub(super) fn membership(&self) -> Membership {
         let state = self.state.read();
         let mut membership = Membership::new();
@@ -68,13 +69,14 @@ impl Index {
         }
     }
 
-    /// Selects the oldest packs that are in none of the objects `kept`, with about `max_rows` rows.
-    pub(super) fn export(&self, kept: &HashSet<u64>, max_rows: u64) -> Export {
+    /// Selects the oldest packs that none of `retained_objects` describes, up to about `max_rows`
+    /// rows.
+    pub(super) fn export(&self, retained_objects: &HashSet<u64>, max_rows: u64) -> Export {
         let state = self.state.read();
         let mut packs = Vec::new();
         let mut selected_rows = 0;
         for pack in state.packs.iter() {
-            if !state.is_exportable(pack) || kept.contains(&pack.stored_in) {
+            if !state.is_exportable(pack) || retained_objects.contains(&pack.stored_in) {
                 continue;
             }
             if selected_rows >= max_rows {
@@ -87,7 +89,7 @@ impl Index {
         // Rows and runs that refer only to packs with lower numbers are not needed.
         let oldest = packs.iter().map(|pack| pack.number).min().unwrap_or(u32::MAX);
         Export {
-            fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),
+            memtable: state.memtable.iter().filter(|row| row.pack >= oldest).copied().collect(),
             runs: state.runs.iter().filter(|run| run.newest_pack >= oldest).cloned().collect(),
             packs,
         }
@@ -100,8 +102,8 @@ impl Export {
     pub fn read(self) -> io::Result<Vec<PackRows>> {
         let mut entries: HashMap<u32, Vec<Entry>> =
             self.packs.iter().map(|pack| (pack.number, Vec::new())).collect();
-        let on_disk = self.runs.iter().flat_map(|run| run.from(Key::FIRST));
-        for entry in self.fresh.iter().copied().map(Ok).chain(on_disk) {
+        let on_disk = self.runs.iter().flat_map(|run| run.rows_from(Key::FIRST));
+        for entry in self.memtable.iter().copied().map(Ok).chain(on_disk) {
             let entry = entry?;
             if let Some(rows) = entries.get_mut(&entry.pack) {
                 rows.push(entry);

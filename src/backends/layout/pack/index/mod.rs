@@ -1,9 +1,10 @@
 //! The local index that maps each block to its pack and offset.
 //!
 //! The index is a cache of the packs' *labels* (their tables of contents), with one *row* for each
-//! block of each pack. It is organised like an LSM tree: rows of new packs are held in memory, and
-//! flushed to *runs*, which are sorted files in a directory of the volume. A lookup skips rows that
-//! are *dead* (deleted), and packs that compaction has *retired*.
+//! block of each pack. It is organised like an LSM tree: rows of new packs are held in a
+//! *memtable*, and flushed to *runs*, which are sorted files in a directory of the volume. A lookup
+//! skips rows that are *dead* (deleted), and packs that compaction has *retired* (replaced, or not
+//! activated yet).
 //!
 //! An index that is unreadable or incomplete is discarded, and rebuilt from its copy on the backend
 //! (`stored`) and from the labels.
@@ -27,7 +28,7 @@ use uuid::Uuid;
 pub(crate) use self::directory::copy_indexes;
 use self::directory::{Directory, Manifest};
 use self::object::{KeyedRow, PackRows};
-use self::runs::{Entry, Key, Merged, Run};
+use self::runs::{Entry, Key, MergedRows, Run};
 use self::table::{IndexedPack, PackTable};
 use super::head::Positions;
 use super::label::Label;
@@ -37,10 +38,11 @@ use crate::types::Cid;
 /// Format version of the index directory.
 const FORMAT: u32 = 1;
 /// Number of in-memory rows (about 6 MB) that triggers a flush to a run.
-const FRESH_ROWS: usize = 1 << 16;
+const MEMTABLE_ROWS: usize = 1 << 16;
 /// A new run is merged with the previous one unless that is at least this many times larger.
 const RUN_SIZE_RATIO: u64 = 2;
-/// A flush rewrites the manifest once this many rows per pack are new, so that loading is linear.
+/// A flush rewrites the manifest once this many rows per pack are unsaved. The manifest lists every
+/// pack, so rewriting it on each flush would make building a large index quadratic.
 const UNSAVED_ROWS_PER_PACK: u64 = 4;
 
 /// Sorted rows from memory or from a run.
@@ -72,7 +74,7 @@ impl Bitmap {
         self.words[word] |= 1 << (position % 64);
     }
 
-    fn has(&self, position: u16) -> bool {
+    fn contains(&self, position: u16) -> bool {
         let word = self.words.get(usize::from(position) / 64);
         word.is_some_and(|word| word & (1 << (position % 64)) != 0)
     }
@@ -87,7 +89,7 @@ struct State {
     /// Total size of all packs.
     bytes: u64,
     /// Rows not yet flushed to a run.
-    fresh: BTreeSet<Entry>,
+    memtable: BTreeSet<Entry>,
     /// On-disk runs, largest first.
     runs: Vec<Arc<Run>>,
     /// The runs that the saved manifest lists. They stay on disk until it is replaced.
@@ -111,16 +113,16 @@ pub(crate) struct Index {
 impl State {
     /// Returns the name of the row's pack, unless the row is dead or the pack is retired or gone.
     fn live_pack(&self, entry: &Entry) -> Option<&str> {
-        let name: &str = &self.packs.numbered(entry.pack)?.name;
-        let dead = self.dead.get(name).is_some_and(|dead| dead.has(entry.position));
-        (!dead && !self.retired.contains(name)).then_some(name)
+        let name: &str = &self.packs.get_by_number(entry.pack)?.name;
+        let is_dead = self.dead.get(name).is_some_and(|dead| dead.contains(entry.position));
+        (!is_dead && !self.retired.contains(name)).then_some(name)
     }
 
     /// Returns all rows of a block, including dead ones.
     fn rows(&self, key: &Key) -> io::Result<Vec<Entry>> {
         let first = Entry { key: *key, pack: 0, position: 0, offset: 0, len: 0 };
         let mut rows: Vec<Entry> =
-            self.fresh.range(first..).take_while(|row| row.key == *key).copied().collect();
+            self.memtable.range(first..).take_while(|row| row.key == *key).copied().collect();
         for run in &self.runs {
             run.find(key, &mut rows)?;
         }
@@ -138,14 +140,14 @@ impl State {
     }
 
     /// Iterates over all rows from `key` onwards, including dead ones.
-    fn rows_from(&self, key: Key) -> Merged<RowSource<'_>> {
+    fn rows_from(&self, key: Key) -> MergedRows<RowSource<'_>> {
         let first = Entry { key, pack: 0, position: 0, offset: 0, len: 0 };
         let mut sources: Vec<RowSource<'_>> =
-            vec![Box::new(self.fresh.range(first..).map(|row| Ok(*row)))];
+            vec![Box::new(self.memtable.range(first..).map(|row| Ok(*row)))];
         for run in &self.runs {
-            sources.push(Box::new(run.from(key)));
+            sources.push(Box::new(run.rows_from(key)));
         }
-        Merged::new(sources)
+        MergedRows::new(sources)
     }
 }
 
@@ -180,15 +182,16 @@ impl Index {
     /// Fails if an offset exceeds 4 GiB, in which case the pack is not added, or if the flush that
     /// follows the addition fails.
     pub fn add(&self, name: &str, bytes: u64, label: &Label) -> io::Result<()> {
-        let too_far = || io::Error::other("a block's offset in its pack exceeds 4 GiB");
+        let offset_error = || io::Error::other("a block's offset in its pack exceeds 4 GiB");
         let mut rows = Vec::with_capacity(label.rows.len());
         for row in &label.rows {
-            let offset = u32::try_from(row.offset).map_err(|_| too_far())?;
+            let offset = u32::try_from(row.offset).map_err(|_| offset_error())?;
             rows.push(Key::of(&row.cid).map(|key| KeyedRow { key, offset, len: row.len }));
         }
         self.add_rows(name.into(), bytes, &rows)
     }
 
+    /// Like [`Self::add`], with rows from the copy of the index on the backend.
     fn add_stored(&self, name: Arc<str>, pack: &PackRows) -> io::Result<()> {
         let rows: Vec<_> = pack.rows.iter().copied().map(Some).collect();
         self.add_rows(name, pack.bytes, &rows)
@@ -222,8 +225,8 @@ impl Index {
         state.packs.insert(indexed);
         state.bytes += bytes;
         state.next_number += 1;
-        state.fresh.extend(entries);
-        if state.fresh.len() >= FRESH_ROWS {
+        state.memtable.extend(entries);
+        if state.memtable.len() >= MEMTABLE_ROWS {
             self.flush(&mut state)?;
             if state.unsaved_rows >= UNSAVED_ROWS_PER_PACK * state.packs.len() as u64 {
                 self.save(&mut state)?;
@@ -234,34 +237,36 @@ impl Index {
 
     /// Flushes the in-memory rows to a new run, merging in the runs of similar size.
     fn flush(&self, state: &mut State) -> io::Result<()> {
-        let mut kept_runs = state.runs.len();
-        let mut rows = state.fresh.len() as u64;
-        while kept_runs > 0 && state.runs[kept_runs - 1].rows < rows.saturating_mul(RUN_SIZE_RATIO)
-        {
-            kept_runs -= 1;
-            rows += state.runs[kept_runs].rows;
+        let mut merge_start = state.runs.len();
+        let mut rows = state.memtable.len() as u64;
+        for run in state.runs.iter().rev() {
+            if run.rows >= rows.saturating_mul(RUN_SIZE_RATIO) {
+                break;
+            }
+            merge_start -= 1;
+            rows += run.rows;
         }
 
         let name = format!("{}.run", Uuid::new_v4().simple());
         let run = {
             let mut sources: Vec<RowSource<'_>> =
-                vec![Box::new(state.fresh.iter().map(|row| Ok(*row)))];
-            for run in &state.runs[kept_runs..] {
-                sources.push(Box::new(run.from(Key::FIRST)));
+                vec![Box::new(state.memtable.iter().map(|row| Ok(*row)))];
+            for run in &state.runs[merge_start..] {
+                sources.push(Box::new(run.rows_from(Key::FIRST)));
             }
             // Drop the rows of packs that no longer exist.
-            let is_indexed = |row: &Entry| state.packs.numbered(row.pack).is_some();
+            let is_indexed = |row: &Entry| state.packs.get_by_number(row.pack).is_some();
             let mut merged =
-                Merged::new(sources).filter(|row| row.as_ref().map_or(true, is_indexed));
+                MergedRows::new(sources).filter(|row| row.as_ref().map_or(true, is_indexed));
             Run::write(&self.dir().join(&name), &mut merged)?
         };
 
-        let old: Vec<PathBuf> =
-            state.runs.drain(kept_runs..).map(|run| run.path().to_owned()).collect();
+        let merged_paths: Vec<PathBuf> =
+            state.runs.drain(merge_start..).map(|run| run.path().to_owned()).collect();
         state.runs.push(Arc::new(run));
-        state.unsaved_rows += state.fresh.len() as u64;
-        state.fresh.clear();
-        for path in old.iter().filter(|path| !state.saved_runs.contains(path)) {
+        state.unsaved_rows += state.memtable.len() as u64;
+        state.memtable.clear();
+        for path in merged_paths.iter().filter(|path| !state.saved_runs.contains(path)) {
             remove_run(path);
         }
         Ok(())
@@ -269,7 +274,10 @@ impl Index {
 
     /// Writes the manifest. All rows must have been flushed.
     fn save(&self, state: &mut State) -> io::Result<()> {
-        debug_assert!(state.fresh.is_empty(), "the manifest would list packs without their rows");
+        debug_assert!(
+            state.memtable.is_empty(),
+            "the manifest would list packs without their rows"
+        );
 
         let runs: Vec<PathBuf> = state.runs.iter().map(|run| run.path().to_owned()).collect();
         let name = |run: &PathBuf| run.file_name().map(|n| n.to_string_lossy().into_owned());
@@ -295,7 +303,7 @@ impl Index {
     /// Fails on a disk error. The index remains usable in memory.
     pub fn keep(&self) -> io::Result<()> {
         let mut state = self.state.write();
-        if !state.fresh.is_empty() {
+        if !state.memtable.is_empty() {
             self.flush(&mut state)?;
         }
         self.save(&mut state)
@@ -315,7 +323,7 @@ impl Index {
         }
 
         if !removed.is_empty() {
-            state.fresh.retain(|row| !removed.contains(&row.pack));
+            state.memtable.retain(|row| !removed.contains(&row.pack));
         }
     }
 
@@ -345,6 +353,7 @@ impl Index {
     pub fn find(&self, id: &Cid) -> io::Result<Option<BlockLocation>> {
         let locations = self.find_all(id)?;
         let is_first = |location: &BlockLocation| !super::name::is_second(&location.pack);
+        // The names of newer packs sort last.
         Ok(locations.into_iter().max_by(|a, b| (is_first(a), &a.pack).cmp(&(is_first(b), &b.pack))))
     }
 
@@ -401,7 +410,7 @@ impl Index {
     }
 
     pub fn is_dead(&self, pack: &str, position: u16) -> bool {
-        self.state.read().dead.get(pack).is_some_and(|dead| dead.has(position))
+        self.state.read().dead.get(pack).is_some_and(|dead| dead.contains(position))
     }
 
     /// Returns the indexed packs that a `page` of the store's listing omits, or shows with another
@@ -490,7 +499,7 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
     let mut rows_by_pack: HashMap<u32, u32> = HashMap::new();
     for run in &state.runs {
-        for row in reporting(run.from(Key::FIRST)) {
+        for row in reporting(run.rows_from(Key::FIRST)) {
             let pack = row?.pack;
             state.next_number = state.next_number.max(pack.saturating_add(1));
             *rows_by_pack.entry(pack).or_default() += 1;
@@ -500,7 +509,8 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     // A run that has lost whole pages passes its checksums, and would report stored blocks as
     // absent.
     for pack in reporting(state.packs.iter()) {
-        if rows_by_pack.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
+        let rows_in_runs = rows_by_pack.get(&pack.number).copied().unwrap_or(0);
+        if rows_in_runs.saturating_add(pack.skipped) != pack.rows {
             return Err(invalid(format!("it lacks blocks of {}", pack.name)));
         }
     }

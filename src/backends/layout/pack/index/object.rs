@@ -7,7 +7,8 @@
 //!     key (33 bytes), offset (u32), length (u32)
 //! ```
 //!
-//! Numbers are little-endian. An object is one block, whose CID the head records.
+//! Numbers are little-endian. An object is one block, whose CID is recorded in the *head*, the one
+//! mutable object of the layout.
 
 use super::runs::Key;
 use crate::backends::layout::pack::label::BLOCKS_MAX;
@@ -61,6 +62,7 @@ pub(super) fn groups(packs: &[PackRows]) -> Vec<&[PackRows]> {
     groups
 }
 
+/// Encodes one of the [`groups`] as an index object.
 pub(super) fn encode(packs: &[PackRows]) -> Block {
     let mut out = TITLE.to_vec();
     for pack in packs {
@@ -81,11 +83,12 @@ pub(super) fn encode(packs: &[PackRows]) -> Block {
 
 /// Consumes the first `N` bytes of `rest`.
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
-    let (first, later) = rest.split_first_chunk().ok_or_else(|| damaged("it is truncated"))?;
-    *rest = later;
+    let (first, remainder) = rest.split_first_chunk().ok_or_else(|| damaged("it is truncated"))?;
+    *rest = remainder;
     Ok(*first)
 }
 
+/// Parses an index object, and rejects invalid pack names and oversized packs or blocks.
 pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
     let mut rest = data
         .strip_prefix(TITLE)

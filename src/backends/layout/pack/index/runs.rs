@@ -20,8 +20,9 @@ use crate::types::hash::OTHER_256_BIT_CODES;
 use crate::types::{Cid, cid};
 
 const PAGE_BYTES: usize = 4096;
+const CHECKSUM_BYTES: usize = size_of::<u64>();
 /// Size of the row count and checksum at the end of a page.
-const PAGE_TAIL_BYTES: usize = 10;
+const PAGE_TAIL_BYTES: usize = size_of::<u16>() + CHECKSUM_BYTES;
 /// The size of an encoded [`Entry`]: key (33 bytes), pack (u32), position (u16), offset (u32) and
 /// length (u32).
 const ROW_BYTES: usize = 47;
@@ -164,14 +165,13 @@ impl Run {
         let mut first_keys = Vec::new();
         let mut count = 0u64;
         let mut page = Vec::with_capacity(PAGE_BYTES);
-
-        let mut last = None;
+        let mut previous_row = None;
         let mut newest_pack = 0;
 
         for row in rows {
             let row = row?;
-            debug_assert!(last < Some(row), "the rows are not sorted");
-            last = Some(row);
+            debug_assert!(previous_row < Some(row), "the rows are not sorted");
+            previous_row = Some(row);
             newest_pack = newest_pack.max(row.pack);
             if page.is_empty() {
                 first_keys.push(row.key);
@@ -190,7 +190,7 @@ impl Run {
         out.flush()?;
         drop(out);
 
-        // A run that a power cut truncates would cost a download of every label.
+        // Sync first: a run that a power cut has truncated forces a rebuild of the whole index.
         temporary.as_file().sync_data()?;
         let file = temporary.persist(path).map_err(|error| error.error)?;
         // The temporary file was opened read-write, so its handle can be reused.
@@ -208,7 +208,7 @@ impl Run {
         let mut run =
             Self { path: path.to_owned(), file, first_keys: Vec::new(), rows: 0, newest_pack: 0 };
         for number in reporting(0..(len / PAGE_BYTES as u64) as usize) {
-            let page = run.page(number)?;
+            let page = run.read_page(number)?;
             let first = page.first().ok_or_else(|| damaged(path))?;
             run.first_keys.push(first.key);
             run.rows += page.len() as u64;
@@ -222,10 +222,10 @@ impl Run {
     }
 
     /// Reads and verifies one page.
-    fn page(&self, number: usize) -> std::io::Result<Vec<Entry>> {
+    fn read_page(&self, number: usize) -> std::io::Result<Vec<Entry>> {
         let mut bytes = [0; PAGE_BYTES];
         self.file.read_exact_at(&mut bytes, number as u64 * PAGE_BYTES as u64)?;
-        let (body, hash) = bytes.split_at(PAGE_BYTES - 8);
+        let (body, hash) = bytes.split_at(PAGE_BYTES - CHECKSUM_BYTES);
         if hash != xxh3_64(body).to_le_bytes() {
             return Err(damaged(&self.path));
         }
@@ -247,28 +247,33 @@ impl Run {
         self.first_keys.partition_point(|first| first < key).saturating_sub(1)
     }
 
-    /// Appends all rows with `key` to `found`.
-    pub fn find(&self, key: &Key, found: &mut Vec<Entry>) -> std::io::Result<()> {
-        for row in self.from(*key) {
+    /// Appends all rows with `key` to `matches`.
+    pub fn find(&self, key: &Key, matches: &mut Vec<Entry>) -> std::io::Result<()> {
+        for row in self.rows_from(*key) {
             let row = row?;
             if row.key != *key {
                 break;
             }
-            found.push(row);
+            matches.push(row);
         }
         Ok(())
     }
 
     /// Iterates in order over the rows from `key` onwards.
-    pub fn from(&self, key: Key) -> Rows<'_> {
-        Rows { run: self, from: key, next_page: self.page_of(&key), page: Vec::new().into_iter() }
+    pub fn rows_from(&self, key: Key) -> Rows<'_> {
+        Rows {
+            run: self,
+            start_key: key,
+            next_page: self.page_of(&key),
+            page: Vec::new().into_iter(),
+        }
     }
 }
 
 /// Iterator over a run that reads one page at a time.
 pub(super) struct Rows<'r> {
     run: &'r Run,
-    from: Key,
+    start_key: Key,
     next_page: usize,
     page: std::vec::IntoIter<Entry>,
 }
@@ -279,7 +284,7 @@ impl Iterator for Rows<'_> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             if let Some(row) = self.page.next() {
-                if row.key < self.from {
+                if row.key < self.start_key {
                     continue;
                 }
                 return Some(Ok(row));
@@ -289,7 +294,7 @@ impl Iterator for Rows<'_> {
                 return None;
             }
 
-            match self.run.page(self.next_page) {
+            match self.run.read_page(self.next_page) {
                 Ok(page) => self.page = page.into_iter(),
                 Err(error) => {
                     self.next_page = self.run.first_keys.len();
@@ -302,7 +307,7 @@ impl Iterator for Rows<'_> {
 }
 
 /// A k-way merge of sorted row iterators.
-pub(super) struct Merged<I: Iterator<Item = std::io::Result<Entry>>> {
+pub(super) struct MergedRows<I: Iterator<Item = std::io::Result<Entry>>> {
     sources: Vec<I>,
     heads: BinaryHeap<Reverse<SourceHead>>,
     /// An error of a source, which the next call returns and which ends the merge.
@@ -317,7 +322,7 @@ struct SourceHead {
     source: usize,
 }
 
-impl<I: Iterator<Item = std::io::Result<Entry>>> Merged<I> {
+impl<I: Iterator<Item = std::io::Result<Entry>>> MergedRows<I> {
     pub fn new(sources: Vec<I>) -> Self {
         let mut merged = Self { sources, heads: BinaryHeap::new(), error: None };
         (0..merged.sources.len()).for_each(|source| merged.advance(source));
@@ -333,7 +338,7 @@ impl<I: Iterator<Item = std::io::Result<Entry>>> Merged<I> {
     }
 }
 
-impl<I: Iterator<Item = std::io::Result<Entry>>> Iterator for Merged<I> {
+impl<I: Iterator<Item = std::io::Result<Entry>>> Iterator for MergedRows<I> {
     type Item = std::io::Result<Entry>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -374,7 +379,7 @@ mod tests {
             let opened = Run::open(&path).unwrap();
             for run in [&written, &opened] {
                 assert_eq!(run.rows, rows.len() as u64);
-                let all: Vec<Entry> = run.from(Key::FIRST).map(Result::unwrap).collect();
+                let all: Vec<Entry> = run.rows_from(Key::FIRST).map(Result::unwrap).collect();
                 assert_eq!(all, rows);
 
                 for n in 0..count + 5 {
@@ -393,7 +398,7 @@ mod tests {
             let (odd, even): (Vec<Entry>, Vec<Entry>) =
                 rows.iter().partition(|row| row.position % 2 == 1);
             let sources = vec![odd.into_iter().map(Ok), even.into_iter().map(Ok)];
-            let merged: Vec<Entry> = Merged::new(sources).map(Result::unwrap).collect();
+            let merged: Vec<Entry> = MergedRows::new(sources).map(Result::unwrap).collect();
             assert_eq!(merged, rows);
         }
     }

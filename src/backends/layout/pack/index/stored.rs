@@ -1,10 +1,10 @@
 //! Keeps a copy of the pack index on the backend, so that a new machine need not read the label
 //! (the table of contents) of every pack. See `src/docs/design/storage.md`.
 //!
-//! The copy consists of immutable *index objects*, which the head lists. Each is encoded like a
-//! pack of one block, so it is compressed and encrypted as the packs are. It is only a cache: an
-//! entry counts if the listing has a pack of that name and length, and any other pack's label is
-//! read.
+//! The copy consists of immutable *index objects*, which the *head* (the one mutable object of the
+//! layout) lists. Each is encoded like a pack of one block, so it is compressed and encrypted as
+//! the packs are. The copy is only a cache: an entry is used only if the backend lists a pack of
+//! that name and length. Every other pack is indexed from its label.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -35,9 +35,9 @@ const CONCURRENT_READS: usize = 4;
 /// The next change to the stored index.
 struct Plan {
     /// The IDs of the index objects that stay.
-    kept: HashSet<u64>,
+    kept_ids: HashSet<u64>,
     /// The names of the index objects that are retired.
-    dropped: Vec<String>,
+    names_to_retire: Vec<String>,
     /// Enough packs are outside the kept objects to write a new one.
     has_new_packs: bool,
 }
@@ -57,37 +57,41 @@ impl Plan {
     fn new(head: &Head, membership: &Membership, is_outdated: impl Fn(&str) -> bool) -> Self {
         let members =
             |object: &IndexObject| membership.get(&object.id()).copied().unwrap_or_default();
-        let (mut kept, mut dropped): (Vec<_>, Vec<_>) = (head.index.iter()).partition(|object| {
-            members(object).packs * 2 > object.packs && !is_outdated(&object.name)
-        });
-        let ids: HashSet<u64> = kept.iter().map(|object| object.id()).collect();
+        let is_useful = |object: &IndexObject| {
+            let is_mostly_live = members(object).packs * 2 > object.packs;
+            is_mostly_live && !is_outdated(&object.name)
+        };
+        let (mut kept_objects, mut dropped_objects): (Vec<_>, Vec<_>) =
+            head.index.iter().partition(|object| is_useful(object));
+        let kept_ids: HashSet<u64> = kept_objects.iter().map(|object| object.id()).collect();
+
         // Count the packs that no kept object describes.
         let mut unstored = PackCount::default();
-        for (_, count) in membership.iter().filter(|(id, _)| !ids.contains(id)) {
+        for (_, count) in membership.iter().filter(|(id, _)| !kept_ids.contains(id)) {
             unstored.packs += count.packs;
             unstored.rows += count.rows;
         }
 
         let has_new_packs = unstored.packs >= MIN_NEW_PACKS;
-        while has_new_packs && let Some(&last) = kept.last() {
+        while has_new_packs && let Some(&last) = kept_objects.last() {
             let rows = members(last).rows;
             if rows > 2 * unstored.rows || rows + unstored.rows > MERGED_ROWS {
                 break;
             }
             unstored.rows += rows;
-            kept.pop();
-            dropped.push(last);
+            kept_objects.pop();
+            dropped_objects.push(last);
         }
 
         Self {
-            kept: kept.iter().map(|object| object.id()).collect(),
-            dropped: dropped.iter().map(|object| object.name.clone()).collect(),
+            kept_ids: kept_objects.iter().map(|object| object.id()).collect(),
+            names_to_retire: dropped_objects.iter().map(|object| object.name.clone()).collect(),
             has_new_packs,
         }
     }
 
     fn is_empty(&self) -> bool {
-        !self.has_new_packs && self.dropped.is_empty()
+        !self.has_new_packs && self.names_to_retire.is_empty()
     }
 }
 
@@ -162,9 +166,10 @@ impl PackBackend {
         let current = self.refresh_head().await?;
         let membership = self.index.membership();
         // Another machine may have written an object for packs that were indexed from their labels.
-        for object in
-            current.head.index.iter().filter(|object| !membership.contains_key(&object.id()))
-        {
+        for object in &current.head.index {
+            if membership.contains_key(&object.id()) {
+                continue;
+            }
             let packs = self.read_index_object(object).await?.unwrap_or_default();
             self.index.set_stored(object.id(), &packs);
         }
@@ -176,7 +181,7 @@ impl PackBackend {
 
         let mut packs = Vec::new();
         if plan.has_new_packs {
-            let export = self.index.export(&plan.kept, STEP_ROWS);
+            let export = self.index.export(&plan.kept_ids, STEP_ROWS);
             let read = tokio::task::spawn_blocking(move || export.read()).await;
             packs = read
                 .map_err(std::io::Error::other)
@@ -186,12 +191,15 @@ impl PackBackend {
 
         let groups = object::groups(&packs);
         for (number, group) in groups.iter().enumerate() {
+            // The old objects are retired only when the last new one is activated.
             let is_last = number + 1 == groups.len();
-            self.add_index_object(group, if is_last { &plan.dropped } else { &[] }).await?;
+            let replaced: &[String] = if is_last { &plan.names_to_retire } else { &[] };
+            self.add_index_object(group, replaced).await?;
         }
 
         if groups.is_empty() {
-            self.edit_head(|head| head.retire_index_objects(&plan.dropped, now().seconds)).await?;
+            self.edit_head(|head| head.retire_index_objects(&plan.names_to_retire, now().seconds))
+                .await?;
         }
         self.index.keep().map_err(|error| index_error(&error))?;
         Ok(true)
@@ -203,25 +211,25 @@ impl PackBackend {
         let cid = block.cid.to_string();
         let NamedPack { name, sealed } = self.seal(PackFormat::Car, vec![block]).await?;
         let bytes = sealed.bytes.len() as u64;
-        let new = IndexObject { name: index_name(&name), bytes, cid, packs: packs.len() as u64 };
+        let object = IndexObject { name: index_name(&name), bytes, cid, packs: packs.len() as u64 };
         self.pack_store.refuse_beyond_capacity(bytes).await?;
 
         // Record the object as retired before uploading it, so that it is deleted later if a crash
         // prevents its activation.
         self.edit_head(|head| {
-            head.retired.insert(new.name.clone(), now().seconds);
+            head.retired.insert(object.name.clone(), now().seconds);
         })
         .await?;
 
-        self.pack_store.put(&new.name, sealed.bytes).await?;
+        self.pack_store.put(&object.name, sealed.bytes).await?;
         self.edit_head(|head| {
-            if head.retired.remove(&new.name).is_some() {
-                head.index.push(new.clone());
+            if head.retired.remove(&object.name).is_some() {
+                head.index.push(object.clone());
                 head.retire_index_objects(replaced, now().seconds);
             }
         })
         .await?;
-        self.index.set_stored(new.id(), packs);
+        self.index.set_stored(object.id(), packs);
         progress::report();
         Ok(())
     }

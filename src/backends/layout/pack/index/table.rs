@@ -82,7 +82,7 @@ impl PackTable {
         Some(self.pack_in(self.by_name[self.rank(name).ok()?]))
     }
 
-    pub fn numbered(&self, number: u32) -> Option<&IndexedPack> {
+    pub fn get_by_number(&self, number: u32) -> Option<&IndexedPack> {
         Some(self.pack_in(*self.by_number.get(&number)?))
     }
 
@@ -160,7 +160,7 @@ mod tests {
                 model.entry(name.clone()).or_insert(number);
             } else if let Some(removed) = model.remove(&name) {
                 assert_eq!(table.remove(&name).unwrap().number, removed);
-                assert!(table.numbered(removed).is_none());
+                assert!(table.get_by_number(removed).is_none());
             } else {
                 assert!(table.remove(&name).is_none());
             }
@@ -174,7 +174,7 @@ mod tests {
             let later = model.keys().filter(|other| **other > name).map(String::as_str);
             assert!(table.after(&name).map(|pack| &*pack.name).eq(later));
             for (name, number) in &model {
-                assert_eq!(&*table.numbered(*number).unwrap().name, name);
+                assert_eq!(&*table.get_by_number(*number).unwrap().name, name);
             }
         }
     }
