@@ -1,7 +1,8 @@
 //! Leaf blocks that are read lazily during an upload, to bound memory use.
 //!
 //! A *leaf* is a block that holds file data and links to no other block. A *row* is the CID and the
-//! length of one leaf.
+//! length of one leaf. [`Leaves`] holds only the rows, and a backend reads the data of each from a
+//! [`Source`] when it is ready to send it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,6 +59,7 @@ impl Leaves {
         if self.trailer.is_stored.load(Ordering::Acquire) { &[] } else { &self.trailer.blocks }
     }
 
+    /// Records that the backend has stored the trailer, so that the caller need not upload it.
     pub(super) fn note_trailer_stored(&self) {
         self.trailer.is_stored.store(true, Ordering::Release);
     }

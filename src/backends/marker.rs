@@ -42,7 +42,7 @@ fn checksum_of(id: Uuid) -> String {
     hex(&cid::sha256(format!("{FORMAT} {id}").as_bytes())[..CHECKSUM_BYTES])
 }
 
-/// Returns whether a copy is known to be missing or damaged. A failed request shows neither.
+/// Returns whether a copy is known to be missing or damaged. A failed request proves neither.
 pub(super) fn is_lost(copy: &MarkerCopy) -> bool {
     match copy {
         Ok(marker) => marker.is_none(),
@@ -74,9 +74,12 @@ impl MarkerRepair {
     ) -> Result<Self, BackendError> {
         let first = if is_lost(&first) { None } else { first? };
         let second = if is_lost(&second) { None } else { second? };
+
         let mut names = Vec::new();
         for (name, copy) in [(SECOND_MARKER, &second), (MARKER, &first)] {
-            if !copy.as_ref().is_some_and(|copy| copy.id == id && copy.checksum.is_some()) {
+            let is_intact =
+                copy.as_ref().is_some_and(|copy| copy.id == id && copy.checksum.is_some());
+            if !is_intact {
                 names.push(name);
             }
         }

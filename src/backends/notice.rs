@@ -24,6 +24,8 @@ named_enum! {
         Archived = "archived",
         /// The retention of locked objects cannot be extended.
         LockRenewal = "lock_renewal",
+        /// The backend is read from earlier versions of its objects, for example because the
+        /// current ones were deleted.
         PastVersions = "past_versions",
         /// A Filecoin wallet needs a deposit.
         Funds = "funds",
@@ -34,10 +36,13 @@ named_enum! {
         SigningKey = "signing_key",
         /// The server may acknowledge writes that are not on its disk yet.
         Unflushed = "unflushed",
+        /// The store accepts an upload that does not match its checksum.
         UncheckedUploads = "unchecked_uploads",
+        /// Some objects that may hold names cannot be read, so the newest name may be missed.
         UnreadableNames = "unreadable_names",
         /// Garbage collection keeps failing.
         Collection = "gc",
+        /// The deletion of old journal records keeps failing.
         Trimming = "trim",
     }
 }

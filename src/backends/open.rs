@@ -70,7 +70,7 @@ fn without_secrets(text: &str) -> Cow<'_, str> {
     };
     let authority = rest.split(['/', '#']).next().unwrap_or(rest);
     let rest = match authority.rsplit_once('@') {
-        Some((secret, _)) => format!("***{}", &rest[secret.len()..]).into(),
+        Some((user_info, _)) => format!("***{}", &rest[user_info.len()..]).into(),
         None => Cow::from(rest),
     };
 
@@ -83,8 +83,8 @@ fn without_secrets(text: &str) -> Cow<'_, str> {
 fn redact_parameter(pair: &str) -> Cow<'_, str> {
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
     let is_secret = is_secret_name(key) && SecretSource::parse(value).is_none();
-    let hide = is_secret || pair.contains('@') || pair.contains("%40");
-    if hide { format!("{key}=***").into() } else { pair.into() }
+    let may_hold_login = pair.contains('@') || pair.contains("%40");
+    if is_secret || may_hold_login { format!("{key}=***").into() } else { pair.into() }
 }
 
 /// A parsed and validated backend URL.
@@ -101,8 +101,8 @@ impl Parsed {
     /// `disk-b`. Only a removable backend is named after its disk, because scripts rely on the IDs
     /// that earlier releases derived.
     pub(super) fn default_id(&self) -> String {
-        let of_disk = Removable::of(self.url.as_str()).and_then(|_| self.disk_name());
-        of_disk.unwrap_or_else(|| as_id(&self.config.default_id()))
+        let disk_name = Removable::of(self.url.as_str()).and_then(|_| self.disk_name());
+        disk_name.unwrap_or_else(|| to_backend_id(&self.config.default_id()))
     }
 
     /// Returns `usb` for `/mnt/usb/cairn`, and `None` unless the directory is called `cairn`.
@@ -111,7 +111,7 @@ impl Parsed {
         if self.config.default_id() != "cairn" {
             return None;
         }
-        Some(as_id(&path.parent()?.file_name()?.to_string_lossy().to_lowercase()))
+        Some(to_backend_id(&path.parent()?.file_name()?.to_string_lossy().to_lowercase()))
     }
 
     fn writable_s3_settings(&self) -> Option<&S3Settings> {
@@ -120,23 +120,21 @@ impl Parsed {
 }
 
 /// Reduces `name` to a valid backend ID, or to `dir` if the result is empty or reserved.
-fn as_id(name: &str) -> String {
-    let plain = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
-    let clean: String = name.chars().map(plain).collect();
-    let clean: String = clean.trim_matches('-').chars().take(MAX_DERIVED_ID_CHARS).collect();
-    if clean.is_empty() || clean == "local" { "dir".to_owned() } else { clean }
+fn to_backend_id(name: &str) -> String {
+    let sanitise = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
+    let sanitised: String = name.chars().map(sanitise).collect();
+    let id: String = sanitised.trim_matches('-').chars().take(MAX_DERIVED_ID_CHARS).collect();
+    if id.is_empty() || id == "local" { "dir".to_owned() } else { id }
 }
 
 /// Translates `[USER@]HOST:PATH`, as scp and rsync take it, to a URL.
 fn as_sftp_url(text: &str) -> Option<String> {
     let (login, path) = text.split_once(':')?;
     let is_login = login.chars().all(|c| c.is_ascii_alphanumeric() || "@._-".contains(c));
-    // After `@` or `?`, the text may hold a secret.
-    if matches!(login, "" | "memory")
-        || !is_login
-        || path.starts_with("//")
-        || path.contains(['@', '?'])
-    {
+    let is_url = login == "memory" || path.starts_with("//");
+    // The result is shown in an error message, so it must not repeat a secret.
+    let may_hold_secret = path.contains(['@', '?']);
+    if login.is_empty() || !is_login || is_url || may_hold_secret {
         return None;
     }
 
@@ -326,7 +324,8 @@ pub fn publisher(spec: &BackendSpec, name: &str) -> Result<Publisher, BackendErr
 /// Fails if the credentials or certificates cannot be loaded.
 pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> {
     let Ok(parsed) = parse(&spec.url) else { return Ok(None) };
-    parsed.config.downcast_ref::<KuboConfig>().map(|kubo| Retriever::new(&kubo.address)).transpose()
+    let Some(kubo) = parsed.config.downcast_ref::<KuboConfig>() else { return Ok(None) };
+    Retriever::new(&kubo.address).map(Some)
 }
 
 /// Returns the Object Lock that a URL asks for, unless the URL is read-only. Sends no request.
@@ -342,10 +341,11 @@ pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpe
     let parsed = parse_spec(spec)?;
     let Some(settings) = parsed.writable_s3_settings() else { return Ok(None) };
     let recorded = settings.recorded_lock(OPEN_DEADLINE)?;
-    let locked = recorded
-        .filter(|lock| lock.until() > SystemTime::now())
-        .map(|lock| spec.with(&lock.settings()));
-    locked.transpose().map_err(BackendError::invalid)
+    let Some(lock) = recorded else { return Ok(None) };
+    if lock.until() <= SystemTime::now() {
+        return Ok(None);
+    }
+    spec.with(&lock.settings()).map(Some).map_err(BackendError::invalid)
 }
 
 /// Opens a backend.
@@ -372,7 +372,8 @@ pub fn open_in(
     create: bool,
     dir: Option<&Path>,
 ) -> Result<Arc<dyn Backend>, BackendError> {
-    open_with_keys(spec, create, dir, dir.and_then(Path::parent).map(KeyStore::of_volume))
+    let volume_dir = dir.and_then(Path::parent);
+    open_with_keys(spec, create, dir, volume_dir.map(KeyStore::of_volume))
 }
 
 /// Like [`open_in`], with the keys of any volume.
@@ -438,6 +439,7 @@ fn open_encoded(
     let encrypt = options.is_encrypted();
     let compress = options.is_compressed();
     let own_dir = dir.map(|dir| dir.join(spec.id.as_str()));
+
     // Decide which layer caches its index in `own_dir`. Encryption or compression normally replaces
     // the plain layout, and takes over its directory. On IPFS the plain layer stays in use and has
     // an index too, so the encrypted layer gets a second directory.
@@ -480,6 +482,7 @@ fn parse_spec(spec: &BackendSpec) -> Result<Parsed, BackendError> {
     parse(&spec.url).map_err(BackendError::invalid)
 }
 
+/// Opens the plain layer. Fails if it needs a removable disk that is not plugged in.
 fn open_parsed(
     spec: &BackendSpec,
     parsed: Parsed,

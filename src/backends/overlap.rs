@@ -19,8 +19,8 @@ use crate::runtime::Mount;
 /// # Errors
 /// Fails if an existing path component cannot be read.
 pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
-    let a = Resolved::new(a)?;
-    let b = Resolved::new(b)?;
+    let a = ResolvedPath::new(a)?;
+    let b = ResolvedPath::new(b)?;
     if a.path.starts_with(&b.path) || b.path.starts_with(&a.path) {
         return Ok(true);
     }
@@ -49,30 +49,33 @@ pub(crate) fn mount_point_of(path: &Path) -> std::io::Result<PathBuf> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let existing = existing.unwrap_or_else(|| path.to_owned());
     let mounts = Mount::all()?;
-    Ok(Mount::containing(&existing, &mounts)
-        .map_or_else(|| "/".into(), |mount| mount.point.clone()))
+    match Mount::containing(&existing, &mounts) {
+        Some(mount) => Ok(mount.point.clone()),
+        None => Ok("/".into()),
+    }
 }
 
 /// A path whose existing prefix is canonicalised, with the missing components appended.
-struct Resolved {
+struct ResolvedPath {
     path: PathBuf,
     /// The longest prefix of `path` that exists.
     existing: PathBuf,
 }
 
-impl Resolved {
+impl ResolvedPath {
     fn new(path: &Path) -> std::io::Result<Self> {
         let mut existing = std::path::absolute(path)?;
         let mut missing = PathBuf::new();
         loop {
             match existing.canonicalize() {
-                Ok(found) => {
+                Ok(canonical) => {
+                    // Joining an empty path would append a slash.
                     let path = if missing.as_os_str().is_empty() {
-                        found.clone()
+                        canonical.clone()
                     } else {
-                        found.join(&missing)
+                        canonical.join(&missing)
                     };
-                    return Ok(Self { path, existing: found });
+                    return Ok(Self { path, existing: canonical });
                 }
                 Err(error) if error.kind() == IoKind::NotFound => {
                     // `..` after a missing component cannot be resolved reliably.

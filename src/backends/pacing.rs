@@ -54,7 +54,7 @@ impl Priority {
     }
 }
 
-/// Marks `call` as *express*: its uploads pass those that wait for bandwidth or for a permit.
+/// Marks `call` as *express*: its uploads overtake those that wait for bandwidth or a permit.
 pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> {
     EXPRESS.scope((), call)
 }

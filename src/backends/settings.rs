@@ -76,7 +76,8 @@ pub struct PlaceSettings {
     pub alarm_bytes: u64,
     /// `stop=`: usage in bytes at which the backend stops accepting new replicas.
     pub stop_bytes: Option<u64>,
-    /// `bandwidth=`: upload limit in bytes per second; of a timetable, the one in effect now.
+    /// `bandwidth=`: upload limit in bytes per second. For a timetable, this is the limit that was
+    /// in effect when the URL was read.
     pub bandwidth: Option<u64>,
     /// `requests=`: maximum requests per second.
     pub requests: Option<u32>,
@@ -105,9 +106,12 @@ pub struct PlaceOptions {
 }
 
 impl PlaceOptions {
-    /// Returns the failure domain set in the URL, or `own` if there is none.
-    pub(super) fn domain_or(&self, own: &str) -> String {
-        self.domain.as_ref().map_or_else(|| own.to_owned(), |name| format!("domain:{name}"))
+    /// Returns the failure domain set in the URL, or `detected` if there is none.
+    pub(super) fn domain_or(&self, detected: &str) -> String {
+        match &self.domain {
+            Some(name) => format!("domain:{name}"),
+            None => detected.to_owned(),
+        }
     }
 
     /// Returns the capabilities of durable storage with one object per block, whose failure domain
@@ -196,10 +200,8 @@ impl Micros {
     pub fn parse(text: &str) -> Option<Self> {
         let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
         let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        if !is_digits(whole)
-            || fraction.len() > DECIMAL_PLACES
-            || (text.contains('.') && !is_digits(fraction))
-        {
+        let is_well_formed = is_digits(whole) && (!text.contains('.') || is_digits(fraction));
+        if !is_well_formed || fraction.len() > DECIMAL_PLACES {
             return None;
         }
 
@@ -221,8 +223,8 @@ impl std::fmt::Display for Micros {
 
 /// Returns whether `value` has 1 to 64 characters from letters, digits and `-_.:/`.
 pub(super) fn is_name(value: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-    !value.is_empty() && value.len() <= MAX_NAME_CHARS && value.chars().all(plain)
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
+    !value.is_empty() && value.len() <= MAX_NAME_CHARS && value.chars().all(is_allowed)
 }
 
 /// Parses a boolean setting, which must be `1` or `0`.
@@ -233,6 +235,7 @@ pub(crate) fn flag(key: &str, value: &str) -> Result<bool> {
     }
 }
 
+/// Parses an unsigned integer that is not 0, which is the default value of `T`.
 fn parse_positive<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) -> Result<T> {
     match value.parse() {
         Ok(number) if number != T::default() => Ok(number),

@@ -1,10 +1,10 @@
 //! [`BackendSpec`]: a backend's ID and URL as stored in the volume configuration, and edits to that
 //! URL.
 //!
-//! The URL is the only record of a backend's address and settings. A query therefore parses it
-//! again, and an edit returns a new spec with a rewritten query string. URLs also travel in
-//! manifests, which are untrusted, so several edits remove or replace the settings that carry
-//! credentials.
+//! The URL is the only record of a backend's address and settings. Each accessor therefore parses
+//! it again, and an edit returns a new spec with a rewritten query string. URLs are also stored in
+//! checkpoint manifests on the backends. Those are untrusted, so several edits remove or replace
+//! the settings that carry credentials.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -85,8 +85,11 @@ impl BackendSpec {
     pub fn parse(text: &str, taken: &[BackendId]) -> Result<Self, InvalidBackendUrl> {
         let invalid = |reason: String| InvalidBackendUrl::new(text, reason);
         let parsed = parse_input(text)?;
-        let base_id =
-            parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
+        let base_id = match &parsed.id {
+            Some(id) => id.as_str().to_owned(),
+            None => parsed.default_id(),
+        };
+
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
         if parsed.id.is_some() && is_taken(&base_id) {
             let problem = if base_id == "local" {
@@ -119,8 +122,8 @@ impl BackendSpec {
         Ok(parse_input(text)?.id)
     }
 
-    /// Resolves what depends on the caller, which is a relative path or `~`, so that the daemon
-    /// reads the same address. An explicit `id=` is kept.
+    /// Resolves a relative path or `~`, so that the URL means the same to the daemon as to the
+    /// caller. An explicit `id=` is kept.
     pub(crate) fn absolute_url(text: &str) -> Result<String, InvalidBackendUrl> {
         Self::parse(text, &[])?;
         Ok(parse_input(text)?.url.into())
@@ -220,7 +223,7 @@ impl BackendSpec {
         self.options().encrypt.is_some()
     }
 
-    /// Returns a copy with `encrypt=1`, unless it has that.
+    /// Returns a copy with `encrypt=1`. Adding it drops `packs=`, since encryption needs packs.
     pub(crate) fn encrypted(&self) -> Self {
         if self.is_encrypted() {
             return self.clone();
@@ -284,12 +287,16 @@ impl BackendSpec {
     /// Returns the monthly egress budget of the scrub, unless `scrub=` selects a mode. Cloud object
     /// stores have one by default.
     pub(crate) fn scrub_budget(&self) -> Option<u64> {
-        let UrlOptions { scrub_budget: configured, scrub_is_full, .. } = self.options();
-        let budget = match configured {
+        let options = self.options();
+        let has_scrub_mode = options.scrub_is_full.is_some();
+        if has_scrub_mode {
+            return None;
+        }
+
+        match options.scrub_budget {
             Some(size) => Some(u64::from(size)),
             None => self.is_cloud().then_some(DEFAULT_SCRUB_BUDGET),
-        };
-        if scrub_is_full.is_none() { budget } else { None }
+        }
     }
 
     fn is_cloud(&self) -> bool {
@@ -299,7 +306,8 @@ impl BackendSpec {
     /// Returns how long opening this backend may take, where most kinds get `usual`.
     pub(crate) fn open_deadline(&self, usual: Duration, create: bool) -> Duration {
         let minimum = if create { CREATE_DEADLINE.max(usual) } else { usual };
-        parse(&self.url).map_or(minimum, |parsed| parsed.kind.open_deadline(create).max(minimum))
+        let Ok(parsed) = parse(&self.url) else { return minimum };
+        parsed.kind.open_deadline(create).max(minimum)
     }
 
     /// Returns `notices` without those that a setting in the URL has acknowledged, such as
@@ -342,7 +350,8 @@ impl BackendSpec {
         let Ok(ours) = parse(&self.url) else { return false };
         let Ok(theirs) = parse(&other.url) else { return false };
         let disks = pinned_disk(&self.url).zip(pinned_disk(&other.url));
-        ours.config.is_same_storage(theirs.config.as_ref()) && disks.is_none_or(|(a, b)| a == b)
+        let may_be_same_disk = disks.is_none_or(|(our_disk, their_disk)| our_disk == their_disk);
+        ours.config.is_same_storage(theirs.config.as_ref()) && may_be_same_disk
     }
 
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
@@ -385,9 +394,8 @@ impl BackendSpec {
 
     /// Returns the URL parameters whose key `is_wanted` accepts.
     fn settings_where(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
-        let url = Url::parse(&self.url);
-        let wanted = url.iter().flat_map(Url::query_pairs).filter(|(key, _)| is_wanted(key));
-        wanted.map(|(key, value)| (key.into_owned(), value.into_owned())).collect()
+        let Ok(url) = Url::parse(&self.url) else { return BTreeMap::new() };
+        parameters(&url).filter(|(key, _)| is_wanted(key)).collect()
     }
 
     /// Returns the kind's description of the setting `key`, in any spelling.
@@ -416,7 +424,8 @@ impl BackendSpec {
     /// configured on this machine.
     #[must_use]
     pub fn with_auth_of(&self, other: &Self) -> Self {
-        let Ok(from) = Url::parse(&other.url) else { return self.clone() };
+        let Ok(other_url) = Url::parse(&other.url) else { return self.clone() };
+
         // This URL may come from a backend, and must not choose who receives the credentials. So a
         // setting that names a server is copied too, if the two URLs disagree on it.
         let names_other_server = |key: &str| {
@@ -425,11 +434,7 @@ impl BackendSpec {
                     != other.settings_where(|name| name == key)
         };
         let is_copied = |key: &str| other.is_access_setting(key) || names_other_server(key);
-        let copied: Vec<(String, String)> = from
-            .query_pairs()
-            .filter(|(key, _)| is_copied(key))
-            .map(|(key, value)| (key.into_owned(), value.into_owned()))
-            .collect();
+        let copied: Vec<_> = parameters(&other_url).filter(|(key, _)| is_copied(key)).collect();
         self.with_filtered_query(|key| !self.is_access_setting(key) && !is_copied(key), &copied)
     }
 
@@ -438,8 +443,8 @@ impl BackendSpec {
     #[must_use]
     pub fn moved_to(&self, other: &Self) -> Self {
         let with_url = |url: String| Self { id: self.id.clone(), url };
-        let Ok(from) = Url::parse(&self.url) else { return with_url(other.url.clone()) };
-        let Ok(to) = Url::parse(&other.url) else { return with_url(other.url.clone()) };
+        let Ok(old_url) = Url::parse(&self.url) else { return with_url(other.url.clone()) };
+        let Ok(new_url) = Url::parse(&other.url) else { return with_url(other.url.clone()) };
 
         let is_same_kind = kind_of(&self.url) == kind_of(&other.url);
         // `endpoint` and the access settings belong to the old address. The others describe the
@@ -451,13 +456,13 @@ impl BackendSpec {
                 || is_same_kind && key != "endpoint" && !self.is_access_setting(key)
         };
 
-        let is_given = |key: &str| to.query_pairs().any(|(given, _)| given == key);
-        let kept: Vec<(String, String)> = from
-            .query_pairs()
+        let is_given = |key: &str| new_url.query_pairs().any(|(given, _)| given == key);
+        let inherited: Vec<_> = parameters(&old_url)
             .filter(|(key, value)| is_carried_over(key, value) && !is_given(key))
-            .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        let merged = other.with_filtered_query(|_| true, &kept).url;
+        let merged = other.with_filtered_query(|_| true, &inherited).url;
+
+        // The inherited settings are dropped if the new URL is not valid with them.
         if parse(&merged).is_ok() { with_url(merged) } else { with_url(other.url.clone()) }
     }
 
@@ -474,7 +479,7 @@ impl BackendSpec {
 
         // The user may have spelled a key or a value differently, so retry with the stored forms.
         let normalised: BTreeMap<String, String> =
-            settings.iter().map(|(key, value)| url_input::setting(key, value)).collect();
+            settings.iter().map(|(key, value)| url_input::normalise_setting(key, value)).collect();
         // Two spellings of one key must not hide each other.
         if normalised.len() == settings.len() { self.with_exactly(&normalised) } else { Err(error) }
     }
@@ -493,9 +498,12 @@ impl BackendSpec {
             return Err(invalid(reason.into()));
         }
 
-        let given = settings.iter().map(|(key, value)| (key.clone(), value.clone()));
-        let given: Vec<(String, String)> = given.filter(|(_, value)| !value.is_empty()).collect();
-        let changed = self.with_filtered_query(|key| !settings.contains_key(key), &given);
+        let new_values: Vec<_> = settings
+            .iter()
+            .filter(|(_, value)| !value.is_empty())
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        let changed = self.with_filtered_query(|key| !settings.contains_key(key), &new_values);
         let kind = parse(&changed.url)?.kind;
         if self.is_encrypted() && !changed.is_encrypted() {
             let reason = "a backend cannot be decrypted in place: use `cairn backend replace` \
@@ -518,16 +526,18 @@ impl BackendSpec {
     /// Returns a copy with only the parameters that `keep` accepts, followed by `added`.
     fn with_filtered_query(&self, keep: impl Fn(&str) -> bool, added: &[(String, String)]) -> Self {
         let Ok(mut url) = Url::parse(&self.url) else { return self.clone() };
-        let mut kept: Vec<(String, String)> = url
-            .query_pairs()
-            .filter(|(key, _)| keep(key))
-            .map(|(key, value)| (key.into_owned(), value.into_owned()))
-            .collect();
-        kept.extend_from_slice(added);
+        let mut query: Vec<_> = parameters(&url).filter(|(key, _)| keep(key)).collect();
+        query.extend_from_slice(added);
+
         url.set_query(None);
-        if !kept.is_empty() {
-            url.query_pairs_mut().extend_pairs(kept);
+        if !query.is_empty() {
+            url.query_pairs_mut().extend_pairs(query);
         }
         Self { id: self.id.clone(), url: url.into() }
     }
+}
+
+/// Returns the decoded key and value of each query parameter, in order.
+fn parameters(url: &Url) -> impl Iterator<Item = (String, String)> {
+    url.query_pairs().into_owned()
 }

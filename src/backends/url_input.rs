@@ -52,7 +52,7 @@ pub(super) fn parse_input(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         return Err(error);
     };
     let settings: Vec<_> =
-        normalised.query_pairs().map(|(key, value)| setting(&key, &value)).collect();
+        normalised.query_pairs().map(|(key, value)| normalise_setting(&key, &value)).collect();
     normalised.query_pairs_mut().clear().extend_pairs(settings);
     parse(normalised.as_str())
         .map_err(|retry_error| InvalidBackendUrl { url: error.url, ..retry_error })
@@ -73,11 +73,11 @@ fn as_url(typed: &str) -> Result<String> {
         _ => (text, None),
     };
     // A URL such as `file://~/disk` is treated as a path, so that its `~` is expanded.
-    let in_home = address.split_once("://").filter(|(scheme, path)| {
+    let home_url = address.split_once("://").filter(|(scheme, path)| {
         path.starts_with('~') && matches!(keyword(scheme).as_str(), "file" | "car" | "parquet")
     });
     let is_path = address.starts_with(['/', '.', '~']) || !address.contains(':');
-    let (scheme, path, query) = match in_home {
+    let (scheme, path, query) = match home_url {
         Some((scheme, path)) => (scheme, parse_path(path)?, query),
         None if !is_path => return Ok(text.to_owned()),
         // An existing directory is meant, whatever characters its name has.
@@ -103,27 +103,36 @@ fn looks_like_settings(query: &str) -> bool {
 }
 
 /// Returns the stored form of a setting. An invalid value is kept, for the parser to reject.
-pub(super) fn setting(key: &str, value: &str) -> (String, String) {
+pub(super) fn normalise_setting(key: &str, value: &str) -> (String, String) {
     let key = keyword(key);
     let value = value.trim();
-    let expanded = |path: &str| Some(parse_path(path).ok()?.to_str()?.to_owned());
     let stored = match key.as_str() {
         key if FLAGS.contains(&key) => parse_bool(value).ok().map(|on| u8::from(on).to_string()),
-        key if PATHS.contains(&key) => expanded(value),
+        key if PATHS.contains(&key) => expand_path(value),
         "checksum" | "compress" | "lock_mode" | "scrub" | "style" => {
             Some(value.to_ascii_lowercase())
         }
         "storage_class" => Some(value.to_ascii_uppercase()),
-        key if key.ends_with("auth") => {
-            value.split_once(':').and_then(|(source, rest)| match keyword(source).as_str() {
-                "file" => expanded(rest).map(|path| format!("file:{path}")),
-                source @ ("env" | "command") => Some(format!("{source}:{}", rest.trim())),
-                _ => None,
-            })
-        }
+        key if key.ends_with("auth") => normalise_secret_source(value),
         _ => None,
     };
     (key, stored.unwrap_or_else(|| value.to_owned()))
+}
+
+/// Returns the stored form of `file:PATH`, `env:NAME` or `command:COMMAND`, and `None` for any
+/// other value.
+fn normalise_secret_source(value: &str) -> Option<String> {
+    let (source, argument) = value.split_once(':')?;
+    match keyword(source).as_str() {
+        "file" => expand_path(argument).map(|path| format!("file:{path}")),
+        source @ ("env" | "command") => Some(format!("{source}:{}", argument.trim())),
+        _ => None,
+    }
+}
+
+/// Expands a leading `~`. Returns `None` if the path is invalid, or the result is not UTF-8.
+fn expand_path(path: &str) -> Option<String> {
+    Some(parse_path(path).ok()?.to_str()?.to_owned())
 }
 
 /// Refuses to create a backend at `path` if its parent is missing, which usually means that a disk

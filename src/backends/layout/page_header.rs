@@ -5,6 +5,7 @@
 //! previous field. If that difference is zero, the ID follows as an integer. A zero byte ends the
 //! struct.
 
+/// The deepest nesting of structs that is accepted, which bounds the recursion.
 const MAX_NESTING: u8 = 4;
 
 const END_OF_STRUCT: u8 = 0;
@@ -47,7 +48,7 @@ pub(crate) struct PageHeader {
     pub values: u64,
 }
 
-fn varint(rest: &mut &[u8]) -> Option<u64> {
+fn read_varint(rest: &mut &[u8]) -> Option<u64> {
     let (value, tail) = unsigned_varint::decode::u64(rest).ok()?;
     *rest = tail;
     Some(value)
@@ -55,8 +56,13 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
 
 /// Reads a 32-bit integer in zigzag encoding, in which the lowest bit is the sign. Rejects negative
 /// values, which are never valid sizes or field IDs.
-fn unsigned_i32(rest: &mut &[u8]) -> Option<u64> {
-    varint(rest).filter(|value| value & 1 == 0 && value >> 32 == 0).map(|value| value >> 1)
+fn read_unsigned(rest: &mut &[u8]) -> Option<u64> {
+    let zigzag = read_varint(rest)?;
+    let is_negative = zigzag & 1 == 1;
+    if is_negative || zigzag > u64::from(u32::MAX) {
+        return None;
+    }
+    Some(zigzag >> 1)
 }
 
 impl PageHeader {
@@ -71,7 +77,7 @@ impl PageHeader {
     /// Consumes one struct from `rest`, and stores the fields of interest. Returns `None` if the
     /// struct is malformed.
     fn read_struct(&mut self, rest: &mut &[u8], depth: u8) -> Option<()> {
-        let mut field = 0;
+        let mut field_id = 0;
         loop {
             let byte = *rest.split_off_first()?;
             if byte == END_OF_STRUCT {
@@ -79,24 +85,25 @@ impl PageHeader {
             }
 
             let id_delta = byte >> 4;
-            field = if id_delta == 0 { unsigned_i32(rest)? } else { field + u64::from(id_delta) };
-            match (byte & TYPE_MASK, depth, field) {
-                (I32, OUTER, PAGE_TYPE) => self.kind = Some(unsigned_i32(rest)?),
+            field_id =
+                if id_delta == 0 { read_unsigned(rest)? } else { field_id + u64::from(id_delta) };
+            match (byte & TYPE_MASK, depth, field_id) {
+                (I32, OUTER, PAGE_TYPE) => self.kind = Some(read_unsigned(rest)?),
                 (I32, OUTER, UNCOMPRESSED_SIZE) => {
-                    self.decoded = self.decoded.max(unsigned_i32(rest)?);
+                    self.decoded = self.decoded.max(read_unsigned(rest)?);
                 }
-                (I32, OUTER, COMPRESSED_SIZE) => self.stored = unsigned_i32(rest)?,
-                (I32, INNER, VALUE_COUNT) => self.values = self.values.max(unsigned_i32(rest)?),
-                (I32, INNER, ENCODING) => self.encoding = Some(unsigned_i32(rest)?),
+                (I32, OUTER, COMPRESSED_SIZE) => self.stored = read_unsigned(rest)?,
+                (I32, INNER, VALUE_COUNT) => self.values = self.values.max(read_unsigned(rest)?),
+                (I32, INNER, ENCODING) => self.encoding = Some(read_unsigned(rest)?),
                 // A size or count of any other type is malformed.
                 (_, OUTER, UNCOMPRESSED_SIZE | COMPRESSED_SIZE) | (_, INNER, VALUE_COUNT) => {
                     return None;
                 }
                 // The remaining fields are skipped.
                 (TRUE | FALSE, ..) => {}
-                (I16 | I32 | I64, ..) => _ = varint(rest)?,
+                (I16 | I32 | I64, ..) => _ = read_varint(rest)?,
                 (BINARY, ..) => {
-                    let len = varint(rest)? as usize;
+                    let len = read_varint(rest)? as usize;
                     *rest = rest.get(len..)?;
                 }
                 (STRUCT, ..MAX_NESTING, _) => self.read_struct(rest, depth + 1)?,

@@ -22,6 +22,7 @@ pub type UrlParser = fn(&Url) -> Result<Box<dyn BackendConfig>, String>;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct BackendKind {
+    // These fields are described at `new` and at the `with_*` methods that set them.
     pub(crate) name: &'static str,
     pub(crate) schemes: &'static [(&'static str, &'static str)],
     pub(crate) url_form: &'static str,
@@ -164,9 +165,11 @@ impl BackendKind {
     /// Returns the error message for an unknown setting, which lists the valid ones.
     pub(crate) fn unknown_setting_error(&self, key: &str) -> String {
         let keys = GENERAL.iter().chain(self.settings).chain(POLICY).map(|setting| setting.key);
-        let guess = closest(key, keys.clone()).map(|key| format!(" (did you mean `{key}`?)"));
-        let guess = guess.unwrap_or_default();
-        format!("`{}` is not a setting{guess}: use {}", printable(key), alternatives(keys))
+        let suggestion = match closest(key, keys.clone()) {
+            Some(similar_key) => format!(" (did you mean `{similar_key}`?)"),
+            None => String::new(),
+        };
+        format!("`{}` is not a setting{suggestion}: use {}", printable(key), alternatives(keys))
     }
 }
 

@@ -1,4 +1,8 @@
 //! [`Setting`]: the description of a URL parameter, and the parameters that several kinds share.
+//!
+//! Each kind of backend declares the settings that it accepts. The declarations are used to reject
+//! unknown parameters, to build the dashboard's forms, and to decide which parameters may be copied
+//! from a URL that is not trusted.
 
 /// The treatment of a setting when a URL is copied between machines or addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

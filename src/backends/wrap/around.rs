@@ -25,6 +25,8 @@ use crate::types::{Block, Cid};
 
 /// The size of a call that transfers no block data.
 const NO_DATA: u64 = 0;
+/// The size that the middleware is given for a `get_neighbours` response, which has many blocks.
+const NEIGHBOURS_BYTES: u64 = 2 * Block::MAX_LEN as u64;
 
 /// Starts one attempt of the wrapped call.
 pub type Attempt<'a, T> = &'a (dyn Fn() -> BoxFuture<'a, Result<T>> + Send + Sync);
@@ -235,8 +237,7 @@ impl<A: Around> Backend for Wrapped<A> {
         is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
     ) -> Result<Vec<Block>> {
         let attempt = || self.inner.get_neighbours(cid, is_wanted);
-        let blocks =
-            self.around.around(Operation::Get, 2 * Block::MAX_LEN as u64, &attempt).await?;
+        let blocks = self.around.around(Operation::Get, NEIGHBOURS_BYTES, &attempt).await?;
         let received = |Block { cid, data }| Block { cid, data: self.around.received(data) };
         Ok(blocks.into_iter().map(received).collect())
     }

@@ -1,8 +1,10 @@
 //! Distinguishes rejected credentials from a missing permission.
 //!
-//! Backends report both as [`ErrorKind::Denied`]. A backend that still allows reads is read-only,
-//! and its copies count. One that denies reads too is unreachable, and its copies must be
-//! replaced after the grace period. A refused deletion says nothing about uploads.
+//! Backends report both as [`ErrorKind::Denied`]. After a denial, this middleware therefore tries a
+//! read. A backend that allows it is read-only, and its replicas remain usable. One that fails the
+//! read too is unreachable, and its replicas must be replaced after the grace period.
+//!
+//! A denied deletion is reported separately, because the same credentials may still allow uploads.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! Marks small uploads for which a program waits, so that they do not queue behind large ones.
+//!
+//! The mark is task-local state, which the wrapped backend reads with `pacing::is_express`.
 
 use async_trait::async_trait;
 

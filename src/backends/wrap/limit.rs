@@ -18,8 +18,8 @@ pub struct Limit {
     permits: Semaphore,
     /// Further permits, so that a journal record does not queue behind transfers.
     urgent_permits: Semaphore,
-    requests: Option<Arc<RequestRate>>,
-    bytes: Option<Rate>,
+    request_rate: Option<Arc<RequestRate>>,
+    byte_rate: Option<Rate>,
 }
 
 // Earlier releases of this public type were unwind-safe, so it has to stay so. A panic leaves none
@@ -31,7 +31,7 @@ impl Limit {
     #[must_use]
     pub fn new(calls: usize) -> Self {
         let permits = Semaphore::new(calls.max(1));
-        Self { permits, urgent_permits: Semaphore::new(0), requests: None, bytes: None }
+        Self { permits, urgent_permits: Semaphore::new(0), request_rate: None, byte_rate: None }
     }
 
     /// Allows `calls` further concurrent calls, which only those of [`Priority::Urgent`] may use.
@@ -43,14 +43,14 @@ impl Limit {
     /// calls of any other backend.
     #[must_use]
     pub fn requests_per_second(mut self, requests: u32) -> Self {
-        self.requests = Some(Arc::new(RequestRate::new(requests)));
+        self.request_rate = Some(Arc::new(RequestRate::new(requests)));
         self
     }
 
     /// Sets the bandwidth limit, shared by uploads and downloads.
     #[must_use]
     pub fn bytes_per_second(mut self, bytes: u64) -> Self {
-        self.bytes = Some(Rate::new(bytes));
+        self.byte_rate = Some(Rate::new(bytes));
         self
     }
 }
@@ -65,18 +65,18 @@ impl Around for Limit {
     ) -> Result<T, BackendError> {
         // Wait for the rate limits before taking a permit, so that a throttled call does not block
         // others.
-        if let Some(requests) = &self.requests {
-            requests.admit_call().await;
+        if let Some(rate) = &self.request_rate {
+            rate.admit_call().await;
         }
 
-        if let Some(rate) = &self.bytes {
+        if let Some(rate) = &self.byte_rate {
             // Reads are charged in `received`, once their size is known.
             let sent_bytes = if operation == Operation::Get { 0 } else { bytes };
             rate.acquire(sent_bytes).await;
         }
 
         let priority = Priority::of(operation);
-        let permit = async {
+        let acquire_permit = async {
             tokio::select! {
                 biased;
                 permit = self.permits.acquire() => permit,
@@ -86,20 +86,20 @@ impl Around for Limit {
 
         // Waiting for a permit does not count as a stall, because the calls that hold the permits
         // have timeouts of their own.
-        let _permit = progress::paused(permit).await.map_err(|error| {
+        let _permit = progress::paused(acquire_permit).await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
-        priority.apply(with_request_rate(self.requests.clone(), attempt())).await
+        priority.apply(with_request_rate(self.request_rate.clone(), attempt())).await
     }
 
     /// A long call would run at full speed and then stall later calls, defeating the bandwidth
     /// limit.
     fn takes_long_calls(&self) -> bool {
-        self.bytes.is_none()
+        self.byte_rate.is_none()
     }
 
     fn received(&self, bytes: Bytes) -> Bytes {
-        if let Some(rate) = &self.bytes {
+        if let Some(rate) = &self.byte_rate {
             rate.reserve(bytes.len() as u64);
         }
         bytes

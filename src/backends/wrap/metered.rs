@@ -77,12 +77,12 @@ struct RunningCall<'a> {
     metered: &'a Metered,
     operation: Operation,
     start: Instant,
-    ended: bool,
+    is_finished: bool,
 }
 
 impl Drop for RunningCall<'_> {
     fn drop(&mut self) {
-        if !self.ended {
+        if !self.is_finished {
             self.metered.record(self.operation, OUTCOME_CANCELLED, 0, self.start.elapsed());
         }
     }
@@ -97,9 +97,9 @@ impl Around for Metered {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         let mut running =
-            RunningCall { metered: self, operation, start: Instant::now(), ended: false };
+            RunningCall { metered: self, operation, start: Instant::now(), is_finished: false };
         let result = attempt().await;
-        running.ended = true;
+        running.is_finished = true;
         let outcome = match &result {
             Ok(_) => OUTCOME_OK,
             Err(error) => error.kind.as_str(),

@@ -1,4 +1,7 @@
-//! Marks the calls that a full backend must accept before anything there can be deleted.
+//! Lets calls use a backend's *reserve*, the space beyond its usual limit.
+//!
+//! The data of an old checkpoint can be deleted only after a newer one has been stored. A full
+//! backend must therefore accept those writes, or it could never free any space.
 
 use async_trait::async_trait;
 

@@ -31,7 +31,7 @@ impl Default for Retry {
 impl Retry {
     /// Returns the delay before the next attempt, or `None` if the backend requests a delay above
     /// `longest`. The caller's queue handles such long waits.
-    fn pause(&self, earlier_retries: u32, error: &BackendError) -> Option<Duration> {
+    fn next_delay(&self, earlier_retries: u32, error: &BackendError) -> Option<Duration> {
         let factor = 1 << earlier_retries.min(MAX_DOUBLINGS);
         let bound = self.first.saturating_mul(factor).min(self.longest);
         let jitter = bound.mul_f64(fastrand::f64());
@@ -67,7 +67,7 @@ impl Around for Retry {
             if !Self::should_retry(&error) || tries + 1 >= self.attempts {
                 return Err(error);
             }
-            let Some(pause) = self.pause(tries, &error) else { return Err(error) };
+            let Some(pause) = self.next_delay(tries, &error) else { return Err(error) };
 
             tracing::debug!(operation = operation.as_str(), %error, tries, ?pause, "retrying");
             tokio::time::sleep(pause).await;

@@ -1,4 +1,7 @@
-//! The label: a pack's table of contents, encoded as dag-cbor with the blocks in order.
+//! The label: a pack's table of contents.
+//!
+//! A *pack* is an immutable object that stores many blocks. Its label has one *row* per block, in
+//! the order in which they are stored, and is encoded as dag-cbor:
 //!
 //! ```text
 //! {"format": 1, "backend": 16 bytes, "created": seconds since 1970, "id": 16 bytes,
@@ -8,7 +11,7 @@
 //! In a CAR, offsets follow from the lengths. In a Parquet file, each row also stores its offset.
 //!
 //! Every pack has a unique `id`. Otherwise, a block uploaded again soon after its deletion could
-//! produce a pack with the same name, in which it is already marked dead.
+//! produce a pack with the same name, in which it is already marked as deleted.
 
 use std::collections::BTreeMap;
 
@@ -113,12 +116,13 @@ pub(super) struct DecodedPack {
 /// Result of parsing a label from part of a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Read {
+    /// The data held the complete label.
     Whole(Label),
     /// More data is needed: this many bytes in total, from the end that holds the label.
     More(u64),
 }
 
-/// Encodes a label.
+/// Encodes a label. Each item of `rows` has the fields of one block, as [`Offsets`] describes.
 ///
 /// # Errors
 /// Fails if there are no blocks, or too many.
@@ -160,7 +164,7 @@ pub(crate) struct ParsedLabel {
     pub rows: Vec<Row>,
 }
 
-/// Parses a label.
+/// Parses an untrusted label. The error for a newer format does not count as damage.
 pub(crate) fn parse(data: &[u8], offsets: Offsets) -> Result<ParsedLabel> {
     let invalid = || damaged("its label is invalid");
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
@@ -193,6 +197,7 @@ pub(crate) fn parse(data: &[u8], offsets: Offsets) -> Result<ParsedLabel> {
     Ok(ParsedLabel { backend, created, rows })
 }
 
+/// Returns `None` if the row is malformed, or if its length exceeds that of any block.
 fn parse_row(row: &Ipld, offsets: Offsets) -> Option<Row> {
     let Ipld::List(fields) = row else { return None };
     let [Ipld::Bytes(cid), Ipld::Integer(len), rest @ ..] = &fields[..] else { return None };

@@ -1,5 +1,6 @@
-//! Uploads the *leaves* (data blocks) of large files as packs, without a request or a flush per
-//! leaf. A file that fits one pack gets its root into the same one, right behind its leaves.
+//! Uploads the *leaves* (data blocks) of large files as *packs*, objects that hold many blocks.
+//! That saves a request or a flush per leaf. If a file fits in one pack, its root is stored in the
+//! same pack, directly after its leaves.
 //!
 //! A call first reserves its leaves, so that concurrent uploads of one file do not store them
 //! twice. It then groups the missing leaves with their *trailer*, the small blocks that the caller
@@ -42,10 +43,12 @@ const SAMPLE_STEP: usize = 32;
 pub(super) struct LeafPacks {
     /// The target size of a leaf pack's block data.
     pack_bytes: u64,
-    uploads: Semaphore,
+    /// Bounds the number of packs in memory. See [`Self::permits_per_pack`].
+    upload_permits: Semaphore,
     /// The leaves that are being uploaded. Two calls can want the same leaf, because a file's
     /// regular upload starts while its streaming upload still runs.
     reserved: Mutex<HashSet<Cid>>,
+    /// Notified whenever a [`Reservation`] ends.
     released: Notify,
     /// The packs that this process has uploaded recently, with the time of each upload.
     recent_uploads: Mutex<HashMap<String, Instant>>,
@@ -53,7 +56,7 @@ pub(super) struct LeafPacks {
 
 /// Whether an upload of leaves has stored their trailer too.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trailer {
+enum TrailerOutcome {
     Stored,
     LeftToCaller,
 }
@@ -76,14 +79,20 @@ impl Drop for Reservation<'_> {
 }
 
 impl LeafPacks {
+    /// Creates the state for a backend of this `kind`. Leaf packs are about twice as large as
+    /// `pack_size`, within the limits on the size of a pack.
     pub fn new(kind: &str, pack_size: usize) -> Self {
-        let double = 2 * pack_size as u64;
-        // Web servers limit the size of a request, which must stay below `double` with its framing.
-        let wanted =
-            if kind == "webdav" { double - double / 16 } else { double.max(MIN_PACK_BYTES) };
+        let double_size = 2 * pack_size as u64;
+        let target_bytes = if kind == "webdav" {
+            // Web servers limit the size of a request, so leave a margin for the pack's framing.
+            double_size - double_size / 16
+        } else {
+            double_size.max(MIN_PACK_BYTES)
+        };
+
         Self {
-            pack_bytes: wanted.min(*SIZES.end() as u64),
-            uploads: Semaphore::new(CONCURRENT_UPLOADS),
+            pack_bytes: target_bytes.min(*SIZES.end() as u64),
+            upload_permits: Semaphore::new(CONCURRENT_UPLOADS),
             reserved: Mutex::default(),
             released: Notify::new(),
             recent_uploads: Mutex::default(),
@@ -95,17 +104,18 @@ impl LeafPacks {
         (self.pack_bytes + self.pack_bytes / 32) as usize
     }
 
-    /// Returns which blocks are in packs. Needs no request for fresh packs.
+    /// Returns which blocks are in packs. The existence of those packs is confirmed, unless this
+    /// process has uploaded all of them within [`TRUSTED_FOR`].
     async fn packed_presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         backend.ready_for_lookups().await?;
-        let is_fresh = |location: &BlockLocation| {
+        let is_recent = |location: &BlockLocation| {
             self.recent_uploads
                 .lock()
                 .get(&location.pack)
                 .is_some_and(|uploaded| uploaded.elapsed() < TRUSTED_FOR)
         };
         let mut locations = backend.find_indexed(cids)?;
-        if !locations.iter().flatten().all(is_fresh) {
+        if !locations.iter().flatten().all(is_recent) {
             locations = backend.locate(cids).await?;
         }
 
@@ -115,7 +125,8 @@ impl LeafPacks {
         Ok(locations.into_iter().map(presence).collect())
     }
 
-    /// See [`crate::backends::Backend::presence_for_upload`].
+    /// Returns which blocks are stored, in packs or as separate objects. A stored block may be
+    /// reported as absent; see [`crate::backends::Backend::presence_for_upload`].
     pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut presences = self.packed_presence(backend, cids).await?;
         let (unpacked, slots): (Vec<Cid>, Vec<_>) = cids
@@ -159,10 +170,12 @@ impl LeafPacks {
 
             let reservation =
                 Reservation { packs: self, leaves: remaining.only(is_ours.iter().copied()) };
-            // A node must not be stored before the leaves that another call has.
+            // The trailer links to the leaves, so it must not be stored while another call may
+            // still be uploading some of them.
             let has_all_leaves = reservation.leaves.rows().len() == leaves.rows().len();
             let trailer = if has_all_leaves { leaves.pending_trailer() } else { &[] };
-            if self.put_reserved(backend, &reservation.leaves, trailer).await? == Trailer::Stored {
+            let outcome = self.put_reserved(backend, &reservation.leaves, trailer).await?;
+            if outcome == TrailerOutcome::Stored {
                 leaves.note_trailer_stored();
             }
             remaining = remaining.only(is_ours.iter().map(|ours| !ours));
@@ -178,35 +191,40 @@ impl LeafPacks {
         backend: &PackBackend,
         leaves: &Leaves,
         trailer: &[Block],
-    ) -> Result<Trailer> {
+    ) -> Result<TrailerOutcome> {
         let cids: Vec<Cid> = leaves.rows().iter().map(|(cid, _)| *cid).collect();
         let presences = self.packed_presence(backend, &cids).await?;
         let rows = leaves.rows().iter().zip(presences);
-        let missing = leaves.only(rows.map(|((_, len), state)| state != Presence::Present(*len)));
+        let is_missing = rows.map(|((_, len), presence)| presence != Presence::Present(*len));
+        let missing = leaves.only(is_missing);
+
         if !cids.iter().all(Index::supports) {
-            return missing.put_by_parts(backend).await.map(|()| Trailer::LeftToCaller);
+            missing.put_by_parts(backend).await?;
+            return Ok(TrailerOutcome::LeftToCaller);
         }
         if !Self::may_pack_trailer(backend, &missing, trailer)? {
             self.put_without_trailer(backend, &missing).await?;
-            return Ok(Trailer::LeftToCaller);
+            return Ok(TrailerOutcome::LeftToCaller);
         }
 
         let files = FileBlocks::group(missing.rows(), trailer);
         if self.fit_one_pack(&files) {
-            return self.put_pack(backend, &missing, files).await.map(|()| Trailer::Stored);
+            self.put_pack(backend, &missing, files).await?;
+            return Ok(TrailerOutcome::Stored);
         }
 
+        // Each file that fits in one pack is kept together with its part of the trailer.
         let (whole_files, other_files): (Vec<_>, Vec<_>) = files
             .into_iter()
             .partition(|file| !file.leaves.is_empty() && self.fit_one_pack(slice::from_ref(file)));
         if whole_files.iter().all(|file| file.trailer.is_empty()) {
             self.put_without_trailer(backend, &missing).await?;
-            return Ok(Trailer::LeftToCaller);
+            return Ok(TrailerOutcome::LeftToCaller);
         }
 
         self.put_packs(backend, &missing, self.divide_into_packs(whole_files)).await?;
         self.put_leaves_then_trailer(backend, &missing, &other_files, trailer).await?;
-        Ok(Trailer::Stored)
+        Ok(TrailerOutcome::Stored)
     }
 
     /// Stores `files` that either need several packs or have no large leaf: first their leaves, and
@@ -223,7 +241,7 @@ impl LeafPacks {
 
         let remaining: HashSet<Cid> =
             files.iter().flat_map(|file| &file.trailer).map(|block| block.cid).collect();
-        // The trailer's own order has each node behind its children.
+        // The trailer's own order has each node after its children.
         let blocks: Vec<Block> =
             trailer.iter().filter(|block| remaining.contains(&block.cid)).cloned().collect();
         backend.put_many(&blocks).await
@@ -242,24 +260,25 @@ impl LeafPacks {
     }
 
     fn fit_one_pack(&self, files: &[FileBlocks]) -> bool {
-        files.iter().map(FileBlocks::bytes).sum::<u64>() <= self.pack_bytes
-            && files.iter().map(FileBlocks::block_count).sum::<usize>() <= BLOCKS_MAX
+        let bytes: u64 = files.iter().map(FileBlocks::bytes).sum();
+        let block_count: usize = files.iter().map(FileBlocks::block_count).sum();
+        bytes <= self.pack_bytes && block_count <= BLOCKS_MAX
     }
 
     /// Fills packs in order with `files`, each of which fits one.
     fn divide_into_packs(&self, files: Vec<FileBlocks>) -> Vec<Vec<FileBlocks>> {
         let mut packs = Vec::new();
-        let mut open = Vec::new();
+        let mut current_pack = Vec::new();
         for file in files {
-            open.push(file);
-            if !self.fit_one_pack(&open) {
-                debug_assert!(open.len() > 1, "a file does not fit a pack");
-                let next = open.split_off(open.len() - 1);
-                packs.push(std::mem::replace(&mut open, next));
+            current_pack.push(file);
+            if !self.fit_one_pack(&current_pack) {
+                debug_assert!(current_pack.len() > 1, "a file does not fit a pack");
+                let next = current_pack.split_off(current_pack.len() - 1);
+                packs.push(std::mem::replace(&mut current_pack, next));
             }
         }
 
-        packs.push(open);
+        packs.push(current_pack);
         packs
     }
 
@@ -269,13 +288,13 @@ impl LeafPacks {
             return leaves.put_by_parts(backend).await;
         }
 
-        let longest = leaves.rows().iter().map(|(_, len)| *len).fold(1, u64::max);
-        let max_leaves = (self.pack_bytes / longest).max(1) as usize;
-        let count = leaves.bytes().div_ceil(self.pack_bytes) as usize;
-        let per_pack = leaves.rows().len().div_ceil(count).min(max_leaves);
+        let longest_leaf = leaves.rows().iter().map(|(_, len)| *len).fold(1, u64::max);
+        let max_leaves = (self.pack_bytes / longest_leaf).max(1) as usize;
+        let pack_count = leaves.bytes().div_ceil(self.pack_bytes) as usize;
+        let leaves_per_pack = leaves.rows().len().div_ceil(pack_count).min(max_leaves);
         let pack_of =
             |rows: &[(Cid, u64)]| vec![FileBlocks { leaves: rows.to_vec(), trailer: Vec::new() }];
-        let packs = leaves.rows().chunks(per_pack).map(pack_of).collect();
+        let packs = leaves.rows().chunks(leaves_per_pack).map(pack_of).collect();
         self.put_packs(backend, leaves, packs).await
     }
 
@@ -299,16 +318,18 @@ impl LeafPacks {
         1 << (u32::from(is_short_of_memory) + u32::from(backend.is_directory()))
     }
 
+    /// Builds one pack from `files` and uploads it. The data of their leaves is read from `source`.
     async fn put_pack(
         &self,
         backend: &PackBackend,
         source: &Leaves,
         files: Vec<FileBlocks>,
     ) -> Result<()> {
+        // A program is waiting for an express upload, so it does not queue for a permit.
         let _permit = if is_express() {
             None
         } else {
-            let permits = self.uploads.acquire_many(self.permits_per_pack(backend)).await;
+            let permits = self.upload_permits.acquire_many(self.permits_per_pack(backend)).await;
             Some(permits.map_err(|_| backend.contended())?)
         };
         let NamedPack { name, sealed } = backend.seal_files(source.clone(), files).await?;

@@ -52,8 +52,8 @@ impl Limits {
     }
 }
 
-/// Returns the number of packs at which a backend of this kind is full. Such servers list a folder
-/// in one response, whose size is limited. The margin is left for compaction.
+/// Returns the number of packs at which a backend of this kind is full. The servers of these
+/// kinds list a folder in one response of limited size. Each figure leaves a margin for compaction.
 pub(super) fn max_packs(kind: &str) -> usize {
     match kind {
         "webdav" => 90_000,
@@ -77,9 +77,8 @@ pub(crate) fn size(value: &str) -> Result<usize> {
     let expected = || format!("{PACK_SIZE}={value}: write a size from 1MiB to 64MiB");
     let size =
         value.parse::<ByteSize>().map_err(|error| usage(format!("{} ({error})", expected())))?;
-    usize::try_from(size.0)
-        .ok()
-        .filter(|size| SIZES.contains(size))
-        .ok_or_else(expected)
-        .map_err(usage)
+    match usize::try_from(size.0) {
+        Ok(bytes) if SIZES.contains(&bytes) => Ok(bytes),
+        _ => Err(usage(expected())),
+    }
 }

@@ -2,13 +2,16 @@
 //! `src/docs/design/storage.md`.
 //!
 //! A pack is an immutable CAR or Parquet file (`format`) with its own table of contents (`label`).
-//! The backend's contents are the packs in its listing, minus the blocks that the *head* (`head`)
-//! marks as dead. A local index (`index`) caches the location of each block and has a copy on the
-//! backend. `compact` reclaims the space of dead blocks.
+//! The backend's contents are the packs in its listing, minus the *dead* (deleted) blocks. Those
+//! are recorded in the *head* (`head`), the layout's only mutable object. A local index (`index`)
+//! caches the location of each block and has a copy on the backend. `compact` reclaims the space of
+//! dead blocks.
 //!
-//! A CAR pack may be compressed or encrypted (`encoded`). `damage` keeps a bad sector local.
+//! A CAR pack may be compressed or encrypted (`encoded`). `damage` limits how much data a bad
+//! sector can destroy.
 //!
-//! Names, probes, and large blocks outside `leaf_packs` are delegated to the inner backend.
+//! The layout wraps an *inner backend*, to which it delegates names, probes, and the large blocks
+//! that `leaf_packs` does not pack.
 
 mod backend;
 mod car;

@@ -18,6 +18,10 @@ const CLOCK_SKEW_S: i64 = 3600;
 const TIMESTAMP_DIGITS: usize = 15;
 /// Width of the digest in a pack name: 256 bits in base32.
 const DIGEST_CHARS: usize = 52;
+/// Width of the key ID in the name of an encrypted pack, in hexadecimal digits.
+const KEY_ID_CHARS: usize = 8;
+/// Position of the digest in a pack name, after the timestamp and a hyphen.
+const DIGEST_START: usize = TIMESTAMP_DIGITS + 1;
 
 /// The length of the start of a CAR pack or an encoded pack that the digest in its name covers. It
 /// includes the largest frame table, and the root CID in the first frame.
@@ -31,7 +35,7 @@ pub(super) fn now() -> Timestamp {
 const COMPRESSED: &str = "car.zst";
 const ENCRYPTED: &str = ".car.zst.age";
 
-fn name(created: Timestamp, digest: &[u8], extension: &str) -> String {
+fn format_name(created: Timestamp, digest: &[u8], extension: &str) -> String {
     let ms = created.seconds.max(0) * 1000 + i64::from(created.nanoseconds / 1_000_000);
     format!("{ms:0TIMESTAMP_DIGITS$}-{}.{extension}", Base::Base32Lower.encode(digest))
 }
@@ -45,25 +49,27 @@ fn identifying_prefix(bytes: &[u8]) -> &[u8] {
 /// Returns `<ms>-<digest>.<format>`, which sorts by creation time.
 pub(super) fn pack_name(format: PackFormat, created: Timestamp, bytes: &[u8]) -> String {
     let bytes = if format == PackFormat::Car { identifying_prefix(bytes) } else { bytes };
-    name(created, &cid::sha256(bytes), format.name())
+    format_name(created, &cid::sha256(bytes), format.name())
 }
 
 /// Returns the name of a compressed pack, or of one that is encrypted with `key`.
 pub(super) fn encoded_name(created: Timestamp, key: Option<&str>, bytes: &[u8]) -> String {
     let extension = key.map_or_else(|| COMPRESSED.to_owned(), |key| format!("{key}{ENCRYPTED}"));
-    name(created, blake3::hash(identifying_prefix(bytes)).as_bytes(), &extension)
+    format_name(created, blake3::hash(identifying_prefix(bytes)).as_bytes(), &extension)
 }
 
 /// Returns the ID of the key that a pack is encrypted with.
 pub(super) fn key_of(pack: &str) -> Option<&str> {
     let (_, extension) = pack.split_once('.')?;
     let key = extension.strip_suffix(ENCRYPTED)?;
-    (key.len() == 8 && key.bytes().all(|b| b.is_ascii_hexdigit())).then_some(key)
+    let is_key_id = key.len() == KEY_ID_CHARS && key.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_key_id.then_some(key)
 }
 
 /// Returns whether a pack is compressed or encrypted.
 pub(super) fn is_encoded(pack: &str) -> bool {
-    pack.split_once('.').is_some_and(|(_, end)| end == COMPRESSED) || key_of(pack).is_some()
+    pack.split_once('.').is_some_and(|(_, extension)| extension == COMPRESSED)
+        || key_of(pack).is_some()
 }
 
 /// Returns whether `name` has the form of a pack's name.
@@ -86,12 +92,12 @@ const SECOND: &str = "second";
 pub(super) fn as_second(pack: &str) -> String {
     debug_assert!(is_pack(pack));
     let mut name = pack.to_owned();
-    name.replace_range(TIMESTAMP_DIGITS + 1..=TIMESTAMP_DIGITS + SECOND.len(), SECOND);
+    name.replace_range(DIGEST_START..DIGEST_START + SECOND.len(), SECOND);
     name
 }
 
 pub(super) fn is_second(pack: &str) -> bool {
-    pack.get(TIMESTAMP_DIGITS + 1..).is_some_and(|digest| digest.starts_with(SECOND))
+    pack.get(DIGEST_START..).is_some_and(|digest| digest.starts_with(SECOND))
 }
 
 const SPARE_PREFIX: &str = "start-";
@@ -119,7 +125,7 @@ pub(crate) fn is_index(name: &str) -> bool {
 
 /// Returns a listing cursor [`CLOCK_SKEW_S`] before `name`, to include packs from writers with
 /// slower clocks.
-pub(super) fn before(name: &str) -> String {
+pub(super) fn cursor_before(name: &str) -> String {
     let ms: i64 = name.get(..TIMESTAMP_DIGITS).and_then(|ms| ms.parse().ok()).unwrap_or(0);
     format!("{:0TIMESTAMP_DIGITS$}", (ms - CLOCK_SKEW_S * 1000).max(0))
 }

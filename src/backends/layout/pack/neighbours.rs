@@ -1,4 +1,8 @@
 //! Reads many blocks of one pack in few requests, for a caller that wants most of a backend.
+//!
+//! A *pack* is one object that stores many blocks, and its *label* has a row for each. A small pack
+//! is downloaded whole. In a larger one, the requested blocks are divided into *windows*, and one
+//! window is read with a range request for each run of adjacent blocks.
 
 use std::ops::Range;
 
@@ -33,7 +37,7 @@ impl PackBackend {
         let pack = location.pack.as_str();
         let Some(len) = self.index.length(pack) else { return Ok(Vec::new()) };
         let format = PackFormat::of(pack);
-        let wanted = |rows: &[Row]| -> Vec<Row> {
+        let select_rows = |rows: &[Row]| -> Vec<Row> {
             let live = (0..).zip(rows).filter(|(position, _)| !self.index.is_dead(pack, *position));
             live.map(|(_, row)| *row).filter(|row| is_wanted(&row.cid)).collect()
         };
@@ -42,20 +46,21 @@ impl PackBackend {
             let Some(DecodedPack { bytes, label }) = self.download(pack, len).await? else {
                 return Ok(Vec::new());
             };
-            let rows = wanted(&label.rows);
+            let rows = select_rows(&label.rows);
             return Ok(rows.iter().filter_map(|row| format.block(&bytes, 0, row)).collect());
         }
 
         let Some(label) = self.read_label(pack, len).await? else { return Ok(Vec::new()) };
-        let rows = wanted(&label.rows);
+        let rows = select_rows(&label.rows);
         let range_of = |row: &Row| format.range(row.offset, row.len, &(0..row.len.into()));
         let is_adjacent =
             |previous: &Row, next: &Row| next.offset <= range_of(previous).end + MAX_GAP;
+
         let mut blocks = Vec::new();
         for adjacent_rows in window(&rows, location.offset).chunk_by(is_adjacent) {
             let start = adjacent_rows[0].offset;
             let end = adjacent_rows.iter().map(|row| range_of(row).end).max().unwrap_or(start);
-            // Read around any damage. If it failed the whole range, the caller would request that
+            // Skip damaged parts. If they made the whole read fail, the caller would request this
             // range again for each of its blocks.
             let bytes = if is_encoded(pack) {
                 self.encoded(pack, len).read_intact(start..end).await?
@@ -73,13 +78,13 @@ impl PackBackend {
 /// Divides rows into equal parts of at most about [`WINDOW_BYTES`], and returns the one at
 /// `offset`.
 fn window(rows: &[Row], offset: u64) -> &[Row] {
-    let total: u64 = rows.iter().map(|row| u64::from(row.len)).sum();
-    let part_count = total.div_ceil(WINDOW_BYTES).max(1);
-    let target = total.div_ceil(part_count);
+    let total_bytes: u64 = rows.iter().map(|row| u64::from(row.len)).sum();
+    let part_count = total_bytes.div_ceil(WINDOW_BYTES).max(1);
+    let target_bytes = total_bytes.div_ceil(part_count);
     let mut part: Range<usize> = 0..0;
     let mut bytes = 0;
     for row in rows {
-        if bytes >= target {
+        if bytes >= target_bytes {
             if row.offset > offset {
                 break;
             }

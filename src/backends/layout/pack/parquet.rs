@@ -32,7 +32,7 @@ pub(super) const TAIL: u64 = 64 << 10;
 /// Magic bytes at the start and end of a Parquet file.
 const MAGIC: &[u8] = b"PAR1";
 /// Size of the footer: the metadata length and the magic.
-const FOOTER: usize = 8;
+const FOOTER_LEN: usize = 8;
 /// Size limit for the file metadata, which describes only three columns.
 const METADATA_MAX: usize = 64 << 10;
 /// Size limit for a label or a page of strings. A row needs at most 100 bytes.
@@ -41,12 +41,12 @@ const TEXTS_MAX: usize = BLOCKS_MAX * 128;
 const PAGE_BYTES: usize = TEXTS_MAX;
 /// The zstd level. It is fast, and its output for text is a third smaller than at the fastest
 /// level.
-const LEVEL: i32 = 3;
+const ZSTD_LEVEL: i32 = 3;
 /// The number of pages before the first block: one each for the columns `cid` and `codec`.
 const STRING_PAGES: usize = 2;
 /// The metadata key whose value is the label's offset, length and CID, separated by spaces.
-const LABEL: &str = "cairn.label";
-const BYTES: &str = "bytes";
+const LABEL_KEY: &str = "cairn.label";
+const BYTES_COLUMN: &str = "bytes";
 const SCHEMA: &str = "message blocks {
     required binary cid (STRING);
     required binary codec (STRING);
@@ -61,10 +61,10 @@ fn codec_of(id: &Cid) -> &'static str {
 }
 
 fn properties() -> Result<WriterProperties, ParquetError> {
-    let bytes = || ColumnPath::from(BYTES);
+    let bytes = || ColumnPath::from(BYTES_COLUMN);
     Ok(WriterProperties::builder()
         .set_created_by("cairn".into())
-        .set_compression(Compression::ZSTD(ZstdLevel::try_new(LEVEL)?))
+        .set_compression(Compression::ZSTD(ZstdLevel::try_new(ZSTD_LEVEL)?))
         .set_encoding(Encoding::PLAIN)
         .set_dictionary_enabled(false)
         .set_data_page_size_limit(PAGE_BYTES)
@@ -85,26 +85,27 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
     let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(to_error)?;
     write_row_group(&mut writer, blocks)?;
     writer.flush().map_err(damaged)?;
-    let pages = page_offsets(writer.inner(), blocks.len())?;
+
+    let offsets = page_offsets(writer.inner(), blocks.len())?;
     let end = writer.inner().len() as u64;
     let rows: Vec<Row> = blocks
         .iter()
-        .zip(pages)
+        .zip(offsets)
         .map(|(block, offset)| Row { cid: block.cid, offset, len: block.data.len() as u32 })
         .collect();
 
-    let encoded = rows.iter().map(|row| {
+    let encoded_rows = rows.iter().map(|row| {
         vec![
             Ipld::Bytes(row.cid.to_bytes()),
             Ipld::Integer(row.len.into()),
             Ipld::Integer(row.offset.into()),
         ]
     });
-    let label = label::encode(backend, id, created, encoded)?;
+    let label = label::encode(backend, id, created, encoded_rows)?;
     writer.write_all(&label).map_err(damaged)?;
 
     let label_location = format!("{end} {} {}", label.len(), cid::of_raw(&label));
-    writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), label_location));
+    writer.append_key_value_metadata(KeyValue::new(LABEL_KEY.to_owned(), label_location));
     let bytes = writer.into_inner().map_err(to_error)?.into();
     Ok(Sealed { bytes, label: Label { backend, created, rows, end } })
 }
@@ -161,51 +162,70 @@ fn page_offsets(bytes: &[u8], blocks: usize) -> Result<Vec<u64>> {
     Ok(pages)
 }
 
-/// Parses the label from the last bytes of a pack of `len` bytes.
+/// The position and the CID of a label, as the [`LABEL_KEY`] metadata key records them.
+struct LabelLocation {
+    offset: u64,
+    len: u64,
+    cid: Cid,
+}
+
+impl LabelLocation {
+    fn parse(text: &str) -> Option<Self> {
+        let mut fields = text.split(' ');
+        let offset = fields.next()?.parse().ok()?;
+        let len = fields.next()?.parse().ok()?;
+        let cid = fields.next()?.parse().ok()?;
+        Some(Self { offset, len, cid })
+    }
+}
+
+/// Parses the label from the last bytes of a pack of `len` bytes. If `tail` is too short, returns
+/// how many bytes to read instead.
 pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
-    let start =
+    let tail_start =
         len.checked_sub(tail.len() as u64).ok_or_else(|| damaged("it is longer than expected"))?;
-    let (rest, footer) =
-        tail.split_last_chunk::<FOOTER>().ok_or_else(|| damaged("it is too short to be a pack"))?;
-    let (metadata_len, magic) = footer.split_at(FOOTER - MAGIC.len());
+    let (rest, footer) = tail
+        .split_last_chunk::<FOOTER_LEN>()
+        .ok_or_else(|| damaged("it is too short to be a pack"))?;
+    let (metadata_len, magic) = footer.split_at(FOOTER_LEN - MAGIC.len());
     let metadata_len = metadata_len.try_into().map_or(0, u32::from_le_bytes) as usize;
     if magic != MAGIC || metadata_len > METADATA_MAX {
         return Err(damaged("it has no pack footer"));
     }
 
-    let Some(metadata) = rest.len().checked_sub(metadata_len).map(|offset| &rest[offset..]) else {
-        return Ok(Read::More((metadata_len + FOOTER) as u64));
+    let Some(metadata_start) = rest.len().checked_sub(metadata_len) else {
+        return Ok(Read::More((metadata_len + FOOTER_LEN) as u64));
     };
-    let metadata = ParquetMetaDataReader::decode_metadata(metadata)
+    let metadata = ParquetMetaDataReader::decode_metadata(&rest[metadata_start..])
         .map_err(|error| damaged(format!("its metadata does not decode: {error}")))?;
     let pairs = metadata.file_metadata().key_value_metadata().into_iter().flatten();
-    let label_location =
-        pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
-    let label_location = label_location.ok_or_else(|| damaged("it has no label location"))?;
-    let invalid = || damaged("its label location is invalid");
+    let location_text = pairs
+        .filter(|pair| pair.key == LABEL_KEY)
+        .find_map(|pair| pair.value.as_deref())
+        .ok_or_else(|| damaged("it has no label location"))?;
 
-    let mut fields = label_location.split(' ');
-    let mut number =
-        || fields.next().and_then(|field| field.parse::<u64>().ok()).ok_or_else(invalid);
-    let end = number()?;
-    let label_len = number()?;
-    let id: Cid = fields.next().and_then(|field| field.parse().ok()).ok_or_else(invalid)?;
-    let label_end =
-        end.checked_add(label_len).filter(|offset| *offset < len).ok_or_else(invalid)?;
-    if label_len > TEXTS_MAX as u64 {
+    let invalid = || damaged("its label location is invalid");
+    let location = LabelLocation::parse(location_text).ok_or_else(invalid)?;
+    let label_end = match location.offset.checked_add(location.len) {
+        Some(label_end) if label_end < len => label_end,
+        _ => return Err(invalid()),
+    };
+    if location.len > TEXTS_MAX as u64 {
         return Err(damaged("its label is too long"));
     }
-    if end < start {
-        return Ok(Read::More(len - end));
+    if location.offset < tail_start {
+        return Ok(Read::More(len - location.offset));
     }
 
-    let data =
-        tail.get((end - start) as usize..(label_end - start) as usize).ok_or_else(invalid)?;
-    if cid::verify(&id, data) != cid::Verdict::Match {
+    let range_in_tail = (location.offset - tail_start) as usize..(label_end - tail_start) as usize;
+    let data = tail.get(range_in_tail).ok_or_else(invalid)?;
+    if cid::verify(&location.cid, data) != cid::Verdict::Match {
         return Err(damaged("its label does not match its hash"));
     }
 
     let ParsedLabel { backend, created, rows } = label::parse(data, Offsets::Stored)?;
+    // The block data ends where the label starts.
+    let end = location.offset;
     if rows.iter().any(|row| row.offset >= end) {
         return Err(damaged("its label lists a block beyond the end of the data"));
     }

@@ -1,6 +1,9 @@
 //! Readahead for packs. Verification, DAG walks and repair read thousands of small blocks in
 //! roughly the order in which they were written, so sequential reads are coalesced into larger
 //! requests.
+//!
+//! A *pack* is one object that stores many blocks. Each fetched range of a pack is cached briefly
+//! as an *extent*, and the cached extents also reveal the access pattern that sizes the next fetch.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -31,9 +34,10 @@ const SEQUENTIAL_GAP: u64 = 64 << 10;
 const RANDOM_READS_THRESHOLD: usize = 4;
 /// The time for which cached data is trusted to reflect the backend.
 const EXTENT_TTL: Duration = Duration::from_secs(10);
-/// A chunk is prefetched at most once in this period, and only so many chunks are. That bounds the
-/// waste for readers without locality.
+/// A chunk is prefetched at most once in this period. That bounds the waste for readers without
+/// locality.
 const PREFETCH_PERIOD: Duration = Duration::from_hours(1);
+/// Maximum number of chunks that are prefetched in one period.
 const PREFETCHED_MAX: usize = 16_384;
 
 /// A range of a pack that is cached or being fetched.
@@ -41,10 +45,10 @@ const PREFETCHED_MAX: usize = 16_384;
 struct Extent {
     pack: String,
     range: Range<u64>,
-    since: Instant,
+    created_at: Instant,
     /// Start offsets already served. Each is served from the cache only once, because a caller that
     /// reads again wants the backend's current data.
-    served: HashSet<u64>,
+    served_offsets: HashSet<u64>,
     /// The fetched bytes, or `None` if the pack does not exist.
     data: DataCell,
 }
@@ -65,23 +69,24 @@ struct ExtentHandle {
 /// because it orders blocks by age, and by CID within a second.
 #[derive(Debug, Default)]
 pub(super) struct Readahead {
+    /// The cached extents, oldest first.
     extents: Mutex<VecDeque<Extent>>,
-    prefetched: Mutex<Prefetched>,
+    prefetched: Mutex<PrefetchHistory>,
 }
 
 /// Hashes of the chunks that were prefetched in the current period.
 #[derive(Debug, Default)]
-struct Prefetched {
-    since: Option<Instant>,
+struct PrefetchHistory {
+    period_start: Option<Instant>,
     chunks: HashSet<u64>,
 }
 
-impl Prefetched {
+impl PrefetchHistory {
     /// Records a prefetch of the chunk at `start`. Returns false if it was already prefetched in
     /// this period, or if too many chunks were.
     fn insert(&mut self, pack: &str, start: u64) -> bool {
-        if self.since.is_none_or(|since| since.elapsed() >= PREFETCH_PERIOD) {
-            *self = Self { since: Some(Instant::now()), chunks: HashSet::new() };
+        if self.period_start.is_none_or(|start| start.elapsed() >= PREFETCH_PERIOD) {
+            *self = Self { period_start: Some(Instant::now()), chunks: HashSet::new() };
         }
         self.chunks.len() < PREFETCHED_MAX
             && self.chunks.insert(xxh3_64_with_seed(pack.as_bytes(), start))
@@ -100,47 +105,53 @@ impl Readahead {
 
     /// Reads a range, which is cut short if the pack ends first. Returns `None` if the pack does
     /// not exist. A fetch covers at least `min_range`. For a compressed pack, that is the range of
-    /// the frames which must be decoded for `wanted` anyway.
+    /// the frames which must be decoded for `requested` anyway.
     pub async fn read(
         &self,
         reader: &dyn PackReader,
         pack: &str,
-        wanted: Range<u64>,
+        requested: Range<u64>,
         min_range: &Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let ExtentHandle { range, data } = self.extent_for(pack, &wanted, min_range);
+        let ExtentHandle { range, data } = self.extent_for(pack, &requested, min_range);
         debug_assert!(
-            range.start <= wanted.start && wanted.end <= range.end,
+            range.start <= requested.start && requested.end <= range.end,
             "the extent does not cover the read"
         );
         let read = || reader.read_content(pack, range.clone());
-        let whole = match data.get_or_try_init(read).await {
+        let extent_data = match data.get_or_try_init(read).await {
             // The failure may be in the readahead region, so retry with the exact range.
-            Err(_) if range != wanted => return reader.read_content(pack, wanted).await,
+            Err(_) if range != requested => return reader.read_content(pack, requested).await,
             other => other?,
         };
-        let Some(whole) = whole else { return Ok(None) };
-        let len = whole.len() as u64;
-        let start = wanted.start - range.start;
-        let end = wanted.end - range.start;
-        Ok(Some(whole.slice(start.min(len) as usize..end.min(len) as usize)))
+        let Some(extent_data) = extent_data else { return Ok(None) };
+
+        let len = extent_data.len() as u64;
+        let start = requested.start - range.start;
+        let end = requested.end - range.start;
+        Ok(Some(extent_data.slice(start.min(len) as usize..end.min(len) as usize)))
     }
 
-    /// Returns the cached extent that covers `wanted`, or registers a new one.
-    fn extent_for(&self, pack: &str, wanted: &Range<u64>, min_range: &Range<u64>) -> ExtentHandle {
+    /// Returns the cached extent that covers `requested`, or registers a new one.
+    fn extent_for(
+        &self,
+        pack: &str,
+        requested: &Range<u64>,
+        min_range: &Range<u64>,
+    ) -> ExtentHandle {
         let mut extents = self.extents.lock();
         let now = Instant::now();
-        let stale =
-            extents.partition_point(|extent| now.duration_since(extent.since) >= EXTENT_TTL);
-        extents.drain(..stale);
+        let expired_count =
+            extents.partition_point(|extent| now.duration_since(extent.created_at) >= EXTENT_TTL);
+        extents.drain(..expired_count);
+
         let covers = |extent: &&mut Extent| {
             let range = &extent.range;
-            range.start <= wanted.start && wanted.end <= range.end && extent.pack == pack
+            range.start <= requested.start && requested.end <= range.end && extent.pack == pack
         };
-
         let mut is_repeated = false;
         if let Some(extent) = extents.iter_mut().rev().find(covers) {
-            is_repeated = !extent.served.insert(wanted.start);
+            is_repeated = !extent.served_offsets.insert(requested.start);
             if !is_repeated {
                 return ExtentHandle {
                     range: extent.range.clone(),
@@ -149,31 +160,35 @@ impl Readahead {
             }
         }
 
-        let range =
-            if is_repeated { wanted.clone() } else { readahead_range(&extents, pack, wanted) };
+        // A repeated read asks for current data, and says nothing about the access pattern.
+        let range = if is_repeated {
+            requested.clone()
+        } else {
+            readahead_range(&extents, pack, requested)
+        };
         let range = range.start.min(min_range.start)..range.end.max(min_range.end);
-        let data = register(&mut extents, pack, range.clone(), HashSet::from([wanted.start]));
+        let data = register(&mut extents, pack, range.clone(), HashSet::from([requested.start]));
         ExtentHandle { range, data }
     }
 }
 
 /// Returns the range to fetch for a read that no extent covers, given the earlier reads of its
 /// pack.
-fn readahead_range(extents: &VecDeque<Extent>, pack: &str, wanted: &Range<u64>) -> Range<u64> {
-    let of_pack = || extents.iter().rev().filter(|extent| extent.pack == pack);
-    let follows = |range: &Range<u64>| {
-        (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&wanted.start)
+fn readahead_range(extents: &VecDeque<Extent>, pack: &str, requested: &Range<u64>) -> Range<u64> {
+    let pack_extents = || extents.iter().rev().filter(|extent| extent.pack == pack);
+    let is_sequential = |range: &Range<u64>| {
+        (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&requested.start)
     };
 
-    if let Some(previous) = of_pack().find(|extent| follows(&extent.range)) {
+    if let Some(previous) = pack_extents().find(|extent| is_sequential(&extent.range)) {
         let doubled = (previous.range.end - previous.range.start) * 2;
-        return wanted.start..wanted.end.max(wanted.start + doubled.min(READ_MAX));
+        return requested.start..requested.end.max(requested.start + doubled.min(READ_MAX));
     }
-    if of_pack().count() >= RANDOM_READS_THRESHOLD {
-        let start = wanted.start / READ_MAX * READ_MAX;
-        return start..wanted.end.max(start + READ_MAX);
+    if pack_extents().count() >= RANDOM_READS_THRESHOLD {
+        let start = requested.start / READ_MAX * READ_MAX;
+        return start..requested.end.max(start + READ_MAX);
     }
-    wanted.clone()
+    requested.clone()
 }
 
 /// Adds an extent that is fetched on first use, and evicts the oldest ones beyond the limits.
@@ -181,15 +196,15 @@ fn register(
     extents: &mut VecDeque<Extent>,
     pack: &str,
     range: Range<u64>,
-    served: HashSet<u64>,
+    served_offsets: HashSet<u64>,
 ) -> DataCell {
     let data = DataCell::default();
-    let since = Instant::now();
+    let created_at = Instant::now();
     extents.push_back(Extent {
         pack: pack.to_owned(),
         range,
-        since,
-        served,
+        created_at,
+        served_offsets,
         data: Arc::clone(&data),
     });
 

@@ -4,6 +4,9 @@
 //! of the layout, says which blocks are dead (deleted) and which packs are retired (to be ignored).
 //! The store's listing shows the packs that are not indexed yet. Each of those is indexed from its
 //! *label*, the table of contents that it carries.
+//!
+//! The head names the dead blocks indirectly, through *dead lists*: immutable objects that give
+//! each such block's pack and its position there.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +24,7 @@ use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
 use super::label::{BLOCKS_MAX, Label, Read};
-use super::name::{before, is_encoded, is_pack};
+use super::name::{cursor_before, is_encoded, is_pack};
 use super::store::HeadState;
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -46,7 +49,7 @@ pub(super) enum StoredLabel {
 
 /// The differences between the store's listing and the index.
 #[derive(Default)]
-struct Listing {
+struct ListingDiff {
     /// The listed packs that are not indexed, with their lengths, sorted by name. The index takes
     /// over these names, of which there may be a million.
     unknown: Vec<(Arc<str>, u64)>,
@@ -76,6 +79,7 @@ impl PackBackend {
     /// Like [`Self::ready`], but adds only the newest packs to a large saved index. The caller must
     /// confirm a pack that it finds, and must not conclude that a block is absent.
     pub(super) async fn ready_for_lookups(&self) -> Result<()> {
+        // A handle that trusts its listing confirms no pack later, so it needs the full listing.
         let needs_listing = self.trusts_listing.load(Ordering::Relaxed);
         if let Some(resumed) = &self.resumed
             && !needs_listing
@@ -140,21 +144,24 @@ impl PackBackend {
     }
 
     /// Returns the dead positions of `head`. It reads only the dead lists that are new since the
-    /// head `before`, if it can, and otherwise all of them. Returns `None` if a list is missing or
-    /// damaged: the head may have been replaced, or the transfer may have failed.
+    /// `previous` head, if it can, and otherwise all of them. Returns `None` if a list is missing
+    /// or damaged: the head may have been replaced, or the transfer may have failed.
     ///
     /// The last attempt drops such a list. Garbage collection deletes those blocks again.
     async fn read_dead(
         &self,
         head: &mut Head,
-        before: Option<&CachedHead>,
+        previous: Option<&CachedHead>,
         is_last_attempt: bool,
     ) -> Result<Option<Positions>> {
         // The earlier positions can be reused only if `head` has just added lists to the earlier
         // ones.
-        let before = before.filter(|before| head.dead.starts_with(&before.head.dead));
-        let mut dead = before.map(|before| before.dead.clone()).unwrap_or_default();
-        let names = head.dead.split_off(before.map_or(0, |before| before.head.dead.len()));
+        let previous = previous.filter(|previous| head.dead.starts_with(&previous.head.dead));
+        let mut dead = previous.map(|previous| previous.dead.clone()).unwrap_or_default();
+        let known_lists = previous.map_or(0, |previous| previous.head.dead.len());
+
+        // The new lists are taken out of `head`, and each is put back once it has been decoded.
+        let names = head.dead.split_off(known_lists);
         let reads: Vec<_> = names.iter().map(|name| self.read_dead_list(name)).collect();
         let lists: Vec<Option<Bytes>> =
             stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
@@ -172,6 +179,7 @@ impl PackBackend {
         Ok(Some(dead))
     }
 
+    /// Returns `None` if the list is missing, or if the store reports it as corrupt.
     async fn read_dead_list(&self, name: &str) -> Result<Option<Bytes>> {
         let whole_object = None;
         match self.pack_store.read(name, whole_object).await {
@@ -197,7 +205,7 @@ impl PackBackend {
         }
 
         let is_full_scan = scope == Refresh::AllPacks;
-        let Listing { mut unknown, unconfirmed } = self.list_packs(scope).await?;
+        let ListingDiff { mut unknown, unconfirmed } = self.list_packs(scope).await?;
         self.load_stored_index(&current.head, &unknown).await?;
         unknown.retain(|(name, _)| !self.index.is_known(name));
         self.load_labels(unknown).await?;
@@ -214,12 +222,12 @@ impl PackBackend {
     }
 
     /// Compares the part `scope` of the store's listing with the index.
-    async fn list_packs(&self, scope: Refresh) -> Result<Listing> {
+    async fn list_packs(&self, scope: Refresh) -> Result<ListingDiff> {
         let is_full_scan = scope == Refresh::AllPacks;
         let newest = if is_full_scan { None } else { self.index.newest() };
-        let mut after = newest.as_deref().map(before).unwrap_or_default();
+        let mut after = newest.as_deref().map(cursor_before).unwrap_or_default();
 
-        let mut listing = Listing::default();
+        let mut listing = ListingDiff::default();
         loop {
             let page = self.pack_store.list(&after, self.pack_store.page()).await?;
             progress::report();
@@ -244,6 +252,7 @@ impl PackBackend {
         Ok(listing)
     }
 
+    /// Adds `packs`, given by name and length, to the index. Logs its progress if that takes long.
     async fn load_labels(&self, packs: Vec<(Arc<str>, u64)>) -> Result<()> {
         let total = packs.len();
         let load = |(name, len): (Arc<str>, u64)| async move { self.load_pack(&name, len).await };
@@ -299,11 +308,11 @@ impl PackBackend {
         };
 
         // Scan a damaged pack, but not one whose label merely has a newer format.
-        let whole = match reason.code {
+        let pack_bytes = match reason.code {
             ErrorCode::Damaged => read_around_damage(&*self.pack_store, name, 0..len).await?,
             _ => None,
         };
-        let scanned = whole.map(|bytes| format.label_or_scan(self.id, &bytes));
+        let scanned = pack_bytes.map(|bytes| format.label_or_scan(self.id, &bytes));
         let label = scanned.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
         tracing::warn!(pack = name, why = %reason, found, "cannot read the pack label");
@@ -313,9 +322,9 @@ impl PackBackend {
     /// Reads the label of a pack that is not encoded, without falling back on a scan.
     pub(super) async fn read_plain_label(&self, name: &str, len: u64) -> Result<StoredLabel> {
         let format = PackFormat::of(name);
-        let mut wanted = format.label_read_len().min(len);
+        let mut read_len = format.label_read_len().min(len);
         for _ in 0..LABEL_READS {
-            let part = match self.pack_store.read(name, Some(format.part(wanted, len))).await {
+            let part = match self.pack_store.read(name, Some(format.part(read_len, len))).await {
                 Ok(Some(part)) => part,
                 Ok(None) => return Ok(StoredLabel::Missing),
                 Err(error) if error.kind == ErrorKind::Corrupt => {
@@ -326,8 +335,8 @@ impl PackBackend {
 
             match format.read_label(&part, len) {
                 Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
-                Ok(Read::More(needed_len)) if needed_len <= len && needed_len > wanted => {
-                    wanted = needed_len;
+                Ok(Read::More(needed_len)) if needed_len <= len && needed_len > read_len => {
+                    read_len = needed_len;
                 }
                 Ok(Read::More(_)) => break,
                 Err(reason) => return Ok(StoredLabel::Unusable(reason)),
@@ -339,6 +348,11 @@ impl PackBackend {
 
     /// Replaces a damaged head by the empty one that it counts as.
     pub(super) async fn replace_damaged_head(&self) -> Result<()> {
-        if self.refresh_head().await?.is_damaged { self.edit_head(|_| {}).await } else { Ok(()) }
+        if !self.refresh_head().await?.is_damaged {
+            return Ok(());
+        }
+
+        // An edit that changes nothing still writes the head back.
+        self.edit_head(|_| {}).await
     }
 }

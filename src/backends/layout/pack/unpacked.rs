@@ -1,5 +1,8 @@
 //! Counts the bytes of the blocks that are stored outside packs, garbage included.
 //!
+//! A *pack* is one object that stores many blocks. The other blocks are separate objects in the
+//! *inner backend*, which the pack layout wraps.
+//!
 //! Uploads add to the count. A deletion does not say how much it frees, so the end of a garbage
 //! collection lists the blocks again. The count is saved beside the pack index.
 
@@ -50,58 +53,68 @@ impl UnpackedBytes {
     }
 
     /// Derives the count from the backend's own `usage`, if that has a figure. The figure includes
-    /// the `packed` bytes.
-    pub fn record_usage(&self, usage: &Usage, packed: u64) {
+    /// the `packed_bytes`.
+    pub fn record_usage(&self, usage: &Usage, packed_bytes: u64) {
         if let Some(used) = usage.used_bytes {
-            let bytes = used.saturating_sub(packed);
+            let bytes = used.saturating_sub(packed_bytes);
             *self.count.lock() = Count { bytes, is_listed: true, is_current: true };
         }
     }
 
+    /// Marks the count as out of date, so that the next [`Self::recount`] corrects it.
     pub fn record_deletion(&self) {
         self.count.lock().is_current = false;
     }
 
-    /// Returns the count plus the `packed` bytes. While the count is not based on a listing,
+    /// Returns the count plus the `packed_bytes`. While the count is not based on a listing,
     /// returns at least `estimate`.
-    pub fn total(&self, packed: u64, estimate: u64) -> u64 {
+    pub fn total(&self, packed_bytes: u64, estimate: u64) -> u64 {
         let count = *self.count.lock();
-        let total = count.bytes.saturating_add(packed);
+        let total = count.bytes.saturating_add(packed_bytes);
         if count.is_listed { total } else { total.max(estimate) }
     }
 
     /// Corrects the count by listing the blocks of `backend`. That is skipped if the count is
     /// current, or if the backend reports its own usage.
-    pub async fn recount(&self, backend: &dyn Backend, packed: u64) -> Result<(), BackendError> {
+    pub async fn recount(
+        &self,
+        backend: &dyn Backend,
+        packed_bytes: u64,
+    ) -> Result<(), BackendError> {
         if !self.count.lock().is_current {
-            self.record_usage(&backend.usage().await?, packed);
+            self.record_usage(&backend.usage().await?, packed_bytes);
         }
 
-        let before = *self.count.lock();
-        if before.is_current {
+        let initial_count = *self.count.lock();
+        if initial_count.is_current {
             return Ok(());
         }
 
-        let mut listed = 0u64;
-        let mut from = None;
+        let mut listed_bytes = 0u64;
+        let mut cursor = None;
         loop {
-            let page = backend.list(from.as_deref(), BLOCKS_PER_PAGE).await?;
+            let page = backend.list(cursor.as_deref(), BLOCKS_PER_PAGE).await?;
             progress::report();
-            listed += page.blocks.iter().map(|(_, len)| len).sum::<u64>();
-            if page.next.is_none() || page.next == from {
+            listed_bytes += page.blocks.iter().map(|(_, len)| len).sum::<u64>();
+            if page.next.is_none() || page.next == cursor {
                 break;
             }
-            from = page.next;
+            cursor = page.next;
         }
 
         let mut count = self.count.lock();
         // Blocks that were uploaded during the listing may now be counted twice. If there are any,
         // the count stays out of date, so that the next garbage collection lists again.
-        let added = count.bytes.saturating_sub(before.bytes);
-        *count = Count { bytes: listed + added, is_listed: true, is_current: added == 0 };
+        let added_bytes = count.bytes.saturating_sub(initial_count.bytes);
+        *count = Count {
+            bytes: listed_bytes + added_bytes,
+            is_listed: true,
+            is_current: added_bytes == 0,
+        };
         Ok(())
     }
 
+    /// Writes the count to its file if it has changed. A failure is only logged.
     pub fn save(&self) {
         let mut saved = self.saved.lock();
         let count = *self.count.lock();
