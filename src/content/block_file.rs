@@ -41,6 +41,7 @@ impl BlockFile {
         self.builder.push(Link { cid, size: len, tsize: len }, sink)
     }
 
+    /// Appends `bytes` as inline leaves, which are embedded in their CIDs and need no storage.
     fn push_inline(&mut self, bytes: &[u8], sink: &mut Sink<'_>) -> Result<(), ContentError> {
         for part in bytes.chunks(INLINE_LEAF_BYTES) {
             let id =
@@ -60,6 +61,7 @@ impl BlockFile {
             self.push_inline(&head, sink)?;
         }
 
+        // An empty block adds no bytes to the file, so it needs no leaf.
         if len == 0 {
             return Ok(());
         }

@@ -1,6 +1,6 @@
 //! Builds the balanced DAG of a file from its bytes.
 //!
-//! The file is cut into leaves of the profile's chunk size. Interior nodes link to up to
+//! The file is split into leaves of the profile's chunk size. Interior nodes link to up to
 //! `max_links` children each, level by level, until one root remains. All leaves are at the same
 //! depth.
 
@@ -50,7 +50,7 @@ pub(crate) fn encode_leaves(profile: &Profile, leaves: &[&[u8]]) -> Vec<(Link, O
 }
 
 /// Encodes an interior node over `children`, passes it to `sink` and returns its link.
-pub(super) fn inner(
+pub(super) fn emit_inner(
     profile: &Profile,
     children: &[Link],
     sink: &mut Sink<'_>,
@@ -80,7 +80,10 @@ pub(super) fn encode_inner(profile: &Profile, children: &[Link]) -> (Link, Bytes
 }
 
 /// Builds the empty file, which is a single zero-length leaf.
-pub(super) fn empty(profile: &Profile, sink: &mut Sink<'_>) -> Result<Link, ContentError> {
+pub(super) fn emit_empty_file(
+    profile: &Profile,
+    sink: &mut Sink<'_>,
+) -> Result<Link, ContentError> {
     let (link, block) = leaf(profile, &[]);
     sink(link.cid, block.unwrap_or_default())?;
     Ok(link)
@@ -91,6 +94,7 @@ pub struct FileBuilder {
     pub(super) profile: Profile,
     /// Pending links of each level, leaves first. No level exceeds `max_links`.
     levels: Vec<Vec<Link>>,
+    /// Number of leaves pushed and interior nodes encoded so far.
     pub(super) blocks: u64,
 }
 
@@ -130,7 +134,7 @@ impl FileBuilder {
     /// Encodes the pending links of `level` as a node, and adds that to the level above.
     fn flush(&mut self, level: usize, sink: &mut Sink<'_>) -> Result<(), ContentError> {
         let children = std::mem::take(&mut self.levels[level]);
-        let node = inner(&self.profile, &children, sink)?;
+        let node = emit_inner(&self.profile, &children, sink)?;
         self.blocks += 1;
         self.push_at(level + 1, node, sink)
     }
@@ -160,7 +164,7 @@ impl FileBuilder {
             let is_top = level + 1 == self.levels.len();
             match self.levels[level].as_slice() {
                 // No leaf was pushed.
-                [] if is_top => return empty(&self.profile, sink).map(|link| (link, 1)),
+                [] if is_top => return emit_empty_file(&self.profile, sink).map(|link| (link, 1)),
                 // A single link at the top level is the root.
                 [only] if is_top => return Ok((*only, self.blocks)),
                 [] => {}

@@ -1,5 +1,9 @@
 //! Byte-exact protobuf encoding and decoding of dag-pb and `UnixFS`.
 //!
+//! A dag-pb node is a list of links to other blocks, and opaque data. `UnixFS` is the message in
+//! that data which describes the node as a file, directory or symbolic link. A block's CID is the
+//! hash of its bytes, so the encoding must match that of other tools exactly.
+//!
 //! Follows ipfs/specs `src/unixfs.md` ("dag-pb Node" and "Data Field") and the IPLD dag-pb
 //! specification. The output matches Kubo's: links precede the data, and every link has a hash, a
 //! name (even if empty) and a size.
@@ -48,6 +52,12 @@ const UNIXFS_MTIME: u64 = 8;
 const TIME_SECONDS: u64 = 1;
 const TIME_NANOSECONDS: u64 = 2;
 
+/// Typical encoded sizes. They only set the initial capacity of a buffer.
+const LINK_BYTES_ESTIMATE: usize = 56;
+const DATA_PREFIX_BYTES_ESTIMATE: usize = 8;
+const BLOCK_SIZE_BYTES_ESTIMATE: usize = 5;
+const OTHER_FIELDS_BYTES_ESTIMATE: usize = 24;
+
 /// A dag-pb `PBLink` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct PbLink {
@@ -76,11 +86,15 @@ pub(super) struct LongInline {
 /// The `UnixFS` message in a node's data.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct UnixFs {
+    /// One of the `TYPE_` constants.
     pub kind: u64,
     pub data: Option<Bytes>,
     pub file_size: Option<u64>,
+    /// The content size of each child of a file, in the order of the links.
     pub block_sizes: Vec<u64>,
+    /// The multicodec of the function with which a shard hashes names.
     pub hash_type: Option<u64>,
+    /// The number of buckets in a shard.
     pub fanout: Option<u64>,
     pub mode: Option<u32>,
     pub mtime: Option<Timestamp>,
@@ -164,7 +178,8 @@ pub(super) fn link_field_len(cid_len: u64, name_len: u64, tsize: u64) -> u64 {
 /// Encodes a node from its links and its `UnixFS` message.
 pub(super) fn encode(links: &[PbLink], unixfs: &UnixFs) -> Vec<u8> {
     let data = encode_unixfs(unixfs);
-    let mut out = Vec::with_capacity(data.len() + 8 + links.len() * 56);
+    let capacity = data.len() + DATA_PREFIX_BYTES_ESTIMATE + links.len() * LINK_BYTES_ESTIMATE;
+    let mut out = Vec::with_capacity(capacity);
     for link in links {
         put_link(&mut out, link);
     }
@@ -173,8 +188,10 @@ pub(super) fn encode(links: &[PbLink], unixfs: &UnixFs) -> Vec<u8> {
 }
 
 fn encode_unixfs(message: &UnixFs) -> Vec<u8> {
-    let inline = message.data.as_ref().map_or(0, Bytes::len);
-    let mut out = Vec::with_capacity(inline + 24 + message.block_sizes.len() * 5);
+    let data_len = message.data.as_ref().map_or(0, Bytes::len);
+    let block_sizes_len = message.block_sizes.len() * BLOCK_SIZE_BYTES_ESTIMATE;
+    let mut out = Vec::with_capacity(data_len + block_sizes_len + OTHER_FIELDS_BYTES_ESTIMATE);
+
     put_varint_field(&mut out, UNIXFS_TYPE, message.kind);
     if let Some(data) = &message.data {
         put_bytes_field(&mut out, UNIXFS_DATA, data);
@@ -211,7 +228,7 @@ fn encode_time(time: Timestamp) -> Vec<u8> {
 }
 
 /// A sequential reader of protobuf fields.
-struct Fields {
+struct FieldReader {
     rest: Bytes,
 }
 
@@ -222,8 +239,8 @@ enum Value {
     Fixed32(u32),
 }
 
-impl Fields {
-    fn varint(&mut self) -> Result<u64> {
+impl FieldReader {
+    fn next_varint(&mut self) -> Result<u64> {
         let mut rest = self.rest.iter().copied();
         let value =
             read_varint(64, || rest.next().ok_or_else(|| damaged("truncated varint")), damaged)?;
@@ -237,11 +254,11 @@ impl Fields {
             return Ok(None);
         }
 
-        let key = self.varint()?;
+        let key = self.next_varint()?;
         let value = match (key & WIRE_TYPE_MASK) as u8 {
-            WIRE_VARINT => Value::Varint(self.varint()?),
+            WIRE_VARINT => Value::Varint(self.next_varint()?),
             WIRE_BYTES => {
-                let len = usize::try_from(self.varint()?).map_err(damaged)?;
+                let len = usize::try_from(self.next_varint()?).map_err(damaged)?;
                 if len > self.rest.len() {
                     return Err(damaged(format!(
                         "a field of {len} bytes exceeds the remaining {}",
@@ -266,7 +283,7 @@ impl Fields {
 /// Decodes a dag-pb node as strictly as the specification requires: no unknown or duplicate fields,
 /// and all links contiguous (before or after the data).
 pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
-    let mut fields = Fields { rest: bytes.clone() };
+    let mut fields = FieldReader { rest: bytes.clone() };
     let mut node = PbNode::default();
     let mut links_ended = false;
     while let Some((field, value)) = fields.next_field()? {
@@ -290,7 +307,7 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
 /// Decodes a link and appends it to `node`. Its fields must be in the order hash, name, size, each
 /// at most once.
 fn decode_link(bytes: Bytes, node: &mut PbNode) -> Result<()> {
-    let mut fields = Fields { rest: bytes };
+    let mut fields = FieldReader { rest: bytes };
     let mut cid = None;
     let mut name = Vec::new();
     let mut tsize = 0;
@@ -335,6 +352,7 @@ fn decode_link(bytes: Bytes, node: &mut PbNode) -> Result<()> {
     Ok(())
 }
 
+/// Stores the value of a field that is not repeated, and fails if it already has one.
 fn set_once<T>(slot: &mut Option<T>, value: T, field_name: &str) -> Result<()> {
     match slot.replace(value) {
         None => Ok(()),
@@ -344,7 +362,7 @@ fn set_once<T>(slot: &mut Option<T>, value: T, field_name: &str) -> Result<()> {
 
 /// Decodes the `UnixFS` message of a node.
 pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
-    let mut fields = Fields { rest: bytes.clone() };
+    let mut fields = FieldReader { rest: bytes.clone() };
     let mut message = UnixFs::default();
     let mut kind = None;
     while let Some((field, value)) = fields.next_field()? {
@@ -357,9 +375,9 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
             (UNIXFS_BLOCK_SIZES, Value::Varint(size)) => message.block_sizes.push(size),
             // A proto2 reader must accept the packed encoding of a repeated field too.
             (UNIXFS_BLOCK_SIZES, Value::Bytes(packed)) => {
-                let mut sizes = Fields { rest: packed };
+                let mut sizes = FieldReader { rest: packed };
                 while !sizes.rest.is_empty() {
-                    message.block_sizes.push(sizes.varint()?);
+                    message.block_sizes.push(sizes.next_varint()?);
                 }
             }
             (UNIXFS_HASH_TYPE, Value::Varint(hash)) => {
@@ -384,7 +402,7 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
 }
 
 fn decode_time(bytes: Bytes) -> Result<Timestamp> {
-    let mut fields = Fields { rest: bytes };
+    let mut fields = FieldReader { rest: bytes };
     let mut seconds = None;
     let mut nanoseconds = 0;
     while let Some((field, value)) = fields.next_field()? {

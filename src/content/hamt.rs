@@ -81,17 +81,18 @@ fn build_shard(
         bitmap[byte_index] |= 1 << (bucket % 8);
 
         // A link's name starts with its bucket in hexadecimal. A child shard has no further name.
-        links.push(if let [HashedEntry { entry: only, .. }] = group {
+        let link = if let [HashedEntry { entry, .. }] = group {
             PbLink {
-                cid: only.link.cid,
-                name: format!("{bucket:02X}{}", only.name).into_bytes(),
-                tsize: only.link.tsize,
+                cid: entry.link.cid,
+                name: format!("{bucket:02X}{}", entry.name).into_bytes(),
+                tsize: entry.link.tsize,
             }
         } else {
             let child_shard = build_shard(profile, group, level + 1, sink)?;
             let name = format!("{bucket:02X}").into_bytes();
             PbLink { cid: child_shard.cid, name, tsize: child_shard.tsize }
-        });
+        };
+        links.push(link);
     }
 
     let leading_zero_bytes = bitmap.iter().take_while(|b| **b == 0).count();

@@ -70,9 +70,9 @@ impl HoleCounter<'_, '_> {
         // short raw leaf is, because recognizing it as zeros requires a hash.
         let is_raw = link.cid.codec() == cid::RAW;
         let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
-        let key = (overlap == link.size && !is_cheap)
-            .then_some(SubtreeKey { cid: link.cid, size: link.size });
-        if let Some(memoized) = key.and_then(|key| self.memoized.get(&key)) {
+        let should_memoize = overlap == link.size && !is_cheap;
+        let key = SubtreeKey { cid: link.cid, size: link.size };
+        if should_memoize && let Some(memoized) = self.memoized.get(&key) {
             return Ok(*memoized);
         }
 
@@ -93,9 +93,7 @@ impl HoleCounter<'_, '_> {
             }
         }
 
-        if let Some(key) = key
-            && (self.memoized.len() as u64) < MAX_NODES
-        {
+        if should_memoize && (self.memoized.len() as u64) < MAX_NODES {
             self.memoized.insert(key, total);
         }
         Ok(total)
@@ -119,7 +117,8 @@ pub fn seek(
         return Ok(None);
     }
 
-    let mut found = None;
+    let mut match_offset = None;
+    // The end of the last run that was not of the requested kind.
     let mut checked_end = offset;
     let mut loaded_nodes = 0;
     let mut load = |id: &Cid| {
@@ -128,25 +127,25 @@ pub fn seek(
     };
 
     let rest = offset..root.size;
-    let walked = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
+    let result = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
         let is_hole = matches!(run, Run::Hole(_));
         let Range { start, end } = match run {
             Run::Hole(range) => range,
             Run::Leaf(span) => span.offset..span.offset + span.len,
         };
         if is_hole == hole {
-            found = Some(start.max(offset));
+            match_offset = Some(start.max(offset));
             return Ok(ControlFlow::Break(()));
         }
         checked_end = end;
         Ok(ControlFlow::Continue(()))
     });
 
-    match walked {
+    match result {
         // The node limit was reached, so treat the rest as data.
         Err(_) if loaded_nodes > MAX_NODES => Ok(Some(if hole { root.size } else { checked_end })),
         Err(error) => Err(error),
-        Ok(()) if hole => Ok(Some(found.unwrap_or(root.size))),
-        Ok(()) => Ok(found),
+        Ok(()) if hole => Ok(Some(match_offset.unwrap_or(root.size))),
+        Ok(()) => Ok(match_offset),
     }
 }

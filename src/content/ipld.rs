@@ -91,13 +91,13 @@ fn type_field(message: Bytes) -> Bytes {
 
 /// Returns the targets of a block's links, in stored order.
 pub(crate) fn children(id: &Cid, data: &Bytes) -> Result<Vec<Child>, ContentError> {
-    let (codec, found) = match id.codec() {
+    let (codec, result) = match id.codec() {
         cid::DAG_PB => ("dag-pb", pb_children(data)),
         cid::DAG_CBOR | DAG_JOSE => ("dag-cbor", cbor_children(data)),
         DAG_JSON => ("dag-json", json_children(data)),
         _ => return Ok(Vec::new()),
     };
-    found.map_err(|reason| ContentError::Malformed { cid: *id, codec, reason: reason.into() })
+    result.map_err(|reason| ContentError::Malformed { cid: *id, codec, reason: reason.into() })
 }
 
 fn pb_children(data: &Bytes) -> Result<Vec<Child>> {
@@ -144,20 +144,20 @@ fn read_cbor_head(rest: &mut &[u8]) -> Option<CborHead> {
 /// and inline CIDs that are too long for a [`Cid`] can be read.
 fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
     let mut children = Vec::new();
-    let mut items_left = 1u64;
-    let mut is_link = false;
-    while items_left > 0 {
+    let mut remaining_items = 1u64;
+    let mut is_link_tag = false;
+    while remaining_items > 0 {
         let CborHead { major, argument } =
             read_cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
-        let follows_tag = is_link;
-        is_link = major == CBOR_TAG && argument == CBOR_LINK_TAG;
+        let follows_link_tag = is_link_tag;
+        is_link_tag = major == CBOR_TAG && argument == CBOR_LINK_TAG;
 
-        let nested = match major {
+        let nested_items = match major {
             CBOR_BYTES | CBOR_TEXT => {
                 let bytes = rest
                     .split_off(..argument as usize)
                     .ok_or_else(|| damaged("a truncated string"))?;
-                if follows_tag {
+                if follows_link_tag {
                     let mut id = bytes
                         .strip_prefix(&[0])
                         .ok_or_else(|| damaged("a link without its prefix"))?;
@@ -170,7 +170,7 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
             CBOR_TAG => 1,
             _ => 0,
         };
-        items_left = (items_left - 1).saturating_add(nested);
+        remaining_items = (remaining_items - 1).saturating_add(nested_items);
     }
 
     if rest.is_empty() { Ok(children) } else { Err(damaged("trailing bytes")) }
@@ -178,13 +178,17 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
 
 /// Returns the target if `value` is a dag-json link: `{"/": "CID"}`.
 fn json_link(value: &Value) -> Option<WideCid> {
-    WideCid::parse(value.as_object().filter(|map| map.len() == 1)?.get("/")?.as_str()?)
+    let object = value.as_object()?;
+    if object.len() != 1 {
+        return None;
+    }
+    WideCid::parse(object.get("/")?.as_str()?)
 }
 
 fn json_children(data: &[u8]) -> Result<Vec<Child>> {
-    let top: Value = serde_json::from_slice(data).map_err(damaged)?;
+    let document: Value = serde_json::from_slice(data).map_err(damaged)?;
     let mut children = Vec::new();
-    let mut stack = vec![&top];
+    let mut stack = vec![&document];
     while let Some(value) = stack.pop() {
         match (json_link(value), value) {
             (Some(link), _) => children.push(link.into()),
@@ -210,13 +214,15 @@ pub(crate) enum PathEnd {
 
 /// Follows `names` through the maps and lists of a block, up to the first link.
 pub(crate) fn follow(id: &Cid, data: &[u8], names: &[&str]) -> PathEnd {
+    /// `member` looks up a name in a map or list, and `link` returns the target of a value that is
+    /// a link. The result is `None` if the block did not decode or has no such path.
     fn walk<T>(
-        top: Option<T>,
+        document: Option<T>,
         names: &[&str],
         member: impl for<'v> Fn(&'v T, &str) -> Option<&'v T>,
         link: impl Fn(&T) -> Option<Cid>,
     ) -> Option<PathEnd> {
-        let mut value = top.as_ref()?;
+        let mut value = document.as_ref()?;
         for (position, name) in names.iter().enumerate() {
             value = member(value, name)?;
             if let Some(target) = link(value) {

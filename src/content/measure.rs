@@ -4,9 +4,8 @@
 //! size. The same pass finds out whether one of Cairn's profiles would have built this shape. If
 //! so, a later change can reuse the unchanged subtrees.
 //!
-//! A *profile* fixes the leaf size, the node width and the CID version. A sub-DAG *fits* a profile
-//! if it is balanced accordingly: all leaves are at one depth, and all but the last child of each
-//! node are full.
+//! A *profile* fixes the leaf size, the node width and the CID version. It builds only balanced
+//! trees: all leaves are at one depth, and all but the last child of each node are full.
 
 use std::collections::HashMap;
 
@@ -20,7 +19,7 @@ use crate::types::{Cid, cid};
 
 /// Depth limit, above that of any real builder's output.
 const MAX_DEPTH: u32 = 64;
-/// The profiles that a file's shape is compared with, in the order of [`Part::fits`].
+/// The profiles that a file's shape is compared with, in the order of [`Measurement::shapes`].
 const PROFILES: [Profile; 2] = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
 
 /// The result of [`measure_file`].
@@ -99,17 +98,21 @@ pub(crate) fn visit_file(
     root: &Cid,
     visitor: &mut dyn FileVisitor,
 ) -> Result<Measured, ContentError> {
-    let mut measure =
-        Measure { visitor, measured: HashMap::new(), prefix: Vec::new(), open_nodes_with_data: 0 };
-    let part = measure.measure_part(root, 0)?;
-    let profile = part.profile();
-    let link = Link { cid: *root, size: part.size, tsize: part.tsize };
-    Ok(Measured { link, blocks: part.blocks, profile })
+    let mut traversal = Traversal {
+        visitor,
+        measured: HashMap::new(),
+        prefix: Vec::new(),
+        open_nodes_with_data: 0,
+    };
+    let measurement = traversal.measure_subtree(root, 0)?;
+    let profile = measurement.profile();
+    let link = Link { cid: *root, size: measurement.size, tsize: measurement.tsize };
+    Ok(Measured { link, blocks: measurement.blocks, profile })
 }
 
 /// The shape of a sub-DAG that a profile could have built.
 #[derive(Debug, Clone, Copy)]
-struct Fit {
+struct Shape {
     /// Levels above the leaves.
     depth: u32,
     leaves: u64,
@@ -119,20 +122,20 @@ struct Fit {
 
 /// The measurements of one sub-DAG.
 #[derive(Debug, Clone, Copy)]
-struct Part {
+struct Measurement {
     size: u64,
     tsize: u64,
     blocks: u64,
     /// The sub-DAG's shape under each of [`PROFILES`], or `None` where the profile would not build
     /// it.
-    fits: [Option<Fit>; 2],
+    shapes: [Option<Shape>; 2],
 }
 
-impl Part {
+impl Measurement {
     /// Returns the profile that builds exactly this tree for a file of this size.
     fn profile(&self) -> Option<Profile> {
-        for (profile, fit) in PROFILES.into_iter().zip(self.fits) {
-            let Some(Fit { depth, leaves, .. }) = fit else { continue };
+        for (profile, shape) in PROFILES.into_iter().zip(self.shapes) {
+            let Some(Shape { depth, leaves, .. }) = shape else { continue };
             // A profile never produces a tree taller than necessary, or an empty last leaf.
             let is_minimal_depth =
                 depth == 0 || leaves > (profile.max_links as u64).saturating_pow(depth - 1);
@@ -151,13 +154,14 @@ struct Children {
     tsize: u64,
     blocks: u64,
     /// The shapes of the children, in order, under each of [`PROFILES`].
-    fits: [Vec<Option<Fit>>; 2],
+    shapes: [Vec<Option<Shape>>; 2],
 }
 
 /// The state of one traversal.
-struct Measure<'m> {
+struct Traversal<'m> {
     visitor: &'m mut dyn FileVisitor,
-    measured: HashMap<Cid, Part>,
+    /// The results for the dag-pb nodes visited so far, so that each is loaded once.
+    measured: HashMap<Cid, Measurement>,
     /// The completed children of the nodes that are being visited.
     prefix: Vec<Subtree>,
     /// The number of nodes being visited that have inline data besides their links. No subtree
@@ -170,27 +174,27 @@ fn malformed(id: &Cid, reason: impl Into<String>) -> ContentError {
 }
 
 /// Returns the shape of a leaf of `len` bytes, or `None` if `profile` would not build it.
-fn leaf_fit(profile: &Profile, id: &Cid, len: u64) -> Option<Fit> {
+fn leaf_shape(profile: &Profile, id: &Cid, len: u64) -> Option<Shape> {
     let chunk_size = u64::from(profile.chunk_size);
     let is_of_profile =
         matches_profile(profile, id) && (id.codec() == cid::RAW) == profile.raw_leaves;
-    (is_of_profile && len <= chunk_size).then_some(Fit {
-        depth: 0,
-        leaves: 1,
-        full: len == chunk_size,
-    })
+    if !is_of_profile || len > chunk_size {
+        return None;
+    }
+    Some(Shape { depth: 0, leaves: 1, full: len == chunk_size })
 }
 
+/// Returns whether `id` has the CID version and hash function that `profile` uses.
 fn matches_profile(profile: &Profile, id: &Cid) -> bool {
     id.version() as u64 == u64::from(profile.cid_version) && id.hash().code() == cid::SHA2_256
 }
 
 /// Returns the shape of a node with these children, or `None` if `profile` would not build it.
-fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fit> {
+fn inner_shape(profile: &Profile, id: &Cid, children: &[Option<Shape>]) -> Option<Shape> {
     let (last, earlier_children) = children.split_last()?;
     let last = (*last)?;
     let is_full_sibling =
-        |child: &Option<Fit>| child.is_some_and(|fit| fit.full && fit.depth == last.depth);
+        |child: &Option<Shape>| child.is_some_and(|shape| shape.full && shape.depth == last.depth);
     if children.len() > profile.max_links
         || !matches_profile(profile, id)
         || !earlier_children.iter().all(is_full_sibling)
@@ -201,29 +205,33 @@ fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fi
     let leaves =
         earlier_children.iter().flatten().map(|child| child.leaves).sum::<u64>() + last.leaves;
     let full = last.full && children.len() == profile.max_links;
-    Some(Fit { depth: last.depth + 1, leaves, full })
+    Some(Shape { depth: last.depth + 1, leaves, full })
 }
 
-impl Measure<'_> {
+impl Traversal<'_> {
     /// Measures a raw leaf. `inline` is its block if the CID contains that.
-    fn measure_raw_leaf(&mut self, id: &Cid, inline: Option<&Bytes>) -> Result<Part, ContentError> {
+    fn measure_raw_leaf(
+        &mut self,
+        id: &Cid,
+        inline: Option<&Bytes>,
+    ) -> Result<Measurement, ContentError> {
         let len = match inline {
             Some(bytes) => bytes.len() as u64,
             None => self.visitor.raw_len(id)?,
         };
-        let fits = PROFILES.map(|profile| leaf_fit(&profile, id, len));
-        Ok(Part { size: len, tsize: len, blocks: 1, fits })
+        let shapes = PROFILES.map(|profile| leaf_shape(&profile, id, len));
+        Ok(Measurement { size: len, tsize: len, blocks: 1, shapes })
     }
 
     /// Validates and measures the sub-DAG at `id`, which is `depth` levels below the root.
-    fn measure_part(&mut self, id: &Cid, depth: u32) -> Result<Part, ContentError> {
+    fn measure_subtree(&mut self, id: &Cid, depth: u32) -> Result<Measurement, ContentError> {
         let inline = inline_block(id);
         if id.codec() == cid::RAW {
             return self.measure_raw_leaf(id, inline.as_ref());
         }
 
-        if let Some(part) = self.measured.get(id) {
-            return Ok(*part);
+        if let Some(measurement) = self.measured.get(id) {
+            return Ok(*measurement);
         }
         if depth > MAX_DEPTH {
             return Err(ContentError::TooDeep(*id));
@@ -247,17 +255,18 @@ impl Measure<'_> {
 
         // No profile stores a mode or a time, or mixes inline data with links.
         let is_plain = metadata.mode.is_none() && metadata.mtime.is_none();
-        let fits = if is_plain && links.is_empty() {
-            PROFILES.map(|profile| leaf_fit(&profile, id, size))
+        let shapes = if is_plain && links.is_empty() {
+            PROFILES.map(|profile| leaf_shape(&profile, id, size))
         } else if is_plain && data.is_empty() {
-            std::array::from_fn(|index| inner_fit(&PROFILES[index], id, &children.fits[index]))
+            std::array::from_fn(|index| inner_shape(&PROFILES[index], id, &children.shapes[index]))
         } else {
             [None, None]
         };
 
-        let part = Part { size, tsize: children.tsize, blocks: children.blocks, fits };
-        self.measured.insert(*id, part);
-        Ok(part)
+        let measurement =
+            Measurement { size, tsize: children.tsize, blocks: children.blocks, shapes };
+        self.measured.insert(*id, measurement);
+        Ok(measurement)
     }
 
     /// Measures the children of the node `id`, and checks the size that each link declares.
@@ -270,7 +279,7 @@ impl Measure<'_> {
     ) -> Result<Children, ContentError> {
         let mut tsize = block_len;
         let mut blocks = 1u64;
-        let mut child_fits = [Vec::new(), Vec::new()];
+        let mut child_shapes = [Vec::new(), Vec::new()];
         let prefix_len = self.prefix.len();
 
         for link in links {
@@ -278,7 +287,7 @@ impl Measure<'_> {
                 self.visitor.reach(&self.prefix)?;
             }
 
-            let child = self.measure_part(&link.cid, depth + 1)?;
+            let child = self.measure_subtree(&link.cid, depth + 1)?;
             if child.size != link.size {
                 let reason = format!(
                     "the link to {} declares {} bytes of content, but the actual size is {}",
@@ -290,8 +299,8 @@ impl Measure<'_> {
             let overflow = || malformed(id, "sizes over 64 bits");
             tsize = tsize.checked_add(child.tsize).ok_or_else(overflow)?;
             blocks = blocks.checked_add(child.blocks).ok_or_else(overflow)?;
-            for (list, fit) in child_fits.iter_mut().zip(child.fits) {
-                list.push(fit);
+            for (list, shape) in child_shapes.iter_mut().zip(child.shapes) {
+                list.push(shape);
             }
 
             let link = Link { tsize: child.tsize, ..*link };
@@ -304,6 +313,6 @@ impl Measure<'_> {
             "a child left subtrees behind"
         );
         self.prefix.truncate(prefix_len);
-        Ok(Children { tsize, blocks, fits: child_fits })
+        Ok(Children { tsize, blocks, shapes: child_shapes })
     }
 }

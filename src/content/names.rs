@@ -4,12 +4,13 @@
 //! A literal U+FFFD is escaped byte by byte in the same way (`\u{FFFD}EF\u{FFFD}BF\u{FFFD}BD`), so
 //! every name has exactly one encoding and can be recovered from it. All other names are unchanged.
 
-const MARK: char = '\u{FFFD}';
+/// The replacement character, which starts an escape sequence.
+const ESCAPE: char = '\u{FFFD}';
 
 fn push_escaped(out: &mut String, bytes: &[u8]) {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     for byte in bytes {
-        out.push(MARK);
+        out.push(ESCAPE);
         out.push(char::from(DIGITS[usize::from(byte >> 4)]));
         out.push(char::from(DIGITS[usize::from(byte & 15)]));
     }
@@ -21,9 +22,9 @@ fn push_escaped(out: &mut String, bytes: &[u8]) {
 pub fn escape_name(name: &[u8]) -> String {
     let mut out = String::with_capacity(name.len());
     for chunk in name.utf8_chunks() {
-        for (index, part) in chunk.valid().split(MARK).enumerate() {
+        for (index, part) in chunk.valid().split(ESCAPE).enumerate() {
             if index > 0 {
-                push_escaped(&mut out, MARK.to_string().as_bytes());
+                push_escaped(&mut out, ESCAPE.to_string().as_bytes());
             }
             out.push_str(part);
         }
@@ -37,7 +38,7 @@ pub fn escape_name(name: &[u8]) -> String {
 /// another tool's archive may contain a bare U+FFFD or an escaped letter.
 #[must_use]
 pub fn unescape_name(name: &str) -> Vec<u8> {
-    if !name.contains(MARK) {
+    if !name.contains(ESCAPE) {
         return name.as_bytes().to_vec();
     }
     match decode(name) {
@@ -46,9 +47,9 @@ pub fn unescape_name(name: &str) -> Vec<u8> {
     }
 }
 
-/// Decodes each escape sequence. Returns `None` if a marker lacks its two digits.
+/// Decodes each escape sequence. Returns `None` if one lacks its two digits.
 fn decode(name: &str) -> Option<Vec<u8>> {
-    let mut parts = name.split(MARK);
+    let mut parts = name.split(ESCAPE);
     let mut out = parts.next()?.as_bytes().to_vec();
     for part in parts {
         let code = part.get(..2).filter(|code| code.bytes().all(|b| b.is_ascii_hexdigit()))?;
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn non_escape_names_are_unchanged() {
-        // `escape_name` never produces a bare marker, an escaped letter or slash, or lower-case
+        // `escape_name` never produces a bare U+FFFD, an escaped letter or slash, or lower-case
         // digits.
         for name in ["\u{FFFD}", "a\u{FFFD}41", "\u{FFFD}2F", "\u{FFFD}ff", "\u{FFFD}F"] {
             assert_eq!(unescape_name(name), name.as_bytes());

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::dag::{empty, inner};
+use super::dag::{emit_empty_file, emit_inner};
 use super::error::ContentError;
 use super::link::{Link, Load, Sink};
 use super::node::{Node, parse_node};
@@ -80,7 +80,7 @@ pub fn rebuild(
 ) -> Result<Rebuilt, ContentError> {
     let shape = Shape::new(profile, new_size);
     if new_size == 0 {
-        let root = empty(profile, sink)?;
+        let root = emit_empty_file(profile, sink)?;
         return Ok(Rebuilt { root, nodes_hashed: 0, nodes_loaded: 0, blocks: 1 });
     }
 
@@ -102,7 +102,7 @@ pub fn rebuild(
         sink,
         nodes_hashed: 0,
     };
-    let root = builder.node(shape.depth, 0)?;
+    let root = builder.build_node(shape.depth, 0)?;
     if root.size != new_size {
         return Err(not_balanced(&root.cid, "the leaves do not add up to the size"));
     }
@@ -150,7 +150,7 @@ impl Shape {
     }
 
     /// Returns the half-open range of leaves under node `index` of `level`.
-    fn covered(&self, level: u32, index: u64) -> Range<u64> {
+    fn leaves_below(&self, level: u32, index: u64) -> Range<u64> {
         let leaves_per_subtree = self.width.saturating_pow(level);
         let start = index.saturating_mul(leaves_per_subtree).min(self.leaves);
         start..start.saturating_add(leaves_per_subtree).min(self.leaves)
@@ -159,7 +159,7 @@ impl Shape {
     /// Returns whether `links` are exactly the children that node `index` of `level` must have.
     /// Leaves of different lengths can sum to the same size, so each child's length is checked.
     fn has_children(&self, level: u32, index: u64, links: &[Link]) -> bool {
-        let leaves = self.covered(level, index);
+        let leaves = self.leaves_below(level, index);
         let leaves_per_subtree = self.width.saturating_pow(level - 1);
         let is_expected = |(position, link): (u64, &Link)| {
             let first = leaves.start + position * leaves_per_subtree;
@@ -210,11 +210,12 @@ struct Rebuild<'r, 'l, 's> {
 impl Rebuild<'_, '_, '_> {
     /// Returns the link to node `index` of `level` in the new tree. It is reused where possible,
     /// and otherwise encoded from its children.
-    fn node(&mut self, level: u32, index: u64) -> Result<Link, ContentError> {
-        let leaves = self.shape.covered(level, index);
+    fn build_node(&mut self, level: u32, index: u64) -> Result<Link, ContentError> {
+        let leaves = self.shape.leaves_below(level, index);
         // A full subtree of zeros has a precomputed link.
+        let is_full = leaves.end - leaves.start == self.shape.width.saturating_pow(level);
         if self.changed.is_zeros(&leaves)
-            && leaves.end - leaves.start == self.shape.width.saturating_pow(level)
+            && is_full
             && let Some(link) = self.zeros.full(level)
         {
             self.emit_zeros(level)?;
@@ -225,7 +226,7 @@ impl Rebuild<'_, '_, '_> {
         if !self.changed.touches(&leaves)
             && let Some(old) = &mut self.old
             && level <= old.shape.depth
-            && old.shape.covered(level, index) == leaves
+            && old.shape.leaves_below(level, index) == leaves
         {
             return old_link(old, level, index, self.load);
         }
@@ -236,15 +237,15 @@ impl Rebuild<'_, '_, '_> {
             });
         }
 
-        let children = leaves.step_by(self.shape.width.saturating_pow(level - 1) as usize);
+        let leaves_per_child = self.shape.width.saturating_pow(level - 1);
+        let count = leaves.step_by(leaves_per_child as usize).count() as u64;
         let first = index * self.shape.width;
-        let count = children.count() as u64;
         let mut links = Vec::with_capacity(count as usize);
         for child in first..first + count {
-            links.push(self.node(level - 1, child)?);
+            links.push(self.build_node(level - 1, child)?);
         }
         self.nodes_hashed += 1;
-        inner(self.profile, &links, self.sink)
+        emit_inner(self.profile, &links, self.sink)
     }
 
     /// Emits the nodes of a full all-zero subtree, each at most once.
@@ -288,9 +289,7 @@ fn old_link(
         old.path.insert(level + 1, CachedNode { index: parent, children: links });
     }
 
-    old.path
-        .get(&(level + 1))
-        .and_then(|cached| cached.children.get((index % old.shape.width) as usize))
-        .copied()
-        .ok_or_else(|| not_balanced(&old.root.cid, "a child is missing"))
+    let position = (index % old.shape.width) as usize;
+    let child = old.path.get(&(level + 1)).and_then(|cached| cached.children.get(position));
+    child.copied().ok_or_else(|| not_balanced(&old.root.cid, "a child is missing"))
 }

@@ -85,9 +85,9 @@ pub fn runs(
     load: &mut Load<'_>,
     visit: &mut dyn FnMut(Run) -> Result<ControlFlow<()>, ContentError>,
 ) -> Result<(), ContentError> {
-    let is_wanted = |start: u64, end: u64| {
-        let next_candidate = ranges.get(ranges.partition_point(|range| range.end <= start));
-        next_candidate.is_some_and(|range| range.start < end && !range.is_empty())
+    let overlaps_ranges = |start: u64, end: u64| {
+        let next_range = ranges.get(ranges.partition_point(|range| range.end <= start));
+        next_range.is_some_and(|range| range.start < end && !range.is_empty())
     };
 
     let mut stack = vec![PendingSubtree { link: *root, offset: 0, depth: 0 }];
@@ -96,7 +96,7 @@ pub fn runs(
         // Skip empty children. Otherwise a small DAG with shared children could cause unbounded
         // work.
         let is_empty_child = link.size == 0 && depth > 0;
-        if is_empty_child || !is_wanted(offset, end) {
+        if is_empty_child || !overlaps_ranges(offset, end) {
             continue;
         }
         if depth > MAX_FILE_DEPTH {
@@ -119,7 +119,7 @@ pub fn runs(
         }
 
         let FileNode { inline_len, children } = file_node(&link, load)?;
-        if inline_len > 0 && is_wanted(offset, offset + inline_len) {
+        if inline_len > 0 && overlaps_ranges(offset, offset + inline_len) {
             let leaf = Run::Leaf(LeafSpan { cid: link.cid, offset, len: inline_len });
             if visit(leaf)?.is_break() {
                 return Ok(());
@@ -172,6 +172,7 @@ pub fn walk_post_order(
     // Directories can nest as deeply as paths allow (4095 bytes, at 2 bytes per level).
     const MAX_DEPTH: usize = 4096;
     const MAX_PATH_BYTES: usize = 256 << 20;
+    /// A block on the current path, with the children that are still to be visited.
     struct Frame {
         cid: Cid,
         block: Bytes,
@@ -181,9 +182,9 @@ pub fn walk_post_order(
     let mut visited = HashSet::new();
     let mut stack: Vec<Frame> = Vec::new();
     let mut path_bytes = 0;
-    let mut next_candidate = Some(*root);
+    let mut next_block = Some(*root);
     loop {
-        if let Some(id) = next_candidate.take()
+        if let Some(id) = next_block.take()
             && visited.insert(id)
         {
             let inline = inline_block(&id);
@@ -202,8 +203,8 @@ pub fn walk_post_order(
         }
 
         let Some(frame) = stack.last_mut() else { return Ok(()) };
-        next_candidate = frame.children.next();
-        if next_candidate.is_none()
+        next_block = frame.children.next();
+        if next_block.is_none()
             && let Some(finished) = stack.pop()
         {
             path_bytes -= finished.block.len();

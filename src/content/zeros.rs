@@ -19,7 +19,7 @@ const LEVELS: u32 = 6;
 #[derive(Debug)]
 pub struct Zeros {
     pub(super) profile: Profile,
-    /// Links by level, starting with the leaf.
+    /// The link to the full subtree of each level, starting with the leaf.
     full: Vec<Link>,
     /// Encoded nodes of the levels above the leaves.
     nodes: Vec<Bytes>,
@@ -27,7 +27,7 @@ pub struct Zeros {
     leaf: Bytes,
 }
 
-/// Returns the subtrees of the profile that gives files a root of this CID version.
+/// Returns the all-zero subtrees for the file `root`. Its CID version selects the profile.
 pub(crate) fn zeros_for(root: &Cid) -> &'static Zeros {
     static V0: LazyLock<Zeros> = LazyLock::new(|| Zeros::new(&Profile::UNIXFS_V0_2015));
     static V1: LazyLock<Zeros> = LazyLock::new(|| Zeros::new(&Profile::UNIXFS_V1_2025));
@@ -48,11 +48,12 @@ impl Zeros {
         let mut full = vec![link];
         let mut nodes = Vec::new();
         for _ in 0..LEVELS {
-            let Some(below) = full.last().copied() else { break };
-            if below.size.checked_mul(profile.max_links as u64).is_none() {
+            let Some(child) = full.last().copied() else { break };
+            // Stop before the size of a subtree overflows.
+            if child.size.checked_mul(profile.max_links as u64).is_none() {
                 break;
             }
-            let (link, block) = encode_inner(profile, &vec![below; profile.max_links]);
+            let (link, block) = encode_inner(profile, &vec![child; profile.max_links]);
             full.push(link);
             nodes.push(block);
         }

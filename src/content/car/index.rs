@@ -1,5 +1,9 @@
 //! The index of a `CARv2`, in the layout of go-car (v2/index).
 //!
+//! The index locates a block in the archive without a scan. It has one *row* per block, with the
+//! block's hash digest and offset. Rows are grouped by hash function, and then into *buckets* whose
+//! digests have the same length.
+//!
 //! ```text
 //! varint codec            0x0401 MultihashIndexSorted (0x0400: IndexSorted)
 //! i32le  multihash codes  (0x0401 only)
@@ -37,19 +41,29 @@ const MAX_VARINT_BITS: u32 = 63;
 /// Fails if writing to `out` fails.
 pub fn write_index(out: &mut dyn Write, rows: Vec<([u8; 32], u64)>) -> std::io::Result<u64> {
     let mut index = IndexBuilder::default();
-    rows.into_iter().for_each(|(digest, offset)| index.push(&cid::v0(&digest), offset));
+    for (digest, offset) in rows {
+        index.push(&cid::v0(&digest), offset);
+    }
     index.write(out)
 }
 
-/// The rows of a `MultihashIndexSorted`, by multihash code and row width.
+/// The buckets of one hash function. Maps a row width to the concatenated, unsorted rows.
+type Buckets = BTreeMap<usize, Vec<u8>>;
+
+/// Collects rows in any order, and writes them as a `MultihashIndexSorted`.
 #[derive(Default)]
-pub(crate) struct IndexBuilder(BTreeMap<u64, BTreeMap<usize, Vec<u8>>>);
+pub(crate) struct IndexBuilder {
+    buckets_by_code: BTreeMap<u64, Buckets>,
+}
 
 impl IndexBuilder {
+    /// Adds the row of the block `id`, whose section is at `offset` from the start of the data.
     pub fn push(&mut self, id: &Cid, offset: u64) {
         let code = id.hash().code();
         let digest = id.hash().digest();
-        let rows = self.0.entry(code).or_default().entry(digest.len() + OFFSET_BYTES).or_default();
+        let width = digest.len() + OFFSET_BYTES;
+
+        let rows = self.buckets_by_code.entry(code).or_default().entry(width).or_default();
         rows.extend_from_slice(digest);
         rows.extend_from_slice(&offset.to_le_bytes());
     }
@@ -64,8 +78,8 @@ impl IndexBuilder {
 
         let mut buffer = unsigned_varint::encode::u64_buffer();
         put(unsigned_varint::encode::u64(MULTIHASH_INDEX_SORTED, &mut buffer))?;
-        put(&(self.0.len() as u32).to_le_bytes())?;
-        for (code, buckets) in &self.0 {
+        put(&(self.buckets_by_code.len() as u32).to_le_bytes())?;
+        for (code, buckets) in &self.buckets_by_code {
             put(&code.to_le_bytes())?;
             put(&(buckets.len() as u32).to_le_bytes())?;
             for (width, bytes) in buckets {

@@ -84,7 +84,9 @@ pub struct CarReader<R> {
     first_section: u64,
     /// Offset of the end of the payload (`CARv2` only).
     end: Option<u64>,
+    /// The roots as encoded, including inline CIDs that are too long for a [`Cid`].
     roots: Vec<WideCid>,
+    /// Whether zeros may follow the last section.
     allows_padding: bool,
 }
 
@@ -132,12 +134,13 @@ impl<R: Read> CountingReader<R> {
     }
 
     /// Reads `len` bytes incrementally, so that a bogus length cannot force a large allocation.
-    fn bytes(&mut self, len: u64, inside: &'static str) -> Result<Vec<u8>, CarError> {
+    fn read_bytes(&mut self, len: u64, inside: &'static str) -> Result<Vec<u8>, CarError> {
         let mut out = Vec::new();
         while (out.len() as u64) < len {
-            let from = out.len();
-            out.resize(from + (len - from as u64).min(GROWTH_STEP) as usize, 0);
-            self.read_exact(&mut out[from..], inside)?;
+            let filled = out.len();
+            let step = (len - filled as u64).min(GROWTH_STEP);
+            out.resize(filled + step as usize, 0);
+            self.read_exact(&mut out[filled..], inside)?;
         }
         Ok(out)
     }
@@ -152,6 +155,7 @@ impl<R: Read> CountingReader<R> {
         Ok(())
     }
 
+    /// Reads a length-prefixed dag-cbor header: that of a `CARv1`, or the pragma of a `CARv2`.
     fn read_header_map(&mut self) -> Result<HeaderMap, CarError> {
         let start = self.offset;
         let len = self.read_length()?;
@@ -166,12 +170,13 @@ impl<R: Read> CountingReader<R> {
             return Err(CarError::NotACar(format!("no valid header at offset {start}")));
         }
 
-        let body = [&first[..], &self.bytes(len - 1, "the header")?].concat();
+        let body = [&first[..], &self.read_bytes(len - 1, "the header")?].concat();
         serde_ipld_dagcbor::from_slice(&body)
             .map_err(|error| CarError::NotACar(format!("its header at offset {start}: {error}")))
     }
 }
 
+/// Returns the roots of a `CARv1` header, and rejects any other version.
 fn version_1_roots(map: HeaderMap) -> Result<Vec<WideCid>, CarError> {
     match map {
         HeaderMap { roots: Some(roots), version: 1 } => Ok(roots),
@@ -223,7 +228,7 @@ impl<R: Read> CarReader<R> {
             return Err(CarError::NotACar("invalid CARv2 pragma".into()));
         }
 
-        let fields = input.bytes(V2_HEADER, "the CARv2 header")?;
+        let fields = input.read_bytes(V2_HEADER, "the CARv2 header")?;
         let u64_le_at = |position: usize| {
             let bytes = fields[position..position + 8].iter().rev();
             bytes.fold(0u64, |value, byte| (value << 8) | u64::from(*byte))
@@ -268,7 +273,7 @@ impl<R: Read> CarReader<R> {
         Self { allows_padding: true, ..self }
     }
 
-    /// Returns the roots as the header spells them.
+    /// Returns the roots exactly as the header encodes them.
     pub(crate) fn wide_roots(&self) -> &[WideCid] {
         &self.roots
     }
@@ -326,8 +331,8 @@ impl<R: Read> CarReader<R> {
         if len == 0 {
             // A zero length is valid only as the start of padding that fills the rest of the
             // payload.
-            let rest = self.end.map_or(u64::MAX, |end| end.saturating_sub(self.input.offset));
-            if self.allows_padding && skip_zeros(&mut self.input.input.by_ref().take(rest))? {
+            let remaining = self.end.map_or(u64::MAX, |end| end.saturating_sub(self.input.offset));
+            if self.allows_padding && skip_zeros(&mut self.input.input.by_ref().take(remaining))? {
                 self.input.offset = self.end.unwrap_or(start);
                 return Ok(None);
             }

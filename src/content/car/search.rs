@@ -2,7 +2,8 @@
 //!
 //! A normal reader cannot continue after a damaged length, because it no longer knows where the
 //! next section starts. This search accepts any position whose bytes parse as a section and match
-//! their CID.
+//! their CID. Hashing a candidate that does not match is *waste*, which is limited to a budget that
+//! grows with the input.
 
 use std::io::Read;
 
@@ -57,14 +58,18 @@ fn candidate_at(bytes: &[u8]) -> Option<Candidate<'_>> {
         .fold(0, |len, byte| len << 7 | usize::from(byte & !VARINT_CONTINUES));
     let len = prefix_len + body_len;
 
+    let body = bytes.get(prefix_len..len)?;
+    if !matches!(body, [CID_V1_START | CID_V0_START, ..]) {
+        return None;
+    }
+
     // Reading the CID advances `data` past it.
-    let mut data = bytes
-        .get(prefix_len..len)
-        .filter(|body| matches!(body, [CID_V1_START | CID_V0_START, ..]))?;
-    let cid = Cid::read_bytes(&mut data)
-        .ok()
-        .filter(|id| id.hash().digest().len() >= MIN_DIGEST_BYTES)?;
-    (data.len() <= Block::MAX_LEN).then_some(Candidate { cid, data, len })
+    let mut data = body;
+    let cid = Cid::read_bytes(&mut data).ok()?;
+    if cid.hash().digest().len() < MIN_DIGEST_BYTES || data.len() > Block::MAX_LEN {
+        return None;
+    }
+    Some(Candidate { cid, data, len })
 }
 
 /// Visits the intact sections anywhere in `input`, and stops after `max_gap` bytes without one.
@@ -99,9 +104,9 @@ pub(crate) fn find_sections<E>(
         }
 
         let offset = window_offset + position as u64;
-        let is_affordable = wasted_bytes <= BASE_WASTE + offset.saturating_mul(WASTE_PER_BYTE);
+        let is_within_budget = wasted_bytes <= BASE_WASTE + offset.saturating_mul(WASTE_PER_BYTE);
         if let Some(Candidate { cid, data, len }) = candidate_at(&window[position..])
-            && is_affordable
+            && is_within_budget
         {
             match cid::verify(&cid, data) {
                 Verdict::Match => {

@@ -1,4 +1,8 @@
 //! Writes a `CARv1` stream with `iroh-car`. See `src/docs/design/ipfs.md`.
+//!
+//! That crate's writer is asynchronous and owns its output, but Cairn's callers are synchronous.
+//! [`CarStream`] therefore lets it write to a buffer in memory, and moves the bytes from there to
+//! the caller's output after each call.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -38,7 +42,7 @@ impl AsyncWrite for Buffer {
 }
 
 /// Runs a call of the writer, which never has to wait for a [`Buffer`].
-fn run(write: impl Future<Output = Result<usize, iroh_car::Error>>) -> io::Result<()> {
+fn complete_now(write: impl Future<Output = Result<usize, iroh_car::Error>>) -> io::Result<()> {
     let written = write.now_or_never().ok_or(io::ErrorKind::WouldBlock)?;
     written.map(drop).map_err(io::Error::other)
 }
@@ -55,7 +59,7 @@ impl CarStream {
         let header = CarHeader::new_v1(roots.iter().map(WideCid::narrow).collect());
         let buffer = Buffer::default();
         let mut stream = Self { writer: CarWriter::new(header, buffer.clone()), buffer };
-        run(stream.writer.write_header())?;
+        complete_now(stream.writer.write_header())?;
 
         // `iroh-car` cannot represent an inline CID of more than 64 bytes, so Cairn's own encoding
         // replaces the header in that case.
@@ -68,7 +72,7 @@ impl CarStream {
 
     /// Writes one section.
     pub fn write(&mut self, out: &mut dyn Write, id: &Cid, data: &[u8]) -> io::Result<()> {
-        run(self.writer.write(*id, data))?;
+        complete_now(self.writer.write(*id, data))?;
         self.drain(out)
     }
 

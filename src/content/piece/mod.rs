@@ -1,5 +1,7 @@
 //! Computes a Filecoin piece commitment (`CommP`) and its CIDs (FRC-0069).
 //!
+//! A *piece* is the unit of data in a Filecoin storage deal, and its commitment identifies it.
+//!
 //! Each 127 bytes become four 254-bit leaves (Fr32 padding). The commitment is the root of their
 //! binary SHA-256 tree, in which each node has its two highest bits cleared.
 
@@ -21,6 +23,11 @@ const PADDED_QUAD_BYTES: u64 = 128;
 /// Clears the two highest bits of a node when applied to its last byte, which leaves 254 bits.
 const LAST_BYTE_MASK: u8 = 0x3f;
 
+/// The size of a node of the tree, including a leaf.
+const NODE_BYTES: u64 = 32;
+/// The bit offsets of the four leaves within a quad.
+const LEAF_BIT_OFFSETS: [usize; 4] = [0, 254, 508, 762];
+
 type TreeNode = [u8; 32];
 
 /// Returns the bytes of data that fit into a piece of a padded size.
@@ -38,7 +45,7 @@ pub(crate) fn data_size(piece: &Cid) -> Option<u64> {
     // bytes per leaf, and the height is limited so that its size cannot overflow.
     let (padding, rest) = unsigned_varint::decode::u64(piece.hash().digest()).ok()?;
     let height = rest.first().filter(|height| **height < 58)?;
-    capacity(32 << height).checked_sub(padding)
+    capacity(NODE_BYTES << height).checked_sub(padding)
 }
 
 fn parent(left: &TreeNode, right: &TreeNode) -> TreeNode {
@@ -68,6 +75,7 @@ struct Peak {
 pub(crate) struct CommP {
     /// The bytes of the current quad, which is not full yet.
     partial: Vec<u8>,
+    /// Number of bytes written so far.
     len: u64,
     /// The complete subtrees, tallest first.
     peaks: Vec<Peak>,
@@ -90,7 +98,7 @@ impl CommP {
         self.partial.clear();
         // Each leaf takes the next 254 bits, which need not start at a byte boundary. Every byte of
         // a leaf is therefore shifted out of two adjacent input bytes.
-        for first_bit in [0, 254, 508, 762] {
+        for first_bit in LEAF_BIT_OFFSETS {
             let start = first_bit / 8;
             let shift = first_bit % 8;
             let mut leaf: TreeNode = std::array::from_fn(|n| {
@@ -101,6 +109,7 @@ impl CommP {
         }
     }
 
+    /// Pads the data with zeros to a complete tree, and returns its commitment.
     pub fn finish(mut self) -> io::Result<Commitment> {
         if !self.partial.is_empty() || self.len == 0 {
             self.push_quad();
@@ -118,12 +127,12 @@ impl CommP {
         }
 
         let Peak { height, root } = self.peaks.pop().unwrap_or_default();
-        let piece_size = 32 << height;
+        let piece_size = NODE_BYTES << height;
         let mut buffer = unsigned_varint::encode::u64_buffer();
         let padding = unsigned_varint::encode::u64(capacity(piece_size) - self.len, &mut buffer);
         let hash = |code, digest: &[u8]| Multihash::wrap(code, digest).map_err(io::Error::other);
-        let v2 =
-            hash(FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE, &[padding, &[height], &root].concat())?;
+        let v2_digest = [padding, &[height], &root].concat();
+        let v2 = hash(FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE, &v2_digest)?;
         Ok(Commitment {
             v1: Cid::new_v1(UNSEALED_COMMITMENT, hash(SHA2_256_TRUNC254_PADDED, &root)?),
             v2: Cid::new_v1(cid::RAW, v2),

@@ -23,6 +23,7 @@ use crate::protocol::operations::status::cluster::{
 use crate::types::error::{Result, busy, not_found, usage};
 use crate::types::printable;
 
+/// Timeout for asking a node for its entry in the status.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for asking a node whether it could lead. It checks its backends before it responds.
 pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,13 +35,15 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The node that a command is for.
-struct Subject {
+struct TargetNode {
     id: String,
     /// A current view that lists the node.
     view: Arc<View>,
 }
 
 impl Node {
+    /// Asks the node `id` for its entry in the status. If it is not running or does not respond,
+    /// the entry reports it as down or unreachable.
     async fn describe(&self, id: &str, role: ClusterRole) -> ClusterNode {
         let Some(peer) = self.peer(id) else {
             return ClusterNode::silent(id, role, NodeState::Down, None);
@@ -60,6 +63,8 @@ impl Node {
         let mut nodes =
             self.bridge.block_on(join_all(roles.iter().map(|(id, role)| self.describe(id, *role))));
         let has_lease = self.valid_lease().is_some();
+        // A node that reports itself as the leader of an older epoch has been replaced. For an
+        // unreachable node, the view decides, but only while this node is in contact with etcd.
         let is_leader = |node: &&ClusterNode| match node.state {
             NodeState::Leader => node.epoch >= Some(view.epoch),
             NodeState::Unreachable => has_lease && view.is_led_by(&node.id),
@@ -116,21 +121,21 @@ impl Node {
     /// If this node leads, records whether no other node could replace it.
     pub(super) fn check_successors(&self) {
         let view = self.view();
-        let is_other =
+        let is_other_electable =
             |(id, role): (&String, &ClusterRole)| *id != self.id && *role != ClusterRole::Leecher;
-        let is_alone = self.leading_epoch().is_some()
-            && view.nodes.iter().any(is_other)
+        let lacks_successor = self.leading_epoch().is_some()
+            && view.nodes.iter().any(is_other_electable)
             && self.status().successors().is_empty();
         let problem = "No other node could take over from the leader";
-        *self.successor_problem.lock() = is_alone.then(|| problem.to_owned());
+        *self.successor_problem.lock() = lacks_successor.then(|| problem.to_owned());
     }
 
     /// Looks up the node that a command names, which is this one by default.
-    fn resolve(&self, node: Option<String>) -> Result<Subject> {
+    fn resolve(&self, node: Option<String>) -> Result<TargetNode> {
         let view = self.bridge.block_on(self.refresh())?;
         let id = node.unwrap_or(self.id.clone());
         if view.nodes.contains_key(&id) {
-            return Ok(Subject { id, view });
+            return Ok(TargetNode { id, view });
         }
 
         let names: Vec<&str> = view.nodes.keys().map(String::as_str).collect();
@@ -143,7 +148,7 @@ impl Node {
 
     /// Makes the requested node the leader, and waits until it accepts writes.
     pub(crate) fn promote(&self, request: PromoteNode) -> Result<Promoted> {
-        let Subject { id, view } = self.resolve(request.node)?;
+        let TargetNode { id, view } = self.resolve(request.node)?;
         let down = || busy(format!("node \"{id}\" is down; mount it first"));
         let peer = self.peer(&id).ok_or_else(down)?;
         if peer.member.role == ClusterRole::Leecher {
@@ -194,7 +199,7 @@ impl Node {
 
     /// Removes a node, and its store if it has one, from the cluster.
     pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left> {
-        let Subject { id, .. } = self.resolve(request.node)?;
+        let TargetNode { id, .. } = self.resolve(request.node)?;
         let had_store = stores::remove(self, &id)?;
         let peer = self.peer(&id);
         if let Some(peer) = &peer {

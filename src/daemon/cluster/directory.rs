@@ -1,7 +1,9 @@
 //! A cluster's keys in etcd, below `/cairn/NAME/`. Their values are JSON and hold no secret.
 //!
 //! A *lease* is etcd's timer: a key that is attached to one is deleted unless the lease is renewed.
-//! The *epoch* counts the elections. A node's *store* is its own disk, used as a backend.
+//! The *epoch* grows with each election. A node's *store* is its own disk, used as a backend. The
+//! *in-sync set* names the stores that have every acknowledged write. A *guest* is a node that
+//! reads from the stores before it is a member, and the *founder* is the cluster's first node.
 //!
 //! | key | value | expires |
 //! |---|---|---|
@@ -60,7 +62,8 @@ impl VolumeRecord {
         Ok(Self { id: volume.identity.id, list })
     }
 
-    /// Returns whether this record has the volume's current backends and their markers.
+    /// Returns whether this record has the volume's current backends and their markers. A marker is
+    /// the random ID that is stored on a backend to identify it.
     pub fn describes(&self, volume: &Volume) -> bool {
         let mut markers = volume.registry.markers().into_iter();
         self.list.backends == public_urls(&volume.registry.specs())
@@ -130,6 +133,7 @@ pub(super) struct View {
     pub leader: Option<Leader>,
     pub successor: Option<Successor>,
     pub in_sync: Option<InSyncSet>,
+    /// The version of every key, by its name below the cluster's prefix.
     versions: BTreeMap<String, KeyVersion>,
 }
 
@@ -190,21 +194,22 @@ impl View {
 /// replaces are still as in that view, and returns whether it did.
 pub(super) struct Directory {
     pub etcd: Etcd,
-    folder: String,
+    /// The prefix of the cluster's keys: `/cairn/NAME/`.
+    prefix: String,
 }
 
 impl Directory {
     pub fn new(url: &ClusterUrl) -> Result<Self> {
-        Ok(Self { etcd: Etcd::new(url)?, folder: format!("/cairn/{}/", url.name) })
+        Ok(Self { etcd: Etcd::new(url)?, prefix: format!("/cairn/{}/", url.name) })
     }
 
     /// Returns the body of a read that needs access to the cluster's keys.
     pub fn probe_request(&self) -> Value {
-        Etcd::count_request(&self.folder)
+        Etcd::count_request(&self.prefix)
     }
 
     fn key(&self, name: &str) -> String {
-        format!("{}{name}", self.folder)
+        format!("{}{name}", self.prefix)
     }
 
     /// Returns the transaction condition that the key `name` is still as it is in `view`.
@@ -220,7 +225,7 @@ impl Directory {
 
     /// Reads all keys of the cluster at one revision.
     pub async fn read(&self) -> Result<View, EtcdError> {
-        let Snapshot { revision, entries } = self.etcd.list(&self.folder).await?;
+        let Snapshot { revision, entries } = self.etcd.list(&self.prefix).await?;
         let mut view = View { revision, ..View::default() };
         for entry in &entries {
             view.add(entry);
@@ -230,7 +235,7 @@ impl Directory {
 
     /// Waits until `view` may be out of date.
     pub async fn watch(&self, view: &View) {
-        if let Err(error) = self.etcd.watch(&self.folder, view.revision).await {
+        if let Err(error) = self.etcd.watch(&self.prefix, view.revision).await {
             tracing::debug!(%error, "cannot watch etcd");
         }
     }
@@ -255,9 +260,9 @@ impl Directory {
             return Ok(None);
         }
         let lease = self.etcd.grant(FOUNDER_LEASE).await?;
-        let expected = ["volume", "founder"].map(|name| self.unchanged(view, name));
+        let preconditions = ["volume", "founder"].map(|name| self.unchanged(view, name));
         let put = self.put("founder", json!(true), lease);
-        Ok(self.etcd.transact(&expected, &[put]).await?.map(|_| lease))
+        Ok(self.etcd.transact(&preconditions, &[put]).await?.map(|_| lease))
     }
 
     /// Admits a token to the nodes' stores for as long as `lease` lasts.
@@ -300,13 +305,13 @@ impl Directory {
         lease: i64,
     ) -> Result<Option<i64>, EtcdError> {
         debug_assert!(leader.epoch > view.epoch, "an election must raise the epoch");
-        let expected = ["leader", "epoch", "successor"].map(|name| self.unchanged(view, name));
+        let preconditions = ["leader", "epoch", "successor"].map(|name| self.unchanged(view, name));
         let changes = [
             self.put("leader", json!(leader), lease),
             self.put("epoch", json!(leader.epoch), NO_LEASE),
             Change::Delete(self.key("successor")),
         ];
-        self.etcd.transact(&expected, &changes).await
+        self.etcd.transact(&preconditions, &changes).await
     }
 
     /// Removes the leader of `view`, if it has one, and reserves the next election for `successor`.

@@ -10,6 +10,10 @@
 //! A node also has a fixed role. A *master* is preferred in elections, a *worker* may lead too, and
 //! a *leecher* never does. A *session* is the open volume in one state, so each change of state
 //! replaces it. A *voter* is a node's own disk that counts towards the majority which writes need.
+//!
+//! To *campaign* is to try to become the leader in etcd. Each election starts a *term*, which is
+//! numbered by its *epoch*. A *conflict* is a set of changes that a former leader has and its
+//! successor lacks.
 
 mod duties;
 
@@ -49,11 +53,13 @@ use crate::volume::{Volume, record_event};
 
 const CHECK_CANDIDATE: PeerRequest = PeerRequest::CheckCandidate { force: false };
 const NO_LEASE: &str = "it holds no lease in etcd";
+/// The pause between two steps of the elector.
 const TICK: Duration = Duration::from_millis(50);
 /// The delay before a worker campaigns, so that a master is elected if there is one.
 const WORKER_DELAY: Duration = Duration::from_millis(1500);
 /// The period in which a node that has won and could not lead leaves the elections to the others.
 const ABSTENTION: Duration = Duration::from_secs(5);
+/// The pause after a step that has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval at which a standby reads the backends, and a leader checks on its uploads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,12 +71,13 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a leader keeps its role while it reaches no majority of the voters.
 const MINORITY_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The state of the elector between its steps. Its lock is held during every change of session.
+/// Tracks what the elector has observed between its steps, and since when. Its lock is held during
+/// every change of session.
 #[derive(Default)]
-struct ElectorState {
+struct Tracker {
     /// Set while no other node leads.
     vacancy: Option<Vacancy>,
-    /// When [`ElectorState::is_check_due`] last returned true.
+    /// When [`Tracker::is_check_due`] last returned true.
     last_check: Option<Instant>,
     /// When this node last won an election and could not lead.
     failed_takeover_at: Option<Instant>,
@@ -94,7 +101,7 @@ struct Vacancy {
     since: Instant,
 }
 
-impl ElectorState {
+impl Tracker {
     /// Returns true at most once per [`CHECK_INTERVAL`].
     fn is_check_due(&mut self) -> bool {
         let is_due = self.last_check.is_none_or(|since| since.elapsed() >= CHECK_INTERVAL);
@@ -124,7 +131,7 @@ pub(crate) struct Elector {
     duties: Arc<Duties>,
     sessions: Sessions,
     pub(super) mount: Weak<MountLink>,
-    progress: Mutex<ElectorState>,
+    tracker: Mutex<Tracker>,
     /// The error of the last step, if it failed.
     problem: Mutex<Option<String>>,
 }
@@ -143,7 +150,7 @@ impl Elector {
             duties: Arc::default(),
             sessions,
             mount,
-            progress: Mutex::default(),
+            tracker: Mutex::default(),
             problem: Mutex::default(),
         }
     }
@@ -154,15 +161,15 @@ impl Elector {
         let mut pause = Duration::ZERO;
         let sleep = Shutdown::default();
         while !sleep.wait(pause) {
-            let mut progress = self.progress.lock();
-            if progress.is_stopped {
+            let mut tracker = self.tracker.lock();
+            if tracker.is_stopped {
                 return;
             }
 
-            let problem = self.step(&mut progress).err().map(|failure| failure.to_string());
+            let problem = self.step(&mut tracker).err().map(|failure| failure.to_string());
             pause = if problem.is_some() { RETRY_DELAY } else { TICK };
-            let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
-            if problem != before
+            let previous_problem = std::mem::replace(&mut *self.problem.lock(), problem.clone());
+            if problem != previous_problem
                 && let Some(error) = problem
             {
                 tracing::warn!(error, "cannot change this node's state in the cluster; retrying");
@@ -172,7 +179,7 @@ impl Elector {
 
     /// Waits for the step in progress, and allows no further change of session.
     pub(super) fn stop(&self) {
-        self.progress.lock().is_stopped = true;
+        self.tracker.lock().is_stopped = true;
         self.sessions.detach();
     }
 
@@ -196,18 +203,20 @@ impl Elector {
 
     /// Compares the node's session with the cluster's state, and takes the next action: it leads,
     /// starts to follow, campaigns, or waits.
-    fn step(&self, progress: &mut ElectorState) -> Result<()> {
+    fn step(&self, tracker: &mut Tracker) -> Result<()> {
         let node = &self.node;
         let volume = self.state.volume()?;
         if node.leading_epoch().is_some() {
-            return self.lead(progress, &volume);
+            return self.lead(tracker, &volume);
         }
 
+        // This node's term has just ended, so it becomes a standby.
         if node.term.lock().take().is_some() {
-            progress.frozen_at = Some(Instant::now());
+            tracker.frozen_at = Some(Instant::now());
             volume.quiesce();
         }
 
+        // Replace a session that has been stopped, such as that of an ended term.
         if volume.shutdown.is_triggered() {
             return self.switch(&volume, NodeOptions::default()).map(drop);
         }
@@ -218,23 +227,26 @@ impl Elector {
         }
         volume.registry.voting.note_reported_set(view.in_sync.as_ref());
 
-        progress.track_vacancy(&view, &node.id);
+        tracker.track_vacancy(&view, &node.id);
 
-        let should_campaign = progress
+        let should_campaign = tracker
             .vacancy
             .is_some_and(|vacancy| self.should_campaign(&view, &volume, vacancy.since));
-        if volume.follower.is_none()
-            && (should_campaign || progress.is_check_due())
+
+        // A standby must follow instead of campaigning if the backends have newer changes.
+        let is_standby = volume.follower.is_none();
+        if is_standby
+            && (should_campaign || tracker.is_check_due())
             && let Standing::Superseded { conflict } = volume.compare_standby()?
         {
-            return self.follow(progress, &volume, conflict);
+            return self.follow(tracker, &volume, conflict);
         }
 
         if !should_campaign {
             return Ok(());
         }
         let has_just_failed =
-            progress.failed_takeover_at.is_some_and(|since| since.elapsed() < ABSTENTION);
+            tracker.failed_takeover_at.is_some_and(|since| since.elapsed() < ABSTENTION);
         if has_just_failed && view.successor.is_none() {
             // Repeating the last error keeps it in the status while this node abstains.
             return match self.problem() {
@@ -243,7 +255,7 @@ impl Elector {
             };
         }
 
-        let result = self.campaign(progress, &view, &volume);
+        let result = self.campaign(tracker, &view, &volume);
         if result.is_err() {
             self.resign()?;
         }
@@ -286,10 +298,11 @@ impl Elector {
 
     /// Tries to win the election in etcd and, if that succeeds, takes over the backends as the
     /// writer.
-    fn campaign(&self, progress: &mut ElectorState, view: &View, volume: &Volume) -> Result<()> {
+    fn campaign(&self, tracker: &mut Tracker, view: &View, volume: &Volume) -> Result<()> {
         let node = &self.node;
         let force = view.successor.as_ref().is_some_and(|successor| successor.force);
         let highest_backend_epoch = volume.check_backends(force).map_err(cannot_lead)?;
+
         let is_reachable =
             |id: &String| id.parse().is_ok_and(|id| volume.registry.get(&id).is_some());
         let newer_backend_list =
@@ -303,8 +316,9 @@ impl Elector {
         let Some(lease) = node.valid_lease() else { return Ok(()) };
         let epoch = view.epoch.max(highest_backend_epoch) + 1;
         let leader = Leader { node: node.id.clone(), epoch };
-        let won = node.bridge.block_on(node.directory.campaign(view, &leader, lease))?;
-        let Some(revision) = won else {
+        let election_revision =
+            node.bridge.block_on(node.directory.campaign(view, &leader, lease))?;
+        let Some(revision) = election_revision else {
             node.bridge.block_on(node.refresh())?;
             return Ok(());
         };
@@ -312,7 +326,7 @@ impl Elector {
         tracing::info!(epoch, "elected; taking over the backends");
         let switched = self
             .switch(volume, NodeOptions { epoch: Some(epoch), force, ..NodeOptions::default() });
-        progress.failed_takeover_at = switched.is_err().then(Instant::now);
+        tracker.failed_takeover_at = switched.is_err().then(Instant::now);
         let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
         if !node.options.forwards {
@@ -321,8 +335,8 @@ impl Elector {
 
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
-        progress.in_minority_since = None;
-        progress.conflicts = announced_conflicts(view);
+        tracker.in_minority_since = None;
+        tracker.conflicts = announced_conflicts(view);
         tracing::info!(epoch, "this node is the leader");
         let detail = format!("leader of cluster {} in epoch {epoch}", node.options.url.name);
         record_event(&volume, EventKind::Mount, &node.id, &detail);
@@ -332,7 +346,7 @@ impl Elector {
         if let Err(error) = volume.checkpointer.checkpoint_within(as_base, Duration::ZERO) {
             tracing::warn!(%error, "cannot write the first checkpoint as the leader");
         }
-        update_marker(&volume, was_following);
+        update_replication_marker(&volume, was_following);
         Ok(())
     }
 
@@ -356,12 +370,7 @@ impl Elector {
 
     /// Turns a standby into a follower. `conflict` names its unreplicated changes, if it has
     /// uploaded any.
-    fn follow(
-        &self,
-        progress: &ElectorState,
-        volume: &Volume,
-        conflict: Option<String>,
-    ) -> Result<()> {
+    fn follow(&self, tracker: &Tracker, volume: &Volume, conflict: Option<String>) -> Result<()> {
         if let Some(id) = &conflict {
             tracing::warn!(
                 conflict = id,
@@ -372,7 +381,7 @@ impl Elector {
 
         // The kernel may still cache directory entries from the time when this node led. Wait until
         // they have expired, before the tree changes under them.
-        let frozen_for = progress.frozen_at.map_or(SHARED_TTL, |since| since.elapsed());
+        let frozen_for = tracker.frozen_at.map_or(SHARED_TTL, |since| since.elapsed());
         self.node.pause(SHARED_TTL.saturating_sub(frozen_for))?;
         volume.quiesce();
         Follower::begin(&volume.namespace, None).map_err(failed)?;
@@ -382,30 +391,34 @@ impl Elector {
     }
 
     /// Performs the leader's periodic duties.
-    fn lead(&self, progress: &mut ElectorState, volume: &Volume) -> Result<()> {
-        if !progress.is_check_due() {
+    fn lead(&self, tracker: &mut Tracker, volume: &Volume) -> Result<()> {
+        if !tracker.is_check_due() {
             return Ok(());
         }
 
         let node = &self.node;
         let view = self.node.view();
-        let is_tree_fresh = false;
-        update_marker(volume, is_tree_fresh);
+        let is_freshly_loaded = false;
+        update_replication_marker(volume, is_freshly_loaded);
+
+        // If a member has uploaded a new conflict, look for it on the backends.
         let announced = announced_conflicts(&view);
-        if !announced.is_subset(&progress.conflicts) {
+        if !announced.is_subset(&tracker.conflicts) {
             volume.checkpointer.reconcile_all(Duration::ZERO);
         }
+        tracker.conflicts = announced;
 
-        progress.conflicts = announced;
+        // Keep etcd's record of the volume current, because new nodes load the volume from it.
         if view.volume.as_ref().is_none_or(|record| !record.describes(volume)) {
             node.bridge.block_on(node.directory.set_volume(&view, &VolumeRecord::of(volume)?))?;
         }
 
-        let minority = volume.possible_election(None).and_then(|election| election.obstacle());
-        if let Some(cause) = minority {
-            return self.resign_if_long_in_minority(progress, volume, cause);
+        let minority_cause =
+            volume.possible_election(None).and_then(|election| election.obstacle());
+        if let Some(cause) = minority_cause {
+            return self.resign_if_long_in_minority(tracker, volume, cause);
         }
-        progress.in_minority_since = None;
+        tracker.in_minority_since = None;
 
         // A leader that reaches etcd but not its backends keeps its lease, and so would block all
         // writes in the cluster. It steps down if another node does reach them.
@@ -417,41 +430,42 @@ impl Elector {
             && let Some(peer) = self.find_candidate(&CHECK_CANDIDATE)
         {
             tracing::warn!(successor = peer.id, "cut off from the backends; stepping down");
-            return self.step_down(progress, volume, &unforced_successor(&peer));
+            return self.step_down(tracker, volume, &unforced_successor(&peer));
         }
 
-        self.yield_if_blocked(progress, volume)
+        self.yield_if_blocked(tracker, volume)
     }
 
     /// Handles a check at which this leader reaches no majority of the voters, because of `cause`.
     /// Once that has lasted for [`MINORITY_TIMEOUT`], it stops writing and resigns.
     fn resign_if_long_in_minority(
         &self,
-        progress: &mut ElectorState,
+        tracker: &mut Tracker,
         volume: &Volume,
         cause: String,
     ) -> Result<()> {
-        let since = progress.in_minority_since.get_or_insert_with(Instant::now);
+        let since = tracker.in_minority_since.get_or_insert_with(Instant::now);
         if since.elapsed() < MINORITY_TIMEOUT {
             return Ok(());
         }
 
-        progress.in_minority_since = None;
+        tracker.in_minority_since = None;
         volume.checkpointer.fence(cause);
         self.resign()
     }
 
     /// Hands over if this leader's disk or credentials have stopped its writes.
-    fn yield_if_blocked(&self, progress: &mut ElectorState, volume: &Volume) -> Result<()> {
+    fn yield_if_blocked(&self, tracker: &mut Tracker, volume: &Volume) -> Result<()> {
         let Some(cause) = write_obstacle(volume) else {
-            progress.blocked_since = None;
+            tracker.blocked_since = None;
             return Ok(());
         };
-        if progress.blocked_since.get_or_insert_with(Instant::now).elapsed() < BLOCKED_TIMEOUT {
+        let blocked_since = tracker.blocked_since.get_or_insert_with(Instant::now);
+        if blocked_since.elapsed() < BLOCKED_TIMEOUT {
             return Ok(());
         }
 
-        progress.blocked_since = None;
+        tracker.blocked_since = None;
         let is_refused = volume.is_refused_by_backends();
         // A disk that is full of pending uploads empties by itself, and only it has that data.
         if !is_refused && volume.local_only_files() > 0 {
@@ -466,7 +480,7 @@ impl Elector {
         if !is_refused && let Err(error) = volume.flush_for_successor() {
             tracing::warn!(%error, "cannot upload every change before stepping down");
         }
-        self.step_down(progress, volume, &unforced_successor(&peer))
+        self.step_down(tracker, volume, &unforced_successor(&peer))
     }
 
     /// Returns another node that passes `check`.
@@ -481,12 +495,12 @@ impl Elector {
     /// `successor`.
     fn step_down(
         &self,
-        progress: &mut ElectorState,
+        tracker: &mut Tracker,
         volume: &Volume,
         successor: &Successor,
     ) -> Result<()> {
         volume.vfs.set_frozen(true);
-        progress.frozen_at = Some(Instant::now());
+        tracker.frozen_at = Some(Instant::now());
         self.node.term.lock().take();
         volume.registry.fence(format!("node \"{}\" takes over as the leader", successor.node));
         let resigned = self.vacate(Some(successor));
@@ -496,8 +510,8 @@ impl Elector {
 
     /// Uploads all changes, and then gives up the leadership in favour of `successor`.
     pub(super) fn hand_over(&self, successor: &Successor) -> Result<()> {
-        let mut progress = self.progress.lock();
-        if progress.is_stopped || self.node.leading_epoch().is_none() {
+        let mut tracker = self.tracker.lock();
+        if tracker.is_stopped || self.node.leading_epoch().is_none() {
             return Err(busy("the leader has just changed; try again"));
         }
         if successor.node == self.node.id {
@@ -523,7 +537,7 @@ impl Elector {
         // Without its monitor, the session raises no alarm for being fenced.
         volume.quiesce();
         tracing::info!(successor = successor.node, "handing over");
-        self.step_down(&mut progress, &volume, successor)
+        self.step_down(&mut tracker, &volume, successor)
     }
 
     /// Ends this node's membership. Its mount goes on as a follower of the backends.
@@ -538,7 +552,7 @@ impl Elector {
             node.await_leader(&peer)?;
         }
 
-        let _progress = self.progress.lock();
+        let _tracker = self.tracker.lock();
         if node.term.lock().is_some() {
             return Err(busy("the node has just been elected; try again"));
         }
@@ -583,7 +597,7 @@ impl Elector {
         let verdict = Diagnosis::new(&volume, &stats, &backends).verdict(&safety, None);
         let state = node.state(&volume);
         let lag_ms = safety.following.and_then(|following| following.lag_ms);
-        let unhealthy = (verdict.state != VolumeState::Ok).then_some(verdict.summary);
+        let health_problem = (verdict.state != VolumeState::Ok).then_some(verdict.summary);
         let is_electable = node.options.role != ClusterRole::Leecher;
         let obstacle = if is_electable { self.leadership_obstacle(&volume, state) } else { None };
 
@@ -609,7 +623,7 @@ impl Elector {
             lag_ms: if state == NodeState::Leader { Some(0) } else { lag_ms },
             problem: problem
                 .or_else(|| self.mount.upgrade()?.problem())
-                .or(unhealthy)
+                .or(health_problem)
                 .or_else(|| self.settings.problem()),
         })
     }
@@ -646,6 +660,8 @@ fn unforced_successor(peer: &Peer) -> Successor {
     Successor { node: peer.id.clone(), force: false }
 }
 
+/// Adds context to the error of a takeover. If backends are unreachable, it also points the user to
+/// the help of `cairn cluster promote`.
 fn cannot_lead(error: Error) -> Error {
     let remark = if error.code == ErrorCode::Degraded {
         " (see `cairn cluster promote --help`)"
@@ -668,10 +684,12 @@ fn write_obstacle(volume: &Volume) -> Option<String> {
     volume.disk_obstacle()
 }
 
-/// Updates the marker that says whether all acknowledged changes are replicated. A failure is only
-/// logged, because it must not keep a leader with a full disk from stepping down.
-fn update_marker(volume: &Volume, is_fresh: bool) {
-    if let Err(error) = leftovers::update_marker(volume, is_fresh) {
+/// Updates the marker file whose presence says that all acknowledged changes are replicated.
+/// `is_freshly_loaded` means that the leader's tree has just been loaded from the backends.
+///
+/// A failure is only logged, because it must not keep a leader with a full disk from stepping down.
+fn update_replication_marker(volume: &Volume, is_freshly_loaded: bool) {
+    if let Err(error) = leftovers::update_marker(volume, is_freshly_loaded) {
         tracing::warn!(%error, "cannot note whether all acknowledged changes are replicated");
     }
 }

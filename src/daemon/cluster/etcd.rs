@@ -3,6 +3,9 @@
 //! The gateway exposes each gRPC method as a POST request, so no gRPC library is needed. Keys and
 //! values travel in base64, and 64-bit integers as strings. [`Members`] chooses the server that
 //! receives each request.
+//!
+//! A *revision* is etcd's counter of changes. A *lease* is a timer that deletes the keys attached
+//! to it unless it is renewed. A *folder* is a key prefix that ends in a slash.
 
 use std::time::Duration;
 
@@ -54,7 +57,7 @@ impl Precondition {
 
     fn to_json(&self) -> Value {
         let revision = self.revision.to_string();
-        json!({ "key": encode(&self.key), "target": "MOD", "mod_revision": revision })
+        json!({ "key": encode_base64(&self.key), "target": "MOD", "mod_revision": revision })
     }
 }
 
@@ -79,12 +82,12 @@ impl Change {
         match self {
             Self::Put { key, value, lease } => json!({
                 "request_put": {
-                    "key": encode(key),
-                    "value": encode(value.to_string()),
+                    "key": encode_base64(key),
+                    "value": encode_base64(value.to_string()),
                     "lease": lease.to_string(),
                 }
             }),
-            Self::Delete(key) => json!({ "request_delete_range": { "key": encode(key) } }),
+            Self::Delete(key) => json!({ "request_delete_range": { "key": encode_base64(key) } }),
         }
     }
 
@@ -93,8 +96,8 @@ impl Change {
     fn is_reflected_in(&self, pair: &Value) -> bool {
         match self {
             Self::Put { value, lease, .. } => {
-                decode(&pair["value"]) == value.to_string().as_bytes()
-                    && integer(&pair["lease"]) == *lease
+                decode_base64(&pair["value"]) == value.to_string().as_bytes()
+                    && decode_integer(&pair["lease"]) == *lease
             }
             Self::Delete(_) => pair.is_null(),
         }
@@ -106,29 +109,30 @@ pub(super) struct Etcd {
     members: Members,
 }
 
-fn encode(text: impl AsRef<[u8]>) -> String {
+fn encode_base64(text: impl AsRef<[u8]>) -> String {
     Base::Base64Pad.encode(text)
 }
 
-fn decode(value: &Value) -> Vec<u8> {
+fn decode_base64(value: &Value) -> Vec<u8> {
     value.as_str().and_then(|text| Base::Base64Pad.decode(text).ok()).unwrap_or_default()
 }
 
 /// Decodes an integer. The gateway sends 64-bit integers as strings, and omits zeros.
-fn integer(value: &Value) -> i64 {
+fn decode_integer(value: &Value) -> i64 {
     value.as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
+/// Returns the elements of a JSON array, or none if the field is absent.
 fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
 /// Returns the range of the keys below `folder`, which ends in a slash.
-fn range(folder: &str) -> Value {
+fn key_range(folder: &str) -> Value {
     // The end is exclusive. `0` is the character after `/`, so the range has exactly the keys
     // that start with `folder`.
     let end = format!("{}0", folder.trim_end_matches('/'));
-    json!({ "key": encode(folder), "range_end": encode(end) })
+    json!({ "key": encode_base64(folder), "range_end": encode_base64(end) })
 }
 
 impl Etcd {
@@ -148,6 +152,7 @@ impl Etcd {
         Ok(())
     }
 
+    /// Returns the URLs on which the members of etcd serve their clients and each other.
     pub async fn ports(&self) -> Result<Ports, EtcdError> {
         let reply = self.call("cluster/member/list", json!({})).await?;
         let urls = |key: &str| {
@@ -165,7 +170,7 @@ impl Etcd {
 
     /// Returns the body of a request that only counts the keys below `folder`.
     pub fn count_request(folder: &str) -> Value {
-        let mut request = range(folder);
+        let mut request = key_range(folder);
         request["count_only"] = true.into();
         request
     }
@@ -173,15 +178,15 @@ impl Etcd {
     /// Returns the current revision, and the keys below `folder` without that prefix. The read is
     /// linearizable.
     pub async fn list(&self, folder: &str) -> Result<Snapshot, EtcdError> {
-        let reply = self.call("kv/range", range(folder)).await?;
+        let reply = self.call("kv/range", key_range(folder)).await?;
         let entry = |pair: &Value| Entry {
-            key: String::from_utf8_lossy(&decode(&pair["key"])).replacen(folder, "", 1),
-            value: decode(&pair["value"]),
-            revision: integer(&pair["mod_revision"]),
-            lease: integer(&pair["lease"]),
+            key: String::from_utf8_lossy(&decode_base64(&pair["key"])).replacen(folder, "", 1),
+            value: decode_base64(&pair["value"]),
+            revision: decode_integer(&pair["mod_revision"]),
+            lease: decode_integer(&pair["lease"]),
         };
         let entries = items(&reply["kvs"]).map(entry).collect();
-        Ok(Snapshot { revision: integer(&reply["header"]["revision"]), entries })
+        Ok(Snapshot { revision: decode_integer(&reply["header"]["revision"]), entries })
     }
 
     /// Applies `changes` if all `preconditions` hold. Returns the new revision, or `None` if one
@@ -192,15 +197,15 @@ impl Etcd {
         changes: &[Change],
     ) -> Result<Option<i64>, EtcdError> {
         // If a precondition fails, etcd runs the `failure` list, which reads the affected keys.
-        let read = |change: &Change| json!({ "key": encode(change.key()) });
-        let read_back = |change| json!({ "request_range": read(change) });
+        let read_request = |change: &Change| json!({ "key": encode_base64(change.key()) });
+        let read_back = |change| json!({ "request_range": read_request(change) });
         let body = json!({
             "compare": preconditions.iter().map(Precondition::to_json).collect::<Vec<_>>(),
             "success": changes.iter().map(Change::to_json).collect::<Vec<_>>(),
             "failure": changes.iter().map(read_back).collect::<Vec<_>>(),
         });
 
-        let probe = changes.first().map(read).unwrap_or_default();
+        let probe = changes.first().map(read_request).unwrap_or_default();
         let Reply { value, is_repeated } = self.members.transact(&body, &probe).await?;
         // An attempt whose response was lost may have applied the changes, which makes the
         // preconditions of the repeated one fail. The keys that were read back reveal that.
@@ -209,18 +214,19 @@ impl Etcd {
         };
         let is_committed = value["succeeded"] == true
             || (is_repeated && changes.iter().enumerate().all(is_applied));
-        Ok(is_committed.then(|| integer(&value["header"]["revision"])))
+        Ok(is_committed.then(|| decode_integer(&value["header"]["revision"])))
     }
 
     /// Creates a lease that lasts for `time`, and returns its id.
     pub async fn grant(&self, time: Duration) -> Result<i64, EtcdError> {
-        Ok(integer(&self.call("lease/grant", json!({ "TTL": time.as_secs() })).await?["ID"]))
+        let reply = self.call("lease/grant", json!({ "TTL": time.as_secs() })).await?;
+        Ok(decode_integer(&reply["ID"]))
     }
 
     /// Renews a lease. Returns `false` if it has expired.
     pub async fn keep_alive(&self, lease: i64) -> Result<bool, EtcdError> {
         let reply = self.call("lease/keepalive", json!({ "ID": lease.to_string() })).await?;
-        Ok(integer(&reply["result"]["TTL"]) > 0)
+        Ok(decode_integer(&reply["result"]["TTL"]) > 0)
     }
 
     /// Ends a lease, which deletes its keys.
@@ -233,7 +239,7 @@ impl Etcd {
 
     /// Waits until a key below `folder` changes after `revision`. Also returns if the watch ends.
     pub async fn watch(&self, folder: &str, revision: i64) -> Result<(), reqwest::Error> {
-        let mut create = range(folder);
+        let mut create = key_range(folder);
         create["start_revision"] = (revision + 1).to_string().into();
         let mut response =
             self.members.stream("watch", &json!({ "create_request": create })).await?;

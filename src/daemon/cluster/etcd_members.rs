@@ -26,7 +26,7 @@ use crate::types::error::{Result, usage};
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which an unanswered request is sent to every member. While etcd's leader hangs, so
 /// do the requests that the others pass on to it, and only a new request reaches its successor.
-const ROUND: Duration = Duration::from_secs(1);
+const HEDGE_ROUND: Duration = Duration::from_secs(1);
 /// The most addresses that are learned from the members, in addition to those in the URL.
 const MAX_ADVERTISED: usize = 9;
 const NO_GATEWAY: &str = "it has no JSON gateway; if it is started with --config-file, add \
@@ -224,16 +224,17 @@ impl Members {
     /// Replaces the addresses that were learned from the members. Those that lack the encryption of
     /// the cluster's URL are ignored.
     pub fn set_advertised(&self, urls: impl Iterator<Item = Url>) {
-        let given = &self.url.endpoints;
+        let configured = &self.url.endpoints;
+        // Skip duplicates, and accept a loopback address only if all configured ones are local too.
         let is_usable = |url: &Url| {
-            given.iter().all(|endpoint| {
+            configured.iter().all(|endpoint| {
                 endpoint != url
                     && endpoint.scheme() == url.scheme()
                     && (is_local(endpoint) || !is_local(url))
             })
         };
-        *self.endpoints.lock() =
-            given.iter().cloned().chain(urls.filter(is_usable).take(MAX_ADVERTISED)).collect();
+        let advertised = urls.filter(is_usable).take(MAX_ADVERTISED);
+        *self.endpoints.lock() = configured.iter().cloned().chain(advertised).collect();
     }
 
     /// Builds a request for `member`, after reloading the certificates if their files have changed.
@@ -253,7 +254,7 @@ impl Members {
         request.header("grpc-metadata-hasleader", "true").body(body.to_string())
     }
 
-    fn authorized(&self, request: RequestBuilder) -> RequestBuilder {
+    fn with_token(&self, request: RequestBuilder) -> RequestBuilder {
         match self.login.lock().clone() {
             Login::Token(token) => request.header(AUTHORIZATION, token),
             Login::Pending | Login::NotNeeded => request,
@@ -293,7 +294,7 @@ impl Members {
         path: &str,
         body: &Value,
     ) -> Result<Value, EtcdError> {
-        let attempt = || send(self.authorized(self.request(member, path, body)).timeout(timeout));
+        let attempt = || send(self.with_token(self.request(member, path, body)).timeout(timeout));
         if !matches!(*self.login.lock(), Login::Pending) {
             match attempt().await {
                 // The token may have expired, so sign in again below.
@@ -316,8 +317,10 @@ impl Members {
         attempt().await
     }
 
-    /// Fails for a reply from another cluster. That cluster replaces the known one once most of the
-    /// URL's addresses have replied for it, as after a restore. `foreign_ids` collects them.
+    /// Fails for a reply from another etcd cluster than the known one.
+    ///
+    /// A restore gives etcd a new ID. The new ID is therefore adopted once a majority of the URL's
+    /// addresses have replied with it. `foreign_ids` collects those replies, by address.
     fn check_cluster(
         &self,
         member: &Url,
@@ -331,12 +334,12 @@ impl Members {
         }
 
         foreign_ids.insert(member.clone(), id.to_owned());
-        let given = &self.url.endpoints;
-        let votes = given
+        let configured = &self.url.endpoints;
+        let votes = configured
             .iter()
             .filter_map(|endpoint| foreign_ids.get(endpoint))
             .filter(|vote| *vote == id);
-        if votes.count() <= given.len() / 2 {
+        if votes.count() <= configured.len() / 2 {
             return Err(EtcdError::Unreachable("it belongs to another etcd cluster".to_owned()));
         }
 
@@ -359,25 +362,27 @@ impl Members {
         let mut pending = FuturesUnordered::new();
         let mut foreign_ids = HashMap::new();
         let mut failures = Failures::default();
-        let mut sent = 0;
+        let mut attempts_sent = 0;
         let mut is_overdue = false;
         loop {
             // Every member is tried once. Unless one has refused, the attempts then go on until the
             // timeout: at once for a second round, and after that only when members stay silent.
             let should_repeat = failures.refusal.is_none()
                 && start.elapsed() < TIMEOUT
-                && (is_overdue || sent < 2 * count);
-            if sent < count || should_repeat {
-                pending.push(attempt((first + sent) % count));
-                sent += 1;
+                && (is_overdue || attempts_sent < 2 * count);
+            if attempts_sent < count || should_repeat {
+                pending.push(attempt((first + attempts_sent) % count));
+                attempts_sent += 1;
             }
 
-            let next = tokio::time::timeout(ROUND / count as u32, pending.next()).await;
+            let next = tokio::time::timeout(HEDGE_ROUND / count as u32, pending.next()).await;
             is_overdue = next.is_err();
             let Ok(next) = next else { continue };
+            // No attempt is pending any more, so all of them have failed.
             let Some((index, reply)) = next else {
                 return Err(failures.into_error());
             };
+
             let member = &endpoints[index];
             let checked = reply.and_then(|value| {
                 self.check_cluster(member, &value, &mut foreign_ids)?;
@@ -396,18 +401,18 @@ impl Members {
     /// Sends a transaction to one member at a time. That member has just read the range `probe`, so
     /// it has a quorum and belongs to the right cluster.
     pub async fn transact(&self, body: &Value, probe: &Value) -> Result<Reply, EtcdError> {
-        let mut retries = self.endpoints.lock().len();
+        let mut remaining_retries = self.endpoints.lock().len();
         let mut is_repeated = false;
         loop {
             let MemberReply { member, .. } = self.call("kv/range", probe).await?;
-            let timeout = if is_repeated { TIMEOUT } else { ROUND };
+            let timeout = if is_repeated { TIMEOUT } else { HEDGE_ROUND };
             match self.call_member(&member, timeout, "kv/txn", body).await {
                 Ok(value) => {
                     self.check_cluster(&member, &value, &mut HashMap::new())?;
                     return Ok(Reply { value, is_repeated });
                 }
-                Err(error) if retries == 0 => return Err(error),
-                Err(_) => retries -= 1,
+                Err(error) if remaining_retries == 0 => return Err(error),
+                Err(_) => remaining_retries -= 1,
             }
 
             is_repeated = true;
@@ -419,6 +424,6 @@ impl Members {
     pub async fn stream(&self, path: &str, body: &Value) -> reqwest::Result<Response> {
         let endpoints = self.endpoints.lock().clone();
         let member = &endpoints[self.preferred.load(Ordering::Relaxed) % endpoints.len()];
-        self.authorized(self.request(member, path, body)).send().await
+        self.with_token(self.request(member, path, body)).send().await
     }
 }

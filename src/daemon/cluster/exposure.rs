@@ -1,7 +1,8 @@
-//! Finds out whether strangers can reach the cluster's etcd, and when its certificates expire.
+//! Checks whether the cluster's etcd is secured, and when its certificates expire.
 //!
-//! Whoever can write to etcd can become a member. The URL shows only what this node offers, not
-//! what etcd demands, so the node also tries each port of etcd without credentials.
+//! etcd is *open* if it accepts clients without credentials or encryption. Any machine that reaches
+//! it, a *stranger*, can then become a member. The cluster's URL shows only which credentials this
+//! node offers, not which ones etcd demands, so the node also probes each port without any.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -30,19 +31,18 @@ const EXPIRY_NOTICE_S: i64 = 60 * 86_400;
 
 /// The result of the last probe.
 #[derive(Clone)]
-struct Finding {
+struct ProbeResult {
     probed_at: Instant,
     /// The reason that etcd is open, if it is.
     open_reason: Option<String>,
 }
 
-/// Tracks whether etcd is *open*, which means that it accepts clients without credentials or
-/// encryption.
+/// Tracks whether etcd is open, and so whether the other members can be trusted.
 pub(super) struct Exposure {
     url: ClusterUrl,
     volume_dir: PathBuf,
     /// `None` until etcd has responded.
-    finding: Mutex<Option<Finding>>,
+    last_probe: Mutex<Option<ProbeResult>>,
 }
 
 /// Returns why a cluster with this URL is open, whatever etcd's settings are.
@@ -87,21 +87,25 @@ async fn is_accepted(request: reqwest::RequestBuilder) -> bool {
 impl Exposure {
     pub fn new(url: &ClusterUrl, volume_dir: &Path) -> Self {
         let open_reason = open_reason_in(url);
-        let finding =
-            open_reason.is_some().then(|| Finding { probed_at: Instant::now(), open_reason });
-        Self { url: url.clone(), volume_dir: volume_dir.to_owned(), finding: Mutex::new(finding) }
+        let last_probe =
+            open_reason.is_some().then(|| ProbeResult { probed_at: Instant::now(), open_reason });
+        Self {
+            url: url.clone(),
+            volume_dir: volume_dir.to_owned(),
+            last_probe: Mutex::new(last_probe),
+        }
     }
 
     /// Returns whether there is a result yet.
     pub fn is_known(&self) -> bool {
-        self.finding.lock().is_some()
+        self.last_probe.lock().is_some()
     }
 
     fn open_reason(&self) -> Option<String> {
-        self.finding.lock().as_ref()?.open_reason.clone()
+        self.last_probe.lock().as_ref()?.open_reason.clone()
     }
 
-    /// Returns whether the owner has set `access.trust_network`.
+    /// Returns whether the user has set `access.trust_network`.
     fn is_network_trusted(&self) -> bool {
         Settings::load(&self.volume_dir).is_ok_and(|settings| settings.access.trust_network)
     }
@@ -114,20 +118,20 @@ impl Exposure {
     /// Returns whether the other members may send hooks, tokens and sources of credentials.
     pub fn trusts_members(&self) -> bool {
         let is_closed =
-            self.finding.lock().as_ref().is_some_and(|finding| finding.open_reason.is_none());
+            self.last_probe.lock().as_ref().is_some_and(|probe| probe.open_reason.is_none());
         is_closed || self.is_network_trusted()
     }
 
     /// Probes etcd, unless that was done recently or cannot change the result.
     pub async fn refresh(&self, directory: &Directory) -> Result<()> {
-        let is_recent = |finding: &Finding| finding.probed_at.elapsed() < PROBE_INTERVAL;
+        let is_recent = |probe: &ProbeResult| probe.probed_at.elapsed() < PROBE_INTERVAL;
         if open_reason_in(&self.url).is_some()
-            || self.finding.lock().as_ref().is_some_and(is_recent)
+            || self.last_probe.lock().as_ref().is_some_and(is_recent)
         {
             return Ok(());
         }
         let open_reason = self.probe(directory).await?;
-        *self.finding.lock() = Some(Finding { probed_at: Instant::now(), open_reason });
+        *self.last_probe.lock() = Some(ProbeResult { probed_at: Instant::now(), open_reason });
         Ok(())
     }
 
@@ -135,8 +139,8 @@ impl Exposure {
     async fn probe(&self, directory: &Directory) -> Result<Option<String>> {
         let ports = directory.etcd.ports().await.map_err(failed)?;
         let mut urls = ports.clients.iter().chain(&ports.peers);
-        if let Some(plain) = urls.find(|url| url.scheme() == "http") {
-            return Ok(Some(format!("its port {} has no TLS", printable(plain.authority()))));
+        if let Some(plain_url) = urls.find(|url| url.scheme() == "http") {
+            return Ok(Some(format!("its port {} has no TLS", printable(plain_url.authority()))));
         }
 
         // A stranger would not verify the server either, and the probe sends no secret.
@@ -146,9 +150,9 @@ impl Exposure {
         let builder = http_client::builder_with_identity(ca, bypass_proxy, identity)?;
         let builder = builder.tls_certs_only([]).tls_danger_accept_invalid_certs(true);
         let client = &builder.build().map_err(failed)?;
-        let read = &directory.probe_request();
+        let read_request = &directory.probe_request();
         let try_client = async |url: &Url| {
-            let request = client.post(format!("{url}v3/kv/range")).body(read.to_string());
+            let request = client.post(format!("{url}v3/kv/range")).body(read_request.to_string());
             is_accepted(request).await.then(|| url.clone())
         };
         let try_peer = async |url: &Url| {
@@ -158,8 +162,8 @@ impl Exposure {
         let clients = join_all(self.url.endpoints.iter().chain(&ports.clients).map(try_client));
         let peers = join_all(ports.peers.iter().map(try_peer));
         let (clients, peers) = tokio::join!(clients, peers);
-        let open = clients.into_iter().chain(peers).flatten().next();
-        Ok(open.map(|url| format!("its port {} accepts anyone", printable(url.authority()))))
+        let open_url = clients.into_iter().chain(peers).flatten().next();
+        Ok(open_url.map(|url| format!("its port {} accepts anyone", printable(url.authority()))))
     }
 
     /// Returns the warnings that `cairn mount`, `cairn doctor` and the status show.

@@ -30,11 +30,13 @@ const ELECTION_WAIT: Duration = Duration::from_secs(7);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The time in which a former leader may still respond after the election of the next one.
 const LATE_REPLY_GRACE: Duration = Duration::from_secs(5);
+/// Timeout for one long poll, and for copying an audit entry.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A follower reads the backends this often even if the leader reports no change.
-const MAX_QUIET: Duration = Duration::from_mins(1);
+const MAX_IDLE_WAIT: Duration = Duration::from_mins(1);
 /// Chunks of an upload that may wait for the network.
 const QUEUED_CHUNKS: usize = 4;
+/// The time that a chunk of an upload may wait for space in the queue.
 const CHUNK_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns the error for a forwarded change that may or may not have been made.
@@ -60,13 +62,13 @@ impl Node {
         reply: impl Future<Output = Result<Reply, PeerError>>,
     ) -> Result<Result<Reply, PeerError>> {
         let mut views = self.subscribe();
-        let replaced = async {
+        let leader_replaced = async {
             drop(views.wait_for(|view| !view.is_led_by(&leader.id)).await);
             tokio::time::sleep(LATE_REPLY_GRACE).await;
         };
         tokio::select! {
             reply = reply => Ok(reply),
-            () = replaced => {
+            () = leader_replaced => {
                 let cause = format!("node \"{}\" is no longer the leader", leader.id);
                 Err(unknown_outcome(cause))
             }
@@ -123,8 +125,9 @@ impl Node {
         let (chunks, receiver) = mpsc::channel(QUEUED_CHUNKS);
         let node = Arc::clone(self);
         let reply = self.bridge.spawn(async move {
-            let sent = leader.upload(&target, reqwest::Body::wrap(ChunkBody { receiver }));
-            leader.accept(node.await_reply(&leader, sent).await?.map_err(unknown_outcome)?)
+            let upload = leader.upload(&target, reqwest::Body::wrap(ChunkBody { receiver }));
+            let reply = node.await_reply(&leader, upload).await?.map_err(unknown_outcome)?;
+            leader.accept(reply)
         });
 
         Ok(Box::new(ForwardedUpload {
@@ -158,7 +161,7 @@ impl Node {
         follower: &Weak<Follower>,
     ) -> bool {
         let start = Instant::now();
-        while start.elapsed() < MAX_QUIET && !self.stop.is_triggered() {
+        while start.elapsed() < MAX_IDLE_WAIT && !self.stop.is_triggered() {
             let Some(leader) = self.leader() else { return false };
             if self.has_left() {
                 return false;
@@ -229,6 +232,7 @@ impl Body for ChunkBody {
 struct ForwardedUpload {
     node: Arc<Node>,
     chunks: mpsc::Sender<Chunk>,
+    /// The task that runs the request. `None` once its result has been taken.
     reply: Option<JoinHandle<Result<Uploaded>>>,
     on_success: Box<dyn FnOnce() + Send>,
 }
@@ -247,7 +251,10 @@ impl ForwardedUpload {
         if queued.is_ok() {
             return Ok(());
         }
-        Err(self.await_reply().err().unwrap_or_else(|| failed("the leader ended the upload early")))
+
+        // The request has dropped its body, and its reply normally has the cause.
+        self.await_reply()?;
+        Err(failed("the leader ended the upload early"))
     }
 }
 

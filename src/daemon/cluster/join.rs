@@ -4,7 +4,8 @@
 //! later node reads that record, and builds its own folder from one of the volume's backends.
 //!
 //! A node's *store* is a directory on its own disk that the other nodes use as a backend. The
-//! stores that count in elections are the *voters*.
+//! stores that count in elections are the *voters*, and the *in-sync set* names those that have
+//! every acknowledged write.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,7 +39,9 @@ use crate::volume::{RecoverOptions, Volume, VolumeMode};
 pub(crate) const ALONE_HINT: &str =
     "if the cluster is gone for good, unmount every node and mount one with --no-cluster";
 
+/// The interval at which etcd is read while another node creates or registers the volume.
 const FOUNDER_POLL: Duration = Duration::from_millis(200);
+/// The time for which a node waits for an elected leader to register its volume.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(30);
 
 /// Returns whether a volume folder has ever been mounted in a cluster.
@@ -56,7 +59,7 @@ pub(crate) fn needs_cluster(dir: &Path) -> Result<bool> {
     Ok(backends.iter().any(|spec| node_of(&spec.url).is_some()))
 }
 
-/// Fails if changes to an unmounted volume would miss its cluster.
+/// Fails if an unmounted volume must not be changed, because its cluster would not get the change.
 pub(crate) fn refuse_outside_cluster(dir: &Path) -> Result<()> {
     if !needs_cluster(dir)? {
         return Ok(());
@@ -115,6 +118,7 @@ impl Joining<'_> {
         let start = Instant::now();
         let (view, reservation) = loop {
             let view = match bridge.block_on(directory.read()) {
+                // A former member has the volume already, so it can proceed without etcd.
                 Err(EtcdError::Unreachable(_)) if was_member => {
                     return set_credentials(dir, self.backends);
                 }
@@ -234,39 +238,43 @@ impl Joining<'_> {
         check_volume(&view, &self.options.url.name, volume.id, was_member)
     }
 
-    /// Turns the directory backend at `--store`, which a recovery leaves, into this node's store.
-    /// The other nodes would look for that path on their own disks. Returns the previous backends
-    /// if it did.
+    /// Turns a plain directory backend at the path of `--store` into this node's store.
+    ///
+    /// A recovery leaves such a backend in the settings, and the other nodes would look for its
+    /// path on their own disks. Returns the previous backends if the settings were changed.
     fn convert_store(&self) -> Result<Option<Vec<BackendSpec>>> {
         let Some(store) = &self.options.store else { return Ok(None) };
         if !Identity::exists(self.dir) {
             return Ok(None);
         }
 
-        let served = url_of(&self.options.url.node_name()?);
-        let served = BackendSpec::parse(&served, &[]).map_err(usage)?;
-        let before = Settings::load(self.dir).map_err(usage)?.config.backends;
-        if before.iter().any(|spec| spec.is_same_place(&served)) {
+        let peer_url = url_of(&self.options.url.node_name()?);
+        let peer_spec = BackendSpec::parse(&peer_url, &[]).map_err(usage)?;
+        let previous_specs = Settings::load(self.dir).map_err(usage)?.config.backends;
+        if previous_specs.iter().any(|spec| spec.is_same_place(&peer_spec)) {
             return Ok(None);
         }
 
-        let mut specs = before.clone();
+        let mut specs = previous_specs.clone();
         let is_store = |spec: &&mut BackendSpec| spec.is_same_place(store) && !spec.is_encrypted();
         let Some(spec) = specs.iter_mut().find(is_store) else { return Ok(None) };
-        *spec = spec.moved_to(&served);
+        *spec = spec.moved_to(&peer_spec);
         Config::set_backends(self.dir, &specs).map_err(failed)?;
-        Ok(Some(before))
+        Ok(Some(previous_specs))
     }
 
-    /// Accepts the credentials of a backend that was added while this node was down.
+    /// Adds each supplied backend that etcd lists but the folder's settings lack. Such a backend
+    /// was added while this node was down.
     fn add_missed_backends(&self, volume: &VolumeRecord) -> Result<()> {
         let mut specs = Settings::load(self.dir).map_err(usage)?.config.backends;
-        for given in self.backends.iter().flat_map(|url| BackendSpec::parse(url, &[])) {
-            if let Some(listed) =
-                listed_backends(&volume.list.backends).find(|spec| spec.is_same_place(&given))
-                && specs.iter().all(|own| own.id != listed.id && !own.is_same_place(&listed))
+        for supplied_spec in self.backends.iter().flat_map(|url| BackendSpec::parse(url, &[])) {
+            if let Some(listed_spec) = listed_backends(&volume.list.backends)
+                .find(|spec| spec.is_same_place(&supplied_spec))
+                && specs
+                    .iter()
+                    .all(|own| own.id != listed_spec.id && !own.is_same_place(&listed_spec))
             {
-                specs.push(listed);
+                specs.push(listed_spec);
                 Config::set_backends(self.dir, &specs).map_err(failed)?;
             }
         }
@@ -287,8 +295,10 @@ impl Joining<'_> {
         };
         let store = self.options.store.iter().map(|store| store.url.clone());
         let urls: Vec<_> = self.backends.iter().cloned().chain(store).collect();
-        let plain = existing_volumes(&urls)?.pop().map(|(url, _)| url);
-        let Some(url) = plain.as_ref().or_else(|| self.backends.iter().find(is_encrypted)) else {
+        let unencrypted_url = existing_volumes(&urls)?.pop().map(|(url, _)| url);
+        let Some(url) =
+            unencrypted_url.as_ref().or_else(|| self.backends.iter().find(is_encrypted))
+        else {
             return Ok(());
         };
 
@@ -317,9 +327,9 @@ impl Joining<'_> {
         let volume = Volume::start(self.dir, &VolumeMode::default(), &start)?;
         let record = VolumeRecord::of(&volume);
         let as_base = false;
-        let written = volume.checkpointer.checkpoint(as_base).map_err(failed);
+        let checkpoint_result = volume.checkpointer.checkpoint(as_base).map_err(failed);
         volume.close()?;
-        written.and(record)
+        checkpoint_result.and(record)
     }
 
     /// Creates a follower's folder from the first of the volume's backends that works.
@@ -339,10 +349,12 @@ impl Joining<'_> {
             return as_guest(&self.options.url, &stores, |store| create(store.url.clone()));
         }
 
+        // Try the supplied URLs first, because those in etcd have no credentials.
         let mut urls = self.backends.to_vec();
-        let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
+        let supplied_specs: Vec<_> =
+            urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
         for spec in listed_backends(&volume.list.backends) {
-            if !given.iter().any(|own| own.is_same_place(&spec)) {
+            if !supplied_specs.iter().any(|own| own.is_same_place(&spec)) {
                 urls.push(spec.url);
             }
         }

@@ -1,5 +1,8 @@
 //! Keeps the keyring of each node equal to the leader's.
 //!
+//! The *keyring* holds the keys with which a volume's backends are encrypted. Its *fingerprint*
+//! lets two nodes compare their copies without sending them.
+//!
 //! The leader announces a change before it stores the new keys on the backends, and a node that has
 //! missed that finds it by polling. Without a leader, the nodes ask each other: one that lacks the
 //! newest key cannot be elected.
@@ -27,20 +30,22 @@ impl Node {
     pub(crate) fn announce_keys(&self) -> Vec<String> {
         let announce = async |id: &String| {
             let Some(peer) = self.peer(id) else { return Some(id.clone()) };
-            let fetched = peer.call::<()>(&PeerRequest::FetchKeys, ANNOUNCE_TIMEOUT).await;
-            let Err(error) = fetched else { return None };
+            let result = peer.call::<()>(&PeerRequest::FetchKeys, ANNOUNCE_TIMEOUT).await;
+            let Err(error) = result else { return None };
             tracing::warn!(%error, node = id, "a node has not received the keys");
             Some(id.clone())
         };
 
         let view = self.view();
         let others = view.nodes.keys().filter(|id| **id != self.id);
-        self.bridge.block_on(join_all(others.map(announce))).into_iter().flatten().collect()
+        let failed_ids = self.bridge.block_on(join_all(others.map(announce)));
+        failed_ids.into_iter().flatten().collect()
     }
 }
 
 impl Elector {
-    /// Returns this node's keyring, unless it has none or that has the fingerprint `known`.
+    /// Returns this node's keyring for a peer whose own keyring has the fingerprint `known`.
+    /// Returns `None` if the two are equal, or if this node has no keyring.
     pub(super) fn keyring_unless(&self, known: Option<&str>) -> Result<Option<Keyring>> {
         let keyring = KeyStore::of_volume(&self.state.volume()?.dir).load().map_err(key_failure)?;
         Ok(keyring.filter(|keyring| Some(keyring.fingerprint().as_str()) != known))
@@ -71,18 +76,18 @@ impl Elector {
     /// Merges the keyring of `peer` into this node's, if they differ. `evidence` is the reason to
     /// trust that keyring.
     fn fetch_keys_of(&self, peer: &Peer, evidence: Evidence) -> Result<()> {
-        let keys = KeyStore::of_volume(&self.state.volume()?.dir);
-        let fingerprint =
-            || Ok::<_, Error>(keys.load().map_err(key_failure)?.map(|own| own.fingerprint()));
-        let known = fingerprint()?;
-        let request = PeerRequest::Keyring { known: known.clone() };
-        let found: Option<Keyring> =
+        let key_store = KeyStore::of_volume(&self.state.volume()?.dir);
+        let load_fingerprint =
+            || Ok::<_, Error>(key_store.load().map_err(key_failure)?.map(|own| own.fingerprint()));
+        let own_fingerprint = load_fingerprint()?;
+        let request = PeerRequest::Keyring { known: own_fingerprint.clone() };
+        let peer_keyring: Option<Keyring> =
             self.node.bridge.block_on(peer.call(&request, FETCH_TIMEOUT))?;
-        let Some(keyring) = found else { return Ok(()) };
+        let Some(keyring) = peer_keyring else { return Ok(()) };
 
-        keys.import(&keyring, evidence).map_err(key_failure)?;
+        key_store.import(&keyring, evidence).map_err(key_failure)?;
 
-        if fingerprint()? != known {
+        if load_fingerprint()? != own_fingerprint {
             tracing::info!(node = peer.id, epoch = keyring.epoch(), "received the keys");
             self.state.volume()?.registry.activity().note();
         }

@@ -2,7 +2,9 @@
 //!
 //! A node counts as running for as long as it renews its lease in etcd. Its member record, and its
 //! leader key if it has one, expire with the lease. The node itself treats the lease as expired
-//! slightly earlier than etcd does.
+//! slightly earlier than etcd does, so that its *term* as the leader ends before another can start.
+//!
+//! The *view* is the node's last snapshot of the cluster's keys in etcd.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ use crate::types::error::{Result, busy, usage};
 
 const RENEWALS_PER_LEASE: u32 = 5;
 /// A lease counts as expired this much early, for differences in the rates of clocks.
-const MARGIN: Duration = Duration::from_millis(250);
+const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The view is read this often even if the watch reports nothing, because it may hang.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,7 +36,7 @@ pub(super) fn check_volume(
     volume: VolumeId,
     was_member: bool,
 ) -> Result<()> {
-    let Some(theirs) = view.volume.as_ref().filter(|theirs| theirs.id != volume) else {
+    let Some(registered) = view.volume.as_ref().filter(|registered| registered.id != volume) else {
         return Ok(());
     };
 
@@ -53,15 +55,19 @@ pub(super) fn check_volume(
 
     let problem = format!(
         "cluster \"{cluster}\" serves volume {}, but this folder holds volume {volume}",
-        theirs.id
+        registered.id
     );
     Err(usage(problem).with_hint(hint))
 }
 
 impl Node {
-    /// Returns the lease `id`, whose validity counts from the time at which it was `requested`.
-    fn lease_from(&self, id: i64, requested: Instant) -> Lease {
-        Lease { id, valid_until: requested + self.options.url.lease.saturating_sub(MARGIN) }
+    /// Returns the lease `id`, whose validity counts from the time of the request. etcd starts
+    /// its own timer later, so the lease cannot expire there first.
+    fn lease_from(&self, id: i64, requested_at: Instant) -> Lease {
+        Lease {
+            id,
+            valid_until: requested_at + self.options.url.lease.saturating_sub(EXPIRY_MARGIN),
+        }
     }
 
     /// Obtains a lease and writes the member record.
@@ -70,17 +76,17 @@ impl Node {
     /// `Busy` if etcd is unreachable; `Usage` if the node does not belong in the cluster.
     pub(super) async fn register(&self) -> Result<()> {
         let directory = &self.directory;
-        let member = self.member()?;
+        let member = self.member_record()?;
         let mut view = self.refresh().await?;
         let was_member = true;
         check_volume(&view, &self.options.url.name, self.volume, was_member)?;
-        if let Some(other) = view.members.get(&self.id)
+        if let Some(namesake) = view.members.get(&self.id)
             && let Some(lease) = view.lease_of(&self.id)
         {
-            if other.folder != member.folder {
+            if namesake.folder != member.folder {
                 let problem = format!(
                     "the cluster has a node named \"{}\" already, at {}",
-                    self.id, other.address
+                    self.id, namesake.address
                 );
                 return Err(usage(problem).with_hint("set node=NAME in the cluster's URL"));
             }
@@ -90,17 +96,18 @@ impl Node {
             view = self.refresh().await?;
         }
 
-        let requested = Instant::now();
+        let requested_at = Instant::now();
         let lease = directory.etcd.grant(self.options.url.lease).await?;
         if !directory.set_member(&view, &self.id, &member, lease).await? {
             return Err(busy("another node has just taken this name"));
         }
-        *self.lease.lock() = Some(self.lease_from(lease, requested));
+        *self.lease.lock() = Some(self.lease_from(lease, requested_at));
         self.refresh().await?;
         Ok(())
     }
 
-    fn member(&self) -> Result<Member> {
+    /// Returns the record that etcd should currently have for this node.
+    fn member_record(&self) -> Result<Member> {
         let own = self.peer(&self.id).ok_or_else(|| usage("the peer server is not listening"))?;
         Ok(Member { conflict: self.conflict.lock().clone(), ..own.member.clone() })
     }
@@ -109,20 +116,20 @@ impl Node {
     /// has changed.
     async fn renew(&self) -> Result<()> {
         let lease = self.lease.lock().map(|lease| lease.id);
-        let requested = Instant::now();
+        let requested_at = Instant::now();
         let Some(lease) = lease else { return self.register().await };
         let is_alive = self.directory.etcd.keep_alive(lease).await?;
 
         // `leading_epoch` ends this node's term as the leader if its lease has lapsed. That must
         // happen before the new validity is stored, even if etcd has extended the lease meanwhile.
         self.leading_epoch();
-        *self.lease.lock() = is_alive.then(|| self.lease_from(lease, requested));
+        *self.lease.lock() = is_alive.then(|| self.lease_from(lease, requested_at));
         if !is_alive {
             return Err(busy("the lease has expired"));
         }
 
         let view = self.view();
-        let member = self.member()?;
+        let member = self.member_record()?;
         if view.members.get(&self.id) != Some(&member) && !self.has_left() {
             self.directory.set_member(&view, &self.id, &member, lease).await?;
         }
@@ -132,7 +139,9 @@ impl Node {
     /// Records the result of a renewal, and logs when renewals start or stop failing.
     pub(super) fn record_lease_result(&self, result: &Result<()>) {
         let error = result.as_ref().err().map(ToString::to_string);
-        match (std::mem::replace(&mut *self.lease_error.lock(), error.clone()), error) {
+        let mut last_error = self.lease_error.lock();
+        let previous_error = std::mem::replace(&mut *last_error, error.clone());
+        match (previous_error, error) {
             (None, Some(error)) => tracing::warn!(error, "cannot renew the lease; retrying"),
             (Some(_), None) => tracing::info!("the lease is renewed"),
             _ => {}
@@ -176,9 +185,9 @@ impl Node {
                 }
             }
 
-            let started = Instant::now();
+            let watch_started_at = Instant::now();
             drop(timeout(WATCH_TIMEOUT, self.directory.watch(&view)).await);
-            sleep(VIEW_INTERVAL.saturating_sub(started.elapsed())).await;
+            sleep(VIEW_INTERVAL.saturating_sub(watch_started_at.elapsed())).await;
         }
     }
 

@@ -3,12 +3,16 @@
 //! Such a mount sends its filesystem calls to the leader over a *link*, so that programs on every
 //! node can write. This file replaces the link when the leader changes. On the leader, it also
 //! admits the links of the other nodes: the [`Host`] is the leader's end of them.
+//!
+//! A node counts as running while it holds a *lease* in etcd. A leader's *term* is numbered by its
+//! *epoch*. A node with the role *leecher* only reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::directory::Member;
 use super::node::Node;
 use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{Bridge, Shutdown, Worker};
@@ -16,6 +20,7 @@ use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::vfs::ActiveVfs;
 use crate::vfs::forward::{Applicant, ForwardingVfs, Host, Leadership, Link, Session};
 
+/// The interval at which the link is checked.
 const TICK: Duration = Duration::from_millis(50);
 /// The time that calls wait for a leader, in addition to the lease. Then the mount is read-only.
 const FAILOVER_WAIT: Duration = Duration::from_secs(25);
@@ -33,8 +38,10 @@ struct Target {
 /// Maintains the link of one mount, and hosts the other nodes' links while this node leads.
 pub(crate) struct MountLink {
     node: Arc<Node>,
+    /// The volume's runtime, which is separate from the node's.
     bridge: Bridge,
     pub(super) host: Host,
+    /// The filesystem that the mount serves. It sends its calls over the current link.
     pub fs: Arc<ForwardingVfs>,
     /// The reason that the mount has no link to the leader.
     problem: Mutex<Option<String>>,
@@ -42,7 +49,7 @@ pub(crate) struct MountLink {
 }
 
 /// Returns a read-only link to this node's own tree, for a mount that reaches no leader.
-fn own_tree(host: &Host, node: &Node) -> Result<Link> {
+fn link_to_own_tree(host: &Host, node: &Node) -> Result<Link> {
     host.admit_reader(&node.id).map(Link::Local).ok_or_else(|| busy("the leader is handing over"))
 }
 
@@ -51,7 +58,7 @@ impl MountLink {
         let host = Host::new(active);
         let fs = ForwardingVfs::new(
             active,
-            own_tree(&host, node)?,
+            link_to_own_tree(&host, node)?,
             (node.options.url.lease + FAILOVER_WAIT) * 2,
         );
 
@@ -112,9 +119,8 @@ impl MountLink {
     /// sessions.
     pub(super) fn admit(&self, id: &str, resumes: bool) -> Result<Arc<Session>> {
         let view = self.node.view();
-        let Some(member) =
-            view.members.get(id).filter(|member| member.role != ClusterRole::Leecher)
-        else {
+        let may_write = |member: &&Member| member.role != ClusterRole::Leecher;
+        let Some(member) = view.members.get(id).filter(may_write) else {
             return Err(Error::new(ErrorCode::Denied, "only a master or a worker may write"));
         };
         let refusal = || busy(format!("node \"{}\" is taking or handing over", self.node.id));
@@ -132,6 +138,7 @@ impl MountLink {
         self.host.admit(applicant).ok_or_else(refusal)
     }
 
+    /// Returns what the mount should be linked to, or `None` without a leader or a valid lease.
     fn target(&self) -> Option<Target> {
         let leader = self.node.view().leader.clone()?;
         Some(Target { leader: leader.node, epoch: leader.epoch, lease: self.node.valid_lease()? })
@@ -193,7 +200,7 @@ impl MountLink {
     /// Replaces a link that has ended by a read-only one to this node's own tree.
     fn fall_back_to_own_tree(&self) {
         if self.fs.current_link().ended().is_cancelled()
-            && let Ok(link) = own_tree(&self.host, &self.node)
+            && let Ok(link) = link_to_own_tree(&self.host, &self.node)
         {
             tracing::warn!(
                 cause = self.problem(),

@@ -89,7 +89,8 @@ pub(crate) struct Node {
     pub(super) access: StoreAccess,
     pub(super) exposure: Exposure,
     /// This node's own peer server, once it listens.
-    own: OnceLock<Arc<Peer>>,
+    own_peer: OnceLock<Arc<Peer>>,
+    /// A connection to each running node in the view, by its name.
     peers: Mutex<BTreeMap<String, Arc<Peer>>>,
     view: watch::Sender<Arc<View>>,
     pub(super) lease: Mutex<Option<Lease>>,
@@ -116,7 +117,7 @@ impl Node {
             bridge: Bridge::start(RUNTIME_THREADS).map_err(failed)?,
             directory: Directory::new(&options.url).map_err(usage)?,
             access: StoreAccess::new()?,
-            own: OnceLock::new(),
+            own_peer: OnceLock::new(),
             peers: Mutex::default(),
             view: watch::Sender::default(),
             lease: Mutex::default(),
@@ -135,7 +136,7 @@ impl Node {
     pub(super) fn set_own(&self, member: &Member) -> Result<()> {
         let peer = Peer::new(&self.id, member, &self.access.authorization).map_err(failed)?;
         self.access.add_route(&self.id, member);
-        self.own.get_or_init(|| Arc::new(peer));
+        self.own_peer.get_or_init(|| Arc::new(peer));
         Ok(())
     }
 
@@ -163,11 +164,11 @@ impl Node {
         }
 
         let mut peers = self.peers.lock();
-        // Keep the stored view only if a concurrent read has replaced it with one that is at least
-        // as new. Without such a read, a lower revision means that etcd was restored, and is
-        // adopted.
+        // Adopt the view unless a concurrent read has stored one that is at least as new. Without
+        // such a read, a lower revision means that etcd was restored, so it is adopted too.
         let stored_revision = self.view().revision;
-        if view.revision > stored_revision || stored_revision == revision_before {
+        let has_concurrent_update = stored_revision != revision_before;
+        if view.revision > stored_revision || !has_concurrent_update {
             *peers = self.connect_members(&view, &peers);
             self.access.update(&view, &self.id);
             self.view.send_replace(Arc::clone(&view));
@@ -183,7 +184,7 @@ impl Node {
         view: &View,
         existing: &BTreeMap<String, Arc<Peer>>,
     ) -> BTreeMap<String, Arc<Peer>> {
-        let mut connected = BTreeMap::new();
+        let mut peers = BTreeMap::new();
         for (id, member) in &view.members {
             let peer = match existing.get(id) {
                 Some(old) if old.member.certificate == member.certificate => Ok(Arc::clone(old)),
@@ -191,17 +192,21 @@ impl Node {
             };
             match peer {
                 Ok(peer) => {
-                    connected.insert(id.clone(), peer);
+                    peers.insert(id.clone(), peer);
                 }
                 Err(error) => tracing::warn!(%error, node = id, "invalid member"),
             }
         }
-        connected
+        peers
     }
 
     /// Returns the connection to a running node, which may be this one.
     pub(super) fn peer(&self, id: &str) -> Option<Arc<Peer>> {
-        if id == self.id { self.own.get().cloned() } else { self.peers.lock().get(id).cloned() }
+        if id == self.id {
+            self.own_peer.get().cloned()
+        } else {
+            self.peers.lock().get(id).cloned()
+        }
     }
 
     pub(super) fn leader(&self) -> Option<Arc<Peer>> {
@@ -216,11 +221,12 @@ impl Node {
         peers
     }
 
-    /// Returns why this node must leave the leadership to those that forward their writes.
+    /// Returns why this node must not lead, if it lacks `writes=forward` while another candidate
+    /// has it. Such a mount can write only through a leader that has the option too.
     pub(super) fn forwarding_obstacle(&self) -> Option<String> {
-        let is_needed =
+        let must_yield =
             !self.options.forwards && self.candidates().iter().any(|peer| peer.member.forwards);
-        is_needed.then(|| "other nodes are mounted with writes=forward, and it is not".to_owned())
+        must_yield.then(|| "other nodes are mounted with writes=forward, and it is not".to_owned())
     }
 
     /// Returns whether the mount has `writes=forward`, and there is a leader for that.

@@ -88,11 +88,12 @@ impl Duties {
     /// Describes a backend that other nodes have open, but that rejects this node's credentials. It
     /// would get no more copies if this node became the leader.
     pub fn credential_obstacle(&self, volume: &Volume) -> Option<String> {
-        let closed = credentials::closed_backends(volume);
+        let closed_specs = credentials::closed_backends(volume);
         let attempts = self.attempts.lock().clone();
-        let (id, cause) = closed
-            .iter()
-            .find_map(|spec| Some((&spec.id, attempts.get(&spec.id)?.refusal.as_ref()?)))?;
+        let (id, cause) = closed_specs.iter().find_map(|spec| {
+            let refusal = attempts.get(&spec.id)?.refusal.as_ref()?;
+            Some((&spec.id, refusal))
+        })?;
 
         let awaits_confirmation = Unconfirmed::load(&volume.dir)
             .is_ok_and(|unconfirmed| unconfirmed.credentials.iter().any(|spec| spec.id == *id));
@@ -112,25 +113,28 @@ impl Duties {
 
     /// Looks for credentials for each backend that another node has open, and this one has not.
     fn find_credentials(&self, node: &Node, state: &DaemonState) -> Result<()> {
-        let mut closed = credentials::closed_backends(&*state.volume()?);
+        let mut closed_specs = credentials::closed_backends(&*state.volume()?);
+        // Forget the attempts on backends that are no longer closed, and skip those that were tried
+        // recently.
         let mut attempts = self.attempts.lock();
-        attempts.retain(|id, _| closed.iter().any(|spec| spec.id == *id));
-        closed.retain(|spec| {
+        attempts.retain(|id, _| closed_specs.iter().any(|spec| spec.id == *id));
+        closed_specs.retain(|spec| {
             attempts.get(&spec.id).is_none_or(|last| last.at.elapsed() >= SLOW_INTERVAL)
         });
         drop(attempts);
+
         // Whether another node's credentials need the user's confirmation is decided only once, and
         // depends on whether etcd's members can be trusted. So that must be known first.
-        if closed.is_empty() || !shares_settings(node) || !node.exposure.is_known() {
+        if closed_specs.is_empty() || !shares_settings(node) || !node.exposure.is_known() {
             return Ok(());
         }
 
         let other_specs = fetch_open_backends(node);
-        for own in closed {
+        for own in closed_specs {
             let mut others = other_specs.clone();
             others.retain(|other| credentials::is_counterpart(&own, other));
             if !others.is_empty() {
-                let refusal = open_like(node, &*state.volume()?, &own, others)?;
+                let refusal = try_peer_credentials(node, &*state.volume()?, &own, others)?;
                 self.attempts.lock().insert(own.id, Attempt { at: Instant::now(), refusal });
             }
         }
@@ -159,7 +163,7 @@ fn fetch_open_backends(node: &Node) -> Vec<BackendSpec> {
 ///
 /// Returns why the backend has refused this node's credentials, or `None` if it has not, or if
 /// another node's source works.
-fn open_like(
+fn try_peer_credentials(
     node: &Node,
     volume: &Volume,
     own: &BackendSpec,
@@ -175,16 +179,17 @@ fn open_like(
         record_event(volume, EventKind::SettingChanged, spec.id.as_str(), Unconfirmed::EVENT);
     };
     let is_trusted = node.exposure.trusts_members();
-    let allowed = Unconfirmed::admit_credentials(&volume.dir, &others, is_trusted, on_unconfirmed)?;
-    let is_open = credentials::adopt(volume, own, &allowed)?;
+    let admitted_specs =
+        Unconfirmed::admit_credentials(&volume.dir, &others, is_trusted, on_unconfirmed)?;
+    let is_open = credentials::adopt(volume, own, &admitted_specs)?;
     Ok((!is_open).then(|| cause_and_hint(&refusal.message)))
 }
 
 /// Sends the damage that this node's reads have found to the leader, which repairs it.
 fn report_damage(node: &Node, state: &DaemonState) -> Result<()> {
     let replicator = Arc::clone(&state.volume()?.replicator);
-    replicator.report_damage(|found| {
+    replicator.report_damage(|damage| {
         let leader = node.leader().ok_or_else(|| busy("the cluster has no leader"))?;
-        node.bridge.block_on(leader.call(&PeerRequest::Repair(found.to_vec()), REPAIR_TIMEOUT))
+        node.bridge.block_on(leader.call(&PeerRequest::Repair(damage.to_vec()), REPAIR_TIMEOUT))
     })
 }
