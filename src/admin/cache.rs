@@ -1,8 +1,10 @@
 //! `cairn cache`: downloads files ahead of their use, keeps them for offline use, and evicts them.
 //!
-//! The commands apply to a path and everything below it, and process its contents in batches, so
-//! that their memory use is bounded. The kept paths are stored in the metadata as [`KeptPaths`].
-//! Keeping a directory covers all its descendants.
+//! A *kept* path is one whose files the cache holds for offline use. The kept paths are stored in
+//! the metadata as [`KeptPaths`], and keeping a directory covers all its descendants.
+//!
+//! The commands apply to a path and everything below it. They work on *contents*, the DAGs that
+//! hold the files' data, and process them in batches, so that their memory use is bounded.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
@@ -25,30 +27,31 @@ use crate::volume::lookup::resolve;
 pub(super) const OPERATIONS: &[Registered] =
     &[register::<WarmCache>(), register::<DropFromCache>(), register::<ListKept>()];
 
-/// The files that are downloaded together.
-const DOWNLOAD_BATCH: Amount = Amount { files: 64, bytes: 16 << 20 };
-/// The files of one eviction, which scans the whole tree.
-const EVICTION_BATCH: Amount = Amount { files: 16_384, bytes: u64::MAX };
+/// The size of a batch of files that are downloaded together.
+const DOWNLOAD_BATCH: FileTotals = FileTotals { files: 64, bytes: 16 << 20 };
+/// The size of a batch of files that are evicted together. It is large because each eviction scans
+/// the whole tree.
+const EVICTION_BATCH: FileTotals = FileTotals { files: 16_384, bytes: u64::MAX };
 
 /// A number of files and their total size.
 #[derive(Debug, Clone, Copy, Default)]
-struct Amount {
+struct FileTotals {
     files: u64,
     bytes: u64,
 }
 
-/// Processes one batch of root CIDs. The [`Amount`] is the total so far, including the batch.
-type BatchWork<'w> = &'w mut dyn FnMut(&[Cid], Amount) -> Result<()>;
+/// Processes one batch of root CIDs. The [`FileTotals`] is the total so far, including the batch.
+type BatchWork<'w> = &'w mut dyn FnMut(&[Cid], FileTotals) -> Result<()>;
 
 /// Collects file contents, and passes them to `work` whenever a batch is full.
 struct Batcher<'b> {
     volume: &'b Volume,
     /// A batch is full when it reaches either of these limits.
-    limit: Amount,
+    limit: FileTotals,
     work: BatchWork<'b>,
     batch: Vec<Cid>,
     batch_bytes: u64,
-    total: Amount,
+    total: FileTotals,
 }
 
 impl Batcher<'_> {
@@ -81,31 +84,37 @@ impl Batcher<'_> {
 
 /// Passes the contents of the files at or below `top` to `work`, in batches of about `limit`.
 /// Returns the total.
-fn in_batches(volume: &Volume, top: Ino, limit: Amount, work: BatchWork<'_>) -> Result<Amount> {
+fn for_each_batch(
+    volume: &Volume,
+    top: Ino,
+    limit: FileTotals,
+    work: BatchWork<'_>,
+) -> Result<FileTotals> {
     let mut batcher = Batcher {
         volume,
         limit,
         work,
         batch: Vec::new(),
         batch_bytes: 0,
-        total: Amount::default(),
+        total: FileTotals::default(),
     };
 
     // The walk cannot return the visitor's error, so the error is kept here.
     let mut outcome = Ok(());
-    let walked = volume.namespace.each_file(top, &mut |_, root| {
+    let walk_result = volume.namespace.each_file(top, &mut |_, root| {
         outcome = batcher.add(root);
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    walked.map_err(failed)?;
+    walk_result.map_err(failed)?;
     outcome?;
 
     batcher.flush()?;
     Ok(batcher.total)
 }
 
-fn measure(volume: &Volume, top: Ino) -> Result<Amount> {
-    in_batches(volume, top, EVICTION_BATCH, &mut |_, _| Ok(()))
+/// Counts the files at or below `top` that have stored blocks, and their bytes.
+fn measure(volume: &Volume, top: Ino) -> Result<FileTotals> {
+    for_each_batch(volume, top, EVICTION_BATCH, &mut |_, _| Ok(()))
 }
 
 fn require_cache(volume: &Volume) -> Result<()> {
@@ -117,7 +126,7 @@ fn require_cache(volume: &Volume) -> Result<()> {
 }
 
 fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool> {
-    /// Ends the walk in a damaged tree.
+    /// Bounds the walk, in case the parent links of a damaged tree form a cycle.
     const MAX_DEPTH: usize = 4096;
 
     let mut ancestor = ino;
@@ -150,54 +159,55 @@ fn path_of(volume: &Volume, ino: Ino) -> Result<String> {
 
 /// The paths that the cache keeps for offline use, grouped by their relation to one inode.
 #[derive(Default)]
-struct KeptAround {
+struct KeptRelations {
     /// A kept directory that contains the inode.
-    above: Option<Ino>,
+    ancestor: Option<Ino>,
     /// The kept paths other than the inode and its descendants.
     others: BTreeSet<Ino>,
-    /// The inode or one of its descendants is kept.
-    is_kept_below: bool,
+    /// Whether the inode or one of its descendants is kept.
+    has_kept_subtree: bool,
 }
 
-impl KeptAround {
+impl KeptRelations {
     fn load(volume: &Volume, ino: Ino) -> Result<Self> {
-        let mut around = Self::default();
-        let KeptPaths(all_kept) = KeptPaths::load(&volume.namespace).map_err(failed)?;
-        for kept in all_kept {
-            if is_at_or_below(volume, kept, ino)? {
-                around.is_kept_below = true;
+        let mut relations = Self::default();
+        let KeptPaths(kept_inodes) = KeptPaths::load(&volume.namespace).map_err(failed)?;
+        for kept_ino in kept_inodes {
+            if is_at_or_below(volume, kept_ino, ino)? {
+                relations.has_kept_subtree = true;
                 continue;
             }
-            if is_at_or_below(volume, ino, kept)? {
-                around.above = Some(kept);
+            if is_at_or_below(volume, ino, kept_ino)? {
+                relations.ancestor = Some(kept_ino);
             }
-            around.others.insert(kept);
+            relations.others.insert(kept_ino);
         }
 
-        Ok(around)
+        Ok(relations)
     }
 }
 
 /// Fails unless `bytes` fit in the cache beside the kept files.
-fn refuse_beyond_cache(volume: &Volume, path: &str, bytes: u64, kept: &KeptAround) -> Result<()> {
+fn require_capacity(volume: &Volume, path: &str, bytes: u64, kept: &KeptRelations) -> Result<()> {
     let Some(capacity) = volume.store.retained_capacity().map_err(failed)? else { return Ok(()) };
-    let mut others = 0;
+    let mut kept_bytes = 0;
     for ino in &kept.others {
-        others += measure(volume, *ino)?.bytes;
+        kept_bytes += measure(volume, *ino)?.bytes;
     }
 
-    if kept.above.is_some() || bytes + others <= capacity {
+    // A path inside a kept directory needs no further space.
+    if kept.ancestor.is_some() || bytes + kept_bytes <= capacity {
         return Ok(());
     }
 
-    let available = ByteSize(capacity.saturating_sub(others));
+    let available = ByteSize(capacity.saturating_sub(kept_bytes));
     let problem = format!("{path} has {}, and the cache has room for {available}", ByteSize(bytes));
     Err(failed(problem).with_hint(
         "mount with a larger --cache-size, free disk space, or drop what `cairn cache ls` lists",
     ))
 }
 
-fn report(progress: Progress<'_>, what: &str, done: Amount, total: Amount) {
+fn report_bytes(progress: Progress<'_>, what: &str, done: FileTotals, total: FileTotals) {
     progress(ProgressReport { what: what.into(), done: done.bytes, total: Some(total.bytes) });
 }
 
@@ -212,51 +222,56 @@ fn download_batch(
 ) -> Result<()> {
     let read_bytes =
         || volume.registry.statuses().iter().map(|status| status.read_bytes).sum::<u64>();
-    let before = read_bytes();
+    let initial_bytes = read_bytes();
     let cancel = Cancel::default();
-    let mut interrupted = Ok(());
+    let mut interruption_result = Ok(());
     let work = || match volume.store.budget() {
         Some(_) => volume.evictor.warm(roots, &cancel),
         None => volume.replicator.fetch_until(roots, &cancel).map(drop),
     };
 
-    let downloaded = with_ticks(work, || {
-        progress(read_bytes().saturating_sub(before));
+    let download_result = with_ticks(work, || {
+        progress(read_bytes().saturating_sub(initial_bytes));
         if let Err(error) = interruption.check("the download") {
-            interrupted = Err(error);
+            interruption_result = Err(error);
             cancel.cancel();
         }
     })?;
-    interrupted?;
-    downloaded.map_err(|error| failed(format!("cannot download all of {path}: {error}")))
+    interruption_result?;
+    download_result.map_err(|error| failed(format!("cannot download all of {path}: {error}")))
 }
 
-/// Downloads every file at or below `target`. `total` is their amount, for the progress reports.
+/// Downloads every file at or below `target`. `total` is their size, for the progress reports.
 fn download_all(
     volume: &Volume,
     target: &Target,
-    total: Amount,
+    total: FileTotals,
     interruption: &Interruption,
     progress: Progress<'_>,
-) -> Result<Amount> {
-    report(progress, "bytes downloaded", Amount::default(), total);
+) -> Result<FileTotals> {
+    report_bytes(progress, "bytes downloaded", FileTotals::default(), total);
     let mut finished_bytes = 0;
-    in_batches(volume, target.ino, DOWNLOAD_BATCH, &mut |roots, through_batch| {
+    for_each_batch(volume, target.ino, DOWNLOAD_BATCH, &mut |roots, total_after_batch| {
         interruption.check("the download")?;
         download_batch(volume, &target.path, roots, interruption, &mut |read_bytes| {
             // Other readers' bytes must not move the progress past the end of this batch.
-            let bytes = through_batch.bytes.min(finished_bytes + read_bytes);
-            report(progress, "bytes downloaded", Amount { bytes, ..through_batch }, total);
+            let bytes = total_after_batch.bytes.min(finished_bytes + read_bytes);
+            report_bytes(
+                progress,
+                "bytes downloaded",
+                FileTotals { bytes, ..total_after_batch },
+                total,
+            );
         })?;
 
-        finished_bytes = through_batch.bytes;
-        report(progress, "bytes downloaded", through_batch, total);
+        finished_bytes = total_after_batch.bytes;
+        report_bytes(progress, "bytes downloaded", total_after_batch, total);
         Ok(())
     })
 }
 
 /// Records that the cache keeps `target`, in place of any kept paths below it.
-fn keep_offline(volume: &Volume, target: &Target, mut kept: KeptAround) -> Result<()> {
+fn keep_offline(volume: &Volume, target: &Target, mut kept: KeptRelations) -> Result<()> {
     require_cache(volume)?;
     if target.ino.is_in_restore_points() {
         let path = &target.path;
@@ -265,7 +280,7 @@ fn keep_offline(volume: &Volume, target: &Target, mut kept: KeptAround) -> Resul
         )));
     }
 
-    if kept.above.is_none() {
+    if kept.ancestor.is_none() {
         kept.others.insert(target.ino);
         KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
     }
@@ -281,14 +296,14 @@ impl Operation for WarmCache {
         }
 
         let total = measure(volume, target.ino)?;
-        let kept = KeptAround::load(volume, target.ino)?;
-        refuse_beyond_cache(volume, path, total.bytes, &kept)?;
+        let kept = KeptRelations::load(volume, target.ino)?;
+        require_capacity(volume, path, total.bytes, &kept)?;
         if self.keep {
             keep_offline(volume, &target, kept)?;
         }
 
         let interruption = Interruption::of_client(volume, client);
-        let Amount { files, bytes } =
+        let FileTotals { files, bytes } =
             download_all(volume, &target, total, &interruption, progress)?;
         volume.namespace.engine().persist().map_err(failed)?;
         Ok(CachedPath { path: target.path, files, bytes })
@@ -299,20 +314,20 @@ impl Operation for DropFromCache {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<DroppedPath> {
         require_cache(volume)?;
         let Target { ino, path } = Target::resolve(volume, &self.path)?;
-        let kept = KeptAround::load(volume, ino)?;
-        if let Some(above) = kept.above {
-            let above = path_of(volume, above)?;
-            return Err(usage(format!("{path} is kept as a part of {above}; drop that folder")));
+        let kept = KeptRelations::load(volume, ino)?;
+        if let Some(ancestor) = kept.ancestor {
+            let ancestor = path_of(volume, ancestor)?;
+            return Err(usage(format!("{path} is kept as a part of {ancestor}; drop that folder")));
         }
 
-        if kept.is_kept_below {
+        if kept.has_kept_subtree {
             KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
         }
 
         let total = measure(volume, ino)?;
         let interruption = Interruption::of_client(volume, client);
         let mut dropped = DroppedPath { path, evicted_bytes: 0, remaining_files: 0 };
-        in_batches(volume, ino, EVICTION_BATCH, &mut |roots, done| {
+        for_each_batch(volume, ino, EVICTION_BATCH, &mut |roots, done| {
             interruption.check("the eviction")?;
             let distinct: HashSet<Cid> = roots.iter().copied().collect();
             dropped.evicted_bytes += volume.evictor.evict(&distinct).map_err(failed)?;
@@ -320,7 +335,7 @@ impl Operation for DropFromCache {
                 dropped.remaining_files +=
                     u64::from(volume.evictor.has_data(root).map_err(failed)?);
             }
-            report(progress, "bytes checked", done, total);
+            report_bytes(progress, "bytes checked", done, total);
             Ok(())
         })?;
 
@@ -334,8 +349,8 @@ impl Operation for ListKept {
         let KeptPaths(inodes) = KeptPaths::load(&volume.namespace).map_err(failed)?;
         for ino in inodes {
             let mut missing_files = 0;
-            let Amount { files, bytes } =
-                in_batches(volume, ino, EVICTION_BATCH, &mut |roots, _| {
+            let FileTotals { files, bytes } =
+                for_each_batch(volume, ino, EVICTION_BATCH, &mut |roots, _| {
                     for root in roots {
                         missing_files +=
                             u64::from(!volume.evictor.has_all_data(root).map_err(failed)?);

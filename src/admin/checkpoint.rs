@@ -1,6 +1,9 @@
 //! Two maintenance operations: writing a checkpoint of the metadata (`cairn checkpoint`), and
 //! downloading every file into the local store.
 //!
+//! A *checkpoint* is a copy of the metadata on the backends, from which the volume can be
+//! recovered. It is either a full *base*, or a *delta* with the changes since the previous one.
+//!
 //! The download goes through all *pins*, which are the distinct file contents. It continues past a
 //! pin that has no intact copy, and reports all such pins at the end.
 
@@ -26,6 +29,8 @@ const SIZING_PAGE_PINS: usize = 1024;
 const FETCH_PAGE_PINS: usize = 256;
 /// Number of pins that are downloaded between two progress reports.
 const PINS_PER_REPORT: usize = 32;
+/// The wait for a scheduled checkpoint times out after two intervals plus this margin.
+const CHECKPOINT_WAIT_MARGIN: Duration = Duration::from_mins(1);
 
 /// Returns the total size of the referenced pins, in which files with equal content count once.
 fn referenced_bytes(volume: &Volume) -> Result<u64> {
@@ -45,6 +50,7 @@ fn referenced_bytes(volume: &Volume) -> Result<u64> {
 #[derive(Default)]
 struct FetchFailures {
     count: u64,
+    /// The roots of the first of them, whose paths the error message lists.
     examples: Vec<Cid>,
     first_error: Option<ReplicationError>,
 }
@@ -56,11 +62,15 @@ impl FetchFailures {
     fn add(&mut self, volume: &Volume, roots: &[Cid], error: ReplicationError) -> Result<()> {
         self.first_error.get_or_insert(error);
         for root in roots {
-            if volume.namespace.content(root).map_err(failed)?.is_some_and(|pin| !pin.is_here()) {
-                self.count += 1;
-                if self.examples.len() < Self::MAX_EXAMPLES {
-                    self.examples.push(*root);
-                }
+            let record = volume.namespace.content(root).map_err(failed)?;
+            let is_missing = record.is_some_and(|record| !record.is_here());
+            if !is_missing {
+                continue;
+            }
+
+            self.count += 1;
+            if self.examples.len() < Self::MAX_EXAMPLES {
+                self.examples.push(*root);
             }
         }
 
@@ -78,7 +88,8 @@ impl FetchFailures {
         let missing_files = list_not_downloaded(&volume.namespace, &mut losses).map_err(failed)?;
         losses.finish().map_err(failed)?;
 
-        // Several files may have one content, and a content may be only in snapshots.
+        // Either count can be the larger one: several files may share a pin, and a pin may be used
+        // only by snapshots.
         let count = missing_files.max(self.count);
         if count > paths.len() as u64 {
             paths.push(match missing_files {
@@ -110,7 +121,7 @@ impl Operation for FetchAll {
         let mut after = None;
         let mut contents = 0u64;
         let mut blocks = 0u64;
-        let mut done = 0;
+        let mut done_bytes = 0;
         let mut failures = FetchFailures::default();
         loop {
             let page =
@@ -129,8 +140,15 @@ impl Operation for FetchAll {
                 }
 
                 contents += roots.len() as u64;
-                done = chunk.iter().map(|(_, record)| record.size).fold(done, u64::saturating_add);
-                progress(ProgressReport { what: "bytes downloaded".into(), done, total });
+                done_bytes = chunk
+                    .iter()
+                    .map(|(_, record)| record.size)
+                    .fold(done_bytes, u64::saturating_add);
+                progress(ProgressReport {
+                    what: "bytes downloaded".into(),
+                    done: done_bytes,
+                    total,
+                });
             }
         }
 
@@ -141,26 +159,23 @@ impl Operation for FetchAll {
 impl Operation for WriteCheckpoint {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<CheckpointStatus> {
         // An offline command closes the volume right away, so it cannot wait for the interval.
-        let immediate = self.now || self.base || !volume.is_served();
+        let is_immediate = self.now || self.base || !volume.is_served();
         volume.vfs.commit_all().map_err(failed)?;
-        let status = if immediate {
-            volume.checkpointer.checkpoint(self.base).map_err(failed)?
-        } else {
-            let interval = volume.config.checkpoint.delta_interval_s.max(1);
-            progress(ProgressReport {
-                what: waiting_label("the next scheduled checkpoint; --now writes one immediately"),
-                done: 0,
-                total: None,
-            });
+        if is_immediate {
+            return volume.checkpointer.checkpoint(self.base).map_err(failed);
+        }
 
-            let deadline = Duration::from_secs(interval) * 2 + Duration::from_mins(1);
-            let waited = volume.checkpointer.wait_for_regular(deadline).map_err(failed)?;
-            waited.ok_or_else(|| {
-                let text =
-                    "timed out waiting for the scheduled checkpoint; see the log, or use --now";
-                failed(text)
-            })?
-        };
-        Ok(status)
+        let interval_s = volume.config.checkpoint.delta_interval_s.max(1);
+        progress(ProgressReport {
+            what: waiting_label("the next scheduled checkpoint; --now writes one immediately"),
+            done: 0,
+            total: None,
+        });
+
+        let deadline = Duration::from_secs(interval_s) * 2 + CHECKPOINT_WAIT_MARGIN;
+        let status = volume.checkpointer.wait_for_regular(deadline).map_err(failed)?;
+        status.ok_or_else(|| {
+            failed("timed out waiting for the scheduled checkpoint; see the log, or use --now")
+        })
     }
 }

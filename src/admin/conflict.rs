@@ -2,6 +2,11 @@
 //!
 //! A conflict arises when two machines have changed the volume independently. This volume's tree is
 //! "mine", and the diverged state is "theirs". Resolving the conflict keeps one of them.
+//!
+//! The other side is known by its *head*, the manifest of its latest checkpoint. A *checkout*
+//! is a scratch volume that is built from that checkpoint, so that the other side can be mounted or
+//! copied from. A *leftover* is a head with only changes that a cluster's former leader never
+//! acknowledged. It is listed apart from the conflicts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -63,7 +68,7 @@ impl Operation for CompareConflict {
 impl Operation for CheckoutConflict {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout> {
         let conflict = find(&volume.checkpointer.diverged_heads(), self.id.as_ref())?;
-        let dir = crate::types::named_path(&checkout(volume, &conflict)?);
+        let dir = crate::types::named_path(&create_checkout(volume, &conflict)?);
         Ok(Checkout { volume: dir, id: conflict.id })
     }
 }
@@ -82,15 +87,15 @@ impl Operation for AdoptConflict {
         let volume = context.volume;
         let conflict = find_resolvable(volume, self.id.as_ref())?;
         let mode = VolumeMode { read_only: true, ..VolumeMode::default() };
-        let dir = checkout(volume, &conflict)?;
+        let dir = create_checkout(volume, &conflict)?;
         let theirs = Volume::start(&dir, &mode, &StartOptions::new(Intent::Inspect))?;
 
-        let replaced = replace_tree(context, &theirs);
+        let result = replace_tree(context, &theirs);
         theirs.close()?;
-        replaced.map_err(|error| {
+        result.map_err(|error| {
             error.after("the conflict remains, and only some files may have been replaced")
         })?;
-        discard(volume, conflict, KeptSide::Theirs)
+        finish_resolution(volume, conflict, KeptSide::Theirs)
     }
 }
 
@@ -103,23 +108,28 @@ fn find_resolvable(volume: &Volume, id: Option<&String>) -> Result<Conflict> {
     }
 }
 
-/// Ends a conflict. The tree has the files of the side `kept`.
-fn discard(volume: &Volume, conflict: Conflict, kept: KeptSide) -> Result<Resolution> {
+/// Ends a conflict by discarding the diverged head. The tree must already have the files of
+/// `kept_side`.
+fn finish_resolution(
+    volume: &Volume,
+    conflict: Conflict,
+    kept_side: KeptSide,
+) -> Result<Resolution> {
     remove_checkout(&volume.dir, &conflict.id)?;
     volume.checkpointer.discard(&conflict).map_err(failed)?;
 
-    let side = match kept {
+    let side = match kept_side {
         KeptSide::Mine => "this",
         KeptSide::Theirs => "the other",
     };
     let detail = format!("conflict {} resolved; kept {side} side", conflict.id);
     record_event(volume, EventKind::Recover, "volume", &detail);
-    Ok(Resolution { id: conflict.id, kept })
+    Ok(Resolution { id: conflict.id, kept: kept_side })
 }
 
 /// Resolves a conflict by discarding the other side.
 pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
-    discard(volume, find_resolvable(volume, id)?, KeptSide::Mine)
+    finish_resolution(volume, find_resolvable(volume, id)?, KeptSide::Mine)
 }
 
 /// Resolves a conflict by replacing the tree of an unmounted volume with the other side.
@@ -137,12 +147,13 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution>
     let options = StartOptions { switch_to: Some(id.clone()), ..StartOptions::new(Intent::Own) };
     let volume = Volume::start(dir, &mode, &options)?;
     let as_new_base = true;
-    let published = volume.checkpointer.checkpoint(as_new_base);
+    let result = volume.checkpointer.checkpoint(as_new_base);
     volume.close()?;
-    published.map_err(failed)?;
+    result.map_err(failed)?;
     Ok(Resolution { id, kept: KeptSide::Theirs })
 }
 
+/// Deletes the checkout of the conflict `id`, if there is one. Fails while it is mounted.
 fn remove_checkout(volume: &Path, id: &str) -> Result<()> {
     let dir = volume.join(CHECKOUTS_FOLDER).join(id);
     if Lock::is_held(&dir) {
@@ -152,11 +163,12 @@ fn remove_checkout(volume: &Path, id: &str) -> Result<()> {
 }
 
 /// Builds a scratch volume folder that holds the other side of a conflict, and returns its path.
-fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
+fn create_checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     remove_checkout(&volume.dir, &conflict.id)?;
     let dir = volume.dir.join(CHECKOUTS_FOLDER).join(&conflict.id);
     prepare_folder(&dir)?;
     let lock = Lock::take(&dir)?;
+
     let checkpoints = dir.join("checkpoints");
     copy_checkpoint(conflict, &checkpoints)?;
     let namespace = new_namespace(&dir)?;
@@ -183,6 +195,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
         loaded.without_further_patches().check(&namespace, &survey).map_err(failed)?;
     namespace.engine().persist().map_err(failed)?;
     drop((namespace, survey, backends));
+
     write_settings(&dir, &specs, &recovered.policy, &recovered.definitions)?;
     let cache =
         LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(CHECKOUT_CACHE_BYTES) };
@@ -207,7 +220,7 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     let keeps_local_replicas = true;
     load_head(&conflict.head, &theirs, scratch.path(), keeps_local_replicas).map_err(failed)?;
     let (names, display_path) = split_path(&request.path)?;
-    let mut walk = Walk {
+    let mut walk = DiffWalk {
         mine: &volume.namespace,
         theirs: &theirs,
         limit: request.limit,
@@ -226,7 +239,12 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     Ok(Comparison { id: conflict.id, ..walk.comparison })
 }
 
-fn child(tree: &Namespace, directory: Ino, name: &Name) -> Result<Option<Ino>, MetadataError> {
+/// Returns `None` if `name` does not exist, or `directory` is not a directory.
+fn lookup_child(
+    tree: &Namespace,
+    directory: Ino,
+    name: &Name,
+) -> Result<Option<Ino>, MetadataError> {
     match tree.lookup(directory, name) {
         Err(MetadataError::NotFound | MetadataError::NotADirectory(_)) => Ok(None),
         entry => entry.map(|entry| Some(entry.ino)),
@@ -236,7 +254,7 @@ fn child(tree: &Namespace, directory: Ino, name: &Name) -> Result<Option<Ino>, M
 fn resolve(tree: &Namespace, names: &[Name]) -> Result<Option<Ino>, MetadataError> {
     let mut ino = Ino::ROOT;
     for name in names {
-        let Some(next) = child(tree, ino, name)? else { return Ok(None) };
+        let Some(next) = lookup_child(tree, ino, name)? else { return Ok(None) };
         ino = next;
     }
     Ok(Some(ino))
@@ -264,7 +282,7 @@ fn has_same_attributes(mine: &InodeRecord, theirs: &InodeRecord) -> bool {
 }
 
 /// Walks two trees side by side.
-struct Walk<'w> {
+struct DiffWalk<'w> {
     mine: &'w Namespace,
     theirs: &'w Namespace,
     /// Maximum number of differences listed. Further ones are only counted.
@@ -272,7 +290,9 @@ struct Walk<'w> {
     comparison: Comparison,
 }
 
-impl Walk<'_> {
+impl DiffWalk<'_> {
+    /// Compares `path` and everything below it. A directory that only one side has counts as one
+    /// difference, and is not entered.
     fn run(
         &mut self,
         path: Vec<u8>,
@@ -281,15 +301,17 @@ impl Walk<'_> {
     ) -> Result<(), MetadataError> {
         let mut directories = Vec::from_iter(self.visit(path, mine, theirs)?);
         while let Some(DirectoryPair { path, mine, theirs }) = directories.pop() {
-            let below = |name: &Name| [&path[..], b"/", name.as_bytes()].concat();
+            let child_path = |name: &Name| [&path[..], b"/", name.as_bytes()].concat();
+
+            // First visit all of their entries, and then those that only this side has.
             each_entry(self.theirs, theirs, &mut |name, entry| {
-                let own = child(self.mine, mine, name)?;
-                directories.extend(self.visit(below(name), own, Some(entry.ino))?);
+                let my_child = lookup_child(self.mine, mine, name)?;
+                directories.extend(self.visit(child_path(name), my_child, Some(entry.ino))?);
                 Ok(())
             })?;
             each_entry(self.mine, mine, &mut |name, entry| {
-                if child(self.theirs, theirs, name)?.is_none() {
-                    self.visit(below(name), Some(entry.ino), None)?;
+                if lookup_child(self.theirs, theirs, name)?.is_none() {
+                    self.visit(child_path(name), Some(entry.ino), None)?;
                 }
                 Ok(())
             })?;
@@ -301,7 +323,7 @@ impl Walk<'_> {
     /// Compares one path. Returns it if it is a directory on both sides.
     fn visit(
         &mut self,
-        mut path: Vec<u8>,
+        path: Vec<u8>,
         mine: Option<Ino>,
         theirs: Option<Ino>,
     ) -> Result<Option<DirectoryPair>, MetadataError> {
@@ -337,18 +359,22 @@ impl Walk<'_> {
         };
 
         if let Some(difference) = difference {
-            self.comparison.total += 1;
-            if self.comparison.differences.len() < self.limit {
-                if only_directories {
-                    path.push(b'/');
-                }
-                self.comparison
-                    .differences
-                    .push(DifferingPath { difference, path: printable_path(&path) });
-            }
+            self.record_difference(difference, path, only_directories);
+        }
+        Ok(directory_pair)
+    }
+
+    /// Counts a difference, and lists it unless the limit is reached.
+    fn record_difference(&mut self, difference: Difference, mut path: Vec<u8>, is_directory: bool) {
+        self.comparison.total += 1;
+        if self.comparison.differences.len() >= self.limit {
+            return;
         }
 
-        Ok(directory_pair)
+        if is_directory {
+            path.push(b'/');
+        }
+        self.comparison.differences.push(DifferingPath { difference, path: printable_path(&path) });
     }
 }
 

@@ -1,4 +1,6 @@
 //! Finds and runs the operation that a request names.
+//!
+//! Each module lists its operations in an `OPERATIONS` table, and `GROUPS` collects those tables.
 
 use serde_json::Value;
 
@@ -76,10 +78,11 @@ pub(crate) fn writes(message: &Message) -> bool {
 
 /// Runs a request with the permissions of the volume's owner.
 pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value> {
-    let found = operations().find(|operation| operation.name == message.name());
-    // A request sees the pins and replicas of the files that were closed before it.
+    let operation = operations().find(|operation| operation.name == message.name());
+    // Turn the journalled writes of closed files into blocks, so that the request sees the CIDs and
+    // replicas of every file that was closed before it.
     context.volume.vfs.seal_closed_files();
-    let operation = found.ok_or_else(|| message.unknown())?;
+    let operation = operation.ok_or_else(|| message.unknown())?;
     (operation.run)(message, context)
 }
 

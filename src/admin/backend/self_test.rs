@@ -1,5 +1,9 @@
 //! `cairn backend test`: checks that a storage location supports what writing, recovery, repair,
 //! fencing and garbage collection need.
+//!
+//! The test is a sequence of timed steps, and ends at the first one that fails. On a writable
+//! backend it writes, reads back and deletes blocks, *names* (mutable keys whose value is a CID)
+//! and journal segments. A read-only backend is only listed and read.
 
 use std::time::{Duration, Instant};
 
@@ -23,16 +27,20 @@ use crate::types::{Block, Cid, cid};
 pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
 
 const STEP_DEADLINE: Duration = Duration::from_mins(1);
+const LARGE_BLOCK_BYTES: usize = 1 << 20;
+const SMALL_BLOCK_BYTES: usize = 1000;
 
 /// Runs the steps of a test and records their durations.
 struct Steps {
     bridge: Bridge,
     deadline: Duration,
     location: String,
-    rows: Vec<BackendTestStep>,
+    /// The steps that have succeeded so far.
+    completed: Vec<BackendTestStep>,
 }
 
 impl Steps {
+    /// Waits for `future`, and records it as the step `name` if it succeeds.
     fn step<T>(
         &mut self,
         name: &str,
@@ -49,22 +57,22 @@ impl Steps {
         #[expect(clippy::cast_precision_loss, reason = "printed with three digits")]
         let ms = start.elapsed().as_micros() as f64 / 1000.0;
         let value = result?;
-        self.rows.push(BackendTestStep { step: name.to_owned(), ok: true, ms });
+        self.completed.push(BackendTestStep { step: name.to_owned(), ok: true, ms });
         Ok(value)
     }
 
-    /// Runs a trial, and lists it only if it applies to the backend.
+    /// Runs a [`Trial`] as a step, and keeps its record only if the trial applies to the backend.
     fn trial(&mut self, name: &str, backend: &dyn Backend, trial: Trial) -> Result<()> {
-        if !self.step(name, backend.run_trial(trial))? {
-            self.rows.pop();
+        let is_applicable = self.step(name, backend.run_trial(trial))?;
+        if !is_applicable {
+            self.completed.pop();
         }
         Ok(())
     }
 
-    /// Fails unless the result of the last step `holds`.
-    fn expect(&self, holds: bool, otherwise: &str) -> Result<()> {
-        let wrong = || damaged(format!("{}: {otherwise}", self.location));
-        if holds { Ok(()) } else { Err(wrong()) }
+    /// Fails with `Damaged` and the message `problem` unless `condition` is true.
+    fn ensure(&self, condition: bool, problem: &str) -> Result<()> {
+        if condition { Ok(()) } else { Err(damaged(format!("{}: {problem}", self.location))) }
     }
 }
 
@@ -81,8 +89,11 @@ impl Operation for TestBackend {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<BackendTestReport> {
         let spec = BackendSpec::parse(&self.url, &[]).map_err(usage)?;
         crate::backends::forget_rejected_passwords();
-        let Some(known) =
-            volume.registry.specs().into_iter().find(|known| known.is_same_backend(&spec))
+        let Some(configured) = volume
+            .registry
+            .specs()
+            .into_iter()
+            .find(|configured| configured.is_same_backend(&spec))
         else {
             return self_test(&self.url, self.make);
         };
@@ -90,34 +101,40 @@ impl Operation for TestBackend {
         // A backend of the volume is never initialized again, which would hide an unmounted disk,
         // and a read-only one is not written to.
         let statuses = volume.registry.statuses();
-        let read_only = statuses.iter().any(|status| status.id == known.id && status.read_only);
-        let as_opened = if read_only { spec.read_only() } else { spec.clone() };
-        let as_opened = if known.is_encrypted() { as_opened.encrypted() } else { as_opened };
+        let read_only =
+            statuses.iter().any(|status| status.id == configured.id && status.read_only);
+        let mut open_spec = if read_only { spec.read_only() } else { spec.clone() };
+        if configured.is_encrypted() {
+            open_spec = open_spec.encrypted();
+        }
+
         let keys = Some(KeyStore::of_volume(&volume.dir));
-        let backend = open_with_keys(&as_opened, false, None, keys).map_err(|error| {
-            failed(format!("backend `{}` cannot be opened: {error}", known.id)).caused_by(error)
+        let backend = open_with_keys(&open_spec, false, None, keys).map_err(|error| {
+            failed(format!("backend `{}` cannot be opened: {error}", configured.id))
+                .caused_by(error)
         })?;
-        test_opened(backend.as_ref(), BackendSpec { url: spec.url, ..known })
+        run_steps(backend.as_ref(), BackendSpec { url: spec.url, ..configured })
     }
 }
 
 /// Like [`test_backend`], with a typed result. Needs no volume.
 pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
-    // Encryption needs the keys of a volume, and asks nothing more of the storage.
+    // Test without encryption, which needs a volume's keys but no further storage features.
     let backend = open(&spec.unencoded(), make).map_err(|error| {
         let hint = "Nothing was written. If this is a new location, run the test again with \
                     --make, which sets it up as `cairn backend add` would.";
         if make { failed(error) } else { failed(format!("{error}\n{hint}")).caused_by(error) }
     })?;
-    test_opened(backend.as_ref(), spec)
+    run_steps(backend.as_ref(), spec)
 }
 
-fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport> {
+/// Runs the steps that apply to `backend`, which was opened from `spec`.
+fn run_steps(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport> {
     let bridge = Bridge::start(1).map_err(failed)?;
     let location = backend.location();
     let deadline = spec.open_deadline(STEP_DEADLINE, true);
-    let mut steps = Steps { bridge, deadline, location, rows: Vec::new() };
+    let mut steps = Steps { bridge, deadline, location, completed: Vec::new() };
     if backend.capabilities().read_only {
         read_test(backend, &mut steps)?;
     } else {
@@ -128,10 +145,10 @@ fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestRe
     }
 
     let warnings = spec.unaccepted(backend.notices()).iter().map(ToString::to_string).collect();
-    Ok(BackendTestReport { url: spec.url, steps: steps.rows, warnings })
+    Ok(BackendTestReport { url: spec.url, steps: steps.completed, warnings })
 }
 
-/// Returns a block that no volume has.
+/// Returns a block of `len` bytes. It contains a random UUID, so no volume has the same block.
 fn new_block(len: usize) -> Block {
     let mut data = b"cairn backend test ".to_vec();
     data.extend_from_slice(uuid::Uuid::new_v4().as_bytes());
@@ -139,18 +156,19 @@ fn new_block(len: usize) -> Block {
     Block::raw(Bytes::from(data))
 }
 
+/// Tests a writable backend. A test that succeeds deletes the blocks that it has written.
 fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
-    let block = new_block(1 << 20);
+    let block = new_block(LARGE_BLOCK_BYTES);
     steps.step("probe", backend.probe())?;
     steps.step("put", backend.put(&block))?;
     let read = steps.step("get", backend.get(&block.cid, None))?;
-    steps.expect(read == block.data, "the data read back differs from the data written")?;
+    steps.ensure(read == block.data, "the data read back differs from the data written")?;
     let part = steps.step("range", backend.get(&block.cid, Some(100..200)))?;
-    steps.expect(part == block.data[100..200], "a range read returned the wrong data")?;
+    steps.ensure(part == block.data[100..200], "a range read returned the wrong data")?;
 
     let presence = steps.step("presence", backend.presence(&[block.cid]))?;
     let is_present = presence == [Presence::Present(block.data.len() as u64)];
-    steps.expect(is_present, "the backend does not report the block that was just written")?;
+    steps.ensure(is_present, "the backend does not report the block that was just written")?;
     steps.step("list", backend.list(None, 100))?;
     name_test(backend, &block.cid, steps)?;
     steps.step("delete", backend.delete(&block.cid))?;
@@ -165,36 +183,38 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     steps.step("usage", backend.usage()).map(drop)
 }
 
-/// Recovery and fencing find names by listing a tree of them, and must see a new one at once.
+/// Tests that a listing immediately reflects a name that was written, replaced or deleted. Recovery
+/// and fencing depend on that.
 fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<()> {
     let name = format!("tests/cairn/{}", uuid::Uuid::new_v4());
     let second = new_block(64).cid;
-    let value = async |prefix| {
+    let listed_value = async |prefix| {
         let names = backend.names(prefix).await?;
         Ok(names.into_iter().find(|(listed, _)| *listed == name).map(|(_, value)| value))
     };
 
     steps.step("name", backend.put_name(&name, first))?;
-    let found = steps.step("names", value(""))?;
-    steps.expect(found == Some(*first), "a listing lacks the name that was just written")?;
+    let value = steps.step("names", listed_value(""))?;
+    steps.ensure(value == Some(*first), "a listing lacks the name that was just written")?;
     let replace = async {
         backend.put_name(&name, &second).await?;
-        value("tests/").await
+        listed_value("tests/").await
     };
-    let found = steps.step("replace name", replace)?;
-    steps.expect(found == Some(second), "a name keeps its old value after it was replaced")?;
+    let value = steps.step("replace name", replace)?;
+    steps.ensure(value == Some(second), "a name keeps its old value after it was replaced")?;
 
     let delete = async {
         backend.delete_name(&name).await?;
-        value("tests/").await
+        listed_value("tests/").await
     };
-    let found = steps.step("unname", delete)?;
-    steps.expect(found.is_none(), "a name is still listed after it was deleted")
+    let value = steps.step("unname", delete)?;
+    steps.ensure(value.is_none(), "a name is still listed after it was deleted")
 }
 
-/// Repair and garbage collection delete small blocks. In a pack, each deletion swaps the head.
+/// Tests deleting and rewriting small blocks, as repair and garbage collection do. A backend may
+/// store such blocks together in a pack, so they can take another code path than large ones.
 fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
-    let blocks = [new_block(1000), new_block(1000)];
+    let blocks = [new_block(SMALL_BLOCK_BYTES), new_block(SMALL_BLOCK_BYTES)];
     let cids = [blocks[0].cid, blocks[1].cid];
     steps.step("put small", backend.put_many(&blocks))?;
     let repair = async {
@@ -203,7 +223,7 @@ fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
         backend.get(&cids[0], None).await
     };
     let read = steps.step("repair", repair)?;
-    steps.expect(read == blocks[0].data, "a block that was deleted and written again is wrong")?;
+    steps.ensure(read == blocks[0].data, "a block that was deleted and written again is wrong")?;
 
     let collect = async {
         backend.delete_many(&cids).await?;
@@ -211,10 +231,11 @@ fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     };
     let presence = steps.step("collect", collect)?;
     let is_gone = !presence.iter().any(|state| matches!(state, Presence::Present(_)));
-    steps.expect(is_gone, "blocks are still present after they were deleted")
+    steps.ensure(is_gone, "blocks are still present after they were deleted")
 }
 
-/// An acknowledgement creates a segment, and is fenced by a segment that exists.
+/// Tests that a journal segment can be created, listed and read. Unless the store is set to
+/// overwrite, a second creation of the same segment must be refused, because fencing relies on it.
 fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<()> {
     let name = format!("test-{}", uuid::Uuid::new_v4());
     let data = new_block(100).data;
@@ -232,11 +253,11 @@ fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<()> {
     let overwrote =
         is_exclusive && steps.step("fence", journal.create_segment(&name, data.clone()))?;
     steps.step("trim journal", journal.delete_segments(std::slice::from_ref(&name)))?;
-    steps.expect(
+    steps.ensure(
         read.is_some_and(|read| read.starts_with(&data)),
         "a journal segment is not listed, or reads back wrong",
     )?;
-    steps.expect(
+    steps.ensure(
         !overwrote,
         "the store overwrote an object in spite of a condition; set conditional=0",
     )
@@ -256,8 +277,8 @@ fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
         Ok(page.blocks.into_iter().next())
     };
 
-    let first = steps.step("list", list)?;
-    if let Some((id, len)) = first {
+    let first_block = steps.step("list", list)?;
+    if let Some((id, len)) = first_block {
         let read = steps.step("get", backend.get(&id, None))?;
         if read.len() as u64 != len || cid::verify(&id, &read) == cid::Verdict::Mismatch {
             return Err(damaged(format!("{}: block {id} is damaged", backend.location())));

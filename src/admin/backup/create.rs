@@ -54,7 +54,10 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let path = format!("/{}", path.trim_matches('/'));
     let backend = request.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
     job.refuse_own_directory(&request.target)?;
+    // Reject an invalid pattern before the target is created.
     Patterns::parse(request.options.exclude.iter().map(String::as_str))?;
+
+    // A directory without backups is either a new target, or one whose disk is not mounted.
     let log = BackupLog::of(&volume.dir);
     if matches!(request.target, Location::Directory(_)) && !Repository::exists(&request.target)? {
         log.refuse_missing_disk(&request.target)?;
@@ -65,7 +68,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     log.note_target(&request.target);
     let cache = index_cache_path(volume, &request.target)?;
 
-    // Block garbage collection, so that files that are removed meanwhile stay readable.
+    // Hold off garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
     // A cut is a consistent view of the tree that includes the writes to files that are still open.
     let freeze = || {
@@ -76,8 +79,9 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
 
     let replicator = &volume.replicator;
     let prefetch = |id: &Cid, bytes: u64| {
-        // The read itself reports any error.
-        if !replicator.is_here(id).unwrap_or(true) {
+        // After an error the prefetch is skipped. The read itself then reports the error.
+        let is_local = replicator.is_here(id).unwrap_or(true);
+        if !is_local {
             let is_whole_file = true;
             replicator.ahead(&Wanted { bytes, ..Wanted::new(*id) }, is_whole_file);
         }
@@ -123,8 +127,8 @@ fn index_cache_path(volume: &Volume, target: &Location) -> Result<PathBuf> {
 /// Renews the Object Lock of a target after a backup. Returns the time until which it is locked
 /// (RFC 3339), or `None` if the target has no lock.
 fn renew_locks(volume: &Volume, target: &Location, backup_id: &str) -> Result<Option<String>> {
-    let renewed = LockedTargets::of(&volume.dir).renew_after_backup(target).map_err(|error| {
+    let renewal = LockedTargets::of(&volume.dir).renew_after_backup(target).map_err(|error| {
         failed(format!("backup {backup_id} is stored, but not all of it is locked: {error}"))
     })?;
-    Ok(renewed.map(|renewal| humantime::format_rfc3339_seconds(renewal.until()).to_string()))
+    Ok(renewal.map(|renewal| humantime::format_rfc3339_seconds(renewal.until()).to_string()))
 }

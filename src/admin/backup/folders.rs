@@ -21,9 +21,9 @@ pub(crate) const OPERATIONS: &[Registered] =
     &[register::<AddBackupFolder>(), register::<DescribeTarget>()];
 
 /// Number of entries of a folder that are examined for targets.
-const MAX_NESTED: usize = 1000;
+const MAX_EXAMINED_ENTRIES: usize = 1000;
 /// The hint for a folder that cannot be found or created.
-const CHECK_PATH: &str = "check the path, and that its disk is mounted";
+const CHECK_PATH_HINT: &str = "check the path, and that its disk is mounted";
 
 impl Operation for AddBackupFolder {
     fn run(self, context: Context<'_>) -> Result<()> {
@@ -36,17 +36,21 @@ impl Operation for AddBackupFolder {
         let location = Location::Directory(path.clone());
         job.refuse_own_directory(&location)?;
         if self.must_exist && Repository::encryption_at(&location)?.is_none() {
-            return Err(usage(format!("there are no backups in {location}")).with_hint(CHECK_PATH));
+            return Err(
+                usage(format!("there are no backups in {location}")).with_hint(CHECK_PATH_HINT)
+            );
         }
 
         // Parents are never created: they may be the mountpoint of an absent disk.
         if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(&path)
             && error.kind() != ErrorKind::AlreadyExists
         {
-            return Err(usage(format!("cannot create {location}: {error}")).with_hint(CHECK_PATH));
+            return Err(
+                usage(format!("cannot create {location}: {error}")).with_hint(CHECK_PATH_HINT)
+            );
         }
 
-        // Tokens may use everything below a backup folder, so it must hold nothing else.
+        // HTTP clients may name any path below a backup folder, so it must hold only backups.
         let entries = path.read_dir();
         let mut entries =
             entries.map_err(|error| usage(format!("cannot read {location}: {error}")))?;
@@ -56,7 +60,7 @@ impl Operation for AddBackupFolder {
         }
 
         let mut folders = settings(job.volume)?.backup.folders;
-        if !folders.iter().any(|known| Path::new(known) == path) {
+        if !folders.iter().any(|folder| Path::new(folder) == path) {
             folders.push(path.to_string_lossy().into_owned());
             Config::set_backup_folders(&job.volume.dir, &folders).map_err(failed)?;
             record_event(
@@ -75,7 +79,7 @@ impl Operation for AddBackupFolder {
 /// Returns the sorted paths of the direct subdirectories of `folder` that are backup targets.
 fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
     let mut targets = Vec::new();
-    for entry in folder.read_dir()?.take(MAX_NESTED) {
+    for entry in folder.read_dir()?.take(MAX_EXAMINED_ENTRIES) {
         let entry = entry?;
         // A directory that cannot be read, such as `lost+found`, is no usable target.
         if entry.file_type()?.is_dir()
@@ -87,6 +91,11 @@ fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
 
     targets.sort();
     Ok(targets)
+}
+
+/// Returns the device of `path`, or of its nearest accessible ancestor if it does not exist yet.
+fn device_of(path: &Path) -> Option<u64> {
+    path.ancestors().find_map(|ancestor| Some(ancestor.metadata().ok()?.dev()))
 }
 
 impl Operation for DescribeTarget {
@@ -108,10 +117,7 @@ impl Operation for DescribeTarget {
         };
 
         if let Location::Directory(path) = &location {
-            let device = |path: &Path| {
-                path.ancestors().find_map(|ancestor| Some(ancestor.metadata().ok()?.dev()))
-            };
-            description.is_on_volume_disk = device(path) == device(&job.volume.dir);
+            description.is_on_volume_disk = device_of(path) == device_of(&job.volume.dir);
             if description.encryption.is_none() && path.is_dir() {
                 description.nested = nested_targets(path).map_err(failed)?;
             }

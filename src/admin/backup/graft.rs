@@ -3,7 +3,8 @@
 //! Writing a file through the mount would chunk it again, which can change its CID. So the client
 //! requests a *graft* instead: the daemon creates the file from its original blocks, which the
 //! client supplies through a pair of pipes. A graft can also restore an inode's *origin*, the
-//! record of the DAG that it was imported from.
+//! record of the DAG that it was imported from. The origin of a directory comes with a *block
+//! file*, which holds the directory's original DAG nodes.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -30,19 +31,22 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<MakeGrafts>()];
 /// The result of one graft, whose failure does not stop the others.
 type GraftOutcome = Result<(), GraftFailure>;
 
-fn refused(error: impl std::fmt::Display) -> GraftFailure {
+fn refusal(error: impl std::fmt::Display) -> GraftFailure {
     GraftFailure::Refused(error.to_string())
 }
 
 /// Applies the grafts of one request.
 struct Grafter<'g> {
     volume: &'g Volume,
+    /// Creates and fills inodes without going through the kernel.
     making: &'g Making,
     intake: Intake<'g>,
+    /// The pipe on which blocks are requested from the client.
     requests: File,
+    /// The pipe on which the client returns them.
     responses: Interruptible<'g>,
     /// One guard for each new file, which keeps the kernel from caching it before it has content.
-    creations: Vec<Making>,
+    creation_guards: Vec<Making>,
 }
 
 impl Grafter<'_> {
@@ -55,7 +59,7 @@ impl Grafter<'_> {
                 match self.create_file(&names, &name, &policy) {
                     // The client removes the file if its copy fails.
                     Ok(ino) => self.copy(ino, &root, Role::Data(SetAttributes::default())),
-                    Err(error) => Ok(Err(refused(error))),
+                    Err(error) => Ok(Err(refusal(error))),
                 }
             }
             GraftChange::Origin { origin, blocks } => {
@@ -74,18 +78,18 @@ impl Grafter<'_> {
         let vfs = &self.volume.vfs;
         let ino = match vfs.resolve(names) {
             Ok(ino) => ino,
-            Err(error) => return Ok(Err(refused(error))),
+            Err(error) => return Ok(Err(refusal(error))),
         };
         let kind = match vfs.attributes(ino) {
             Ok(inode) => inode.kind,
-            Err(error) => return Ok(Err(refused(error))),
+            Err(error) => return Ok(Err(refusal(error))),
         };
 
         let Some(root) = blocks else {
-            return Ok(self.making.set_origin(ino, &origin, None).map_err(refused));
+            return Ok(self.making.set_origin(ino, &origin, None).map_err(refusal));
         };
         if kind != FileKind::Directory {
-            return Ok(Err(refused("it is no longer a directory")));
+            return Ok(Err(refusal("it is no longer a directory")));
         }
         self.copy(ino, root, Role::DirectoryNodes(origin))
     }
@@ -98,7 +102,7 @@ impl Grafter<'_> {
         policy: &str,
     ) -> Result<Ino, VfsError> {
         let parent = self.volume.vfs.resolve(parents)?;
-        self.creations.push(self.volume.vfs.begin_making(parent, name));
+        self.creation_guards.push(self.volume.vfs.begin_making(parent, name));
         let node = NewNode {
             kind: FileKind::File,
             mode: 0o600,
@@ -128,11 +132,14 @@ impl Grafter<'_> {
             return Ok(Err(GraftFailure::Damaged("an entry has no valid CID".into())));
         };
         let mut load = |id: &Cid| {
-            let supplied = request_block(&mut self.requests, &mut self.responses, id)?;
-            supplied.map_err(|reason| ContentError::from(BackupError::Damaged(reason)))
+            let response = request_block(&mut self.requests, &mut self.responses, id)?;
+            response.map_err(|reason| ContentError::from(BackupError::Damaged(reason)))
         };
-        let copied = self.intake.copy(ino, &root, role, &mut load)?;
-        Ok(catch_damage(copied.map_err(BackupError::from))?.map_err(GraftFailure::Damaged))
+        let copy_result = self.intake.copy(ino, &root, role, &mut load)?;
+
+        // Damage in the backup fails only this graft. Any other error ends the request.
+        let outcome = catch_damage(copy_result.map_err(BackupError::from))?;
+        Ok(outcome.map_err(GraftFailure::Damaged))
     }
 }
 
@@ -143,9 +150,10 @@ impl Operation for MakeGrafts {
         let file =
             file.map_err(|error| failed(format!("cannot open the client's pipe: {error}")))?;
         // A wait for a client that is stopped must not delay an unmount.
-        let reading = Interruption::new(volume, Some(response_path));
-        let allowance =
-            Allowance::new(0, move || reading.check("the restore").map_err(std::io::Error::other));
+        let pipe_interruption = Interruption::new(volume, Some(response_path));
+        let allowance = Allowance::new(0, move || {
+            pipe_interruption.check("the restore").map_err(std::io::Error::other)
+        });
 
         let interruption = Interruption::of_client(volume, client);
         let making = volume.vfs.begin_making(Ino::ROOT, &Name::new(HIDDEN).map_err(failed)?);
@@ -155,7 +163,7 @@ impl Operation for MakeGrafts {
             intake: Intake::new(volume, &making, &interruption),
             requests: client_output(client, self.request_fd)?,
             responses: Interruptible { file, allowance: &allowance },
-            creations: Vec::new(),
+            creation_guards: Vec::new(),
         };
 
         let mut failures = Vec::new();

@@ -3,6 +3,10 @@
 //!
 //! The tree is built under a hidden name, and its blocks enter the local store through an
 //! [`Intake`]. Quotas are set once it has its real name. A damaged file is reported and skipped.
+//!
+//! An entry that was once imported from a CAR archive has an *origin*, which records the CID that
+//! it was imported with. For a directory, the backup also has a *block file* with its original DAG
+//! nodes. Both are restored, so that the entry keeps that CID.
 
 use std::collections::HashMap;
 
@@ -81,14 +85,14 @@ fn initial_xattrs(entry: &Entry) -> Result<Vec<Xattr>, BackupError> {
 }
 
 /// Creates the tree of a backup.
-struct Builder<'b, 't> {
+struct TreeBuilder<'b, 't> {
     volume: &'b Volume,
     making: &'b Making,
     intake: Intake<'b>,
     browser: &'b mut Browser<'t>,
     loaded_bytes: u64,
     report: &'b mut ImportedBackup,
-    /// The new inode of each hard-linked one.
+    /// The inode that was created for each group of hard links, by the group's id in the backup.
     links: HashMap<u64, Ino>,
     /// The directories that get a quota once the tree is complete.
     quotas: Vec<PendingQuota>,
@@ -110,7 +114,7 @@ impl PendingQuota {
     }
 }
 
-impl Builder<'_, '_> {
+impl TreeBuilder<'_, '_> {
     /// Copies the blocks of `file` for an inode. Fails with `Damaged` if the backup lacks one.
     fn copy(
         &mut self,
@@ -125,11 +129,14 @@ impl Builder<'_, '_> {
             progress("bytes restored", self.loaded_bytes, None)?;
             Ok(block)
         };
-        Ok(self.intake.copy(ino, &file.node_cid()?, role, &mut load).map_err(volume_failure)??)
+        // The outer error is a failure of the volume, and the inner one a failure of the backup.
+        let copy_result =
+            self.intake.copy(ino, &file.node_cid()?, role, &mut load).map_err(volume_failure)?;
+        Ok(copy_result?)
     }
 
-    /// Creates one name. Fails with `Damaged` if the backup cannot supply it.
-    fn add(
+    /// Creates `entry` as `name` in `parent`. Fails with `Damaged` if the backup cannot supply it.
+    fn create_entry(
         &mut self,
         parent: Ino,
         name: &Name,
@@ -139,9 +146,9 @@ impl Builder<'_, '_> {
     ) -> Result<Ino, BackupError> {
         let fail = |error| entry_failure(path, &error);
         let volume = self.volume;
-        if let Some(linked) = entry.link.and_then(|link| self.links.get(&link)) {
-            overriding_flags(|| volume.vfs.link(*linked, parent, name)).map_err(fail)?;
-            return Ok(*linked);
+        if let Some(existing) = entry.link.and_then(|link| self.links.get(&link)) {
+            overriding_flags(|| volume.vfs.link(*existing, parent, name)).map_err(fail)?;
+            return Ok(*existing);
         }
 
         let xattrs = initial_xattrs(entry)?;
@@ -186,12 +193,12 @@ impl Builder<'_, '_> {
         let block_file = if entry.kind == FileKind::Directory { entry.data() } else { None };
         let Some(origin) = entry.origin.clone() else { return Ok(()) };
         let Some(file) = block_file else {
-            let set = self.making.set_origin(ino, &origin, None);
-            return set.map_err(|error| entry_failure(path, &error));
+            let result = self.making.set_origin(ino, &origin, None);
+            return result.map_err(|error| entry_failure(path, &error));
         };
 
-        let copied = self.copy(ino, &file, Role::DirectoryNodes(origin), progress);
-        if let Err(reason) = catch_damage(copied)? {
+        let copy_result = self.copy(ino, &file, Role::DirectoryNodes(origin), progress);
+        if let Err(reason) = catch_damage(copy_result)? {
             self.report.warnings.add(path, format_args!("it gets a new CID: {reason}"));
         }
         Ok(())
@@ -203,6 +210,7 @@ impl Builder<'_, '_> {
         let now = self.volume.clock.now();
         let create_or_replace = (false, false);
         for (name, value) in &entry.xattrs {
+            // `initial_xattrs` has already rejected a value that cannot be decoded.
             let value = BASE64.decode(value.as_bytes()).unwrap_or_default();
             namespace.set_xattr(ino, &unescape_name(name), &value, create_or_replace, now)?;
         }
@@ -234,7 +242,9 @@ impl Builder<'_, '_> {
                 Visit::Entry(name, entry) => {
                     let new_name = name.as_ref().unwrap_or(top_name);
                     let is_directory = entry.kind == FileKind::Directory;
-                    match catch_damage(self.add(parent, new_name, &entry, &walk.path, progress))? {
+                    let is_top = name.is_none();
+                    let result = self.create_entry(parent, new_name, &entry, &walk.path, progress);
+                    match catch_damage(result)? {
                         Ok(ino) if is_directory => {
                             ancestors.push(std::mem::replace(&mut parent, ino));
                         }
@@ -242,7 +252,7 @@ impl Builder<'_, '_> {
                             self.report.files += 1;
                             self.report.bytes += entry.size;
                         }
-                        Err(reason) if is_directory || name.is_none() => {
+                        Err(reason) if is_directory || is_top => {
                             let path = printable_path(&walk.path);
                             return Err(BackupError::Damaged(format!("{path}: {reason}")));
                         }
@@ -251,8 +261,8 @@ impl Builder<'_, '_> {
                 }
                 Visit::Damage(reason) => self.report.damaged.add(&walk.path, reason),
                 Visit::Leave(entry) => {
-                    let finished = self.finish_directory(parent, &entry, &walk.path);
-                    finished.map_err(|error| BackupError::Failed(error.to_string()))?;
+                    let result = self.finish_directory(parent, &entry, &walk.path);
+                    result.map_err(|error| BackupError::Failed(error.to_string()))?;
                     parent = ancestors.pop().unwrap_or(top_parent);
                 }
             }
@@ -270,8 +280,10 @@ impl Operation for ImportBackup {
         let backend = self.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
         let target = job.open_named(&self.target)?;
         let manifest = target.select(self.at.as_deref())?;
-        let to = self.to.unwrap_or_else(|| format!("restored-{}", manifest.id).into());
-        resolve_new_entry(volume, &to)?;
+        let destination = self.to.unwrap_or_else(|| format!("restored-{}", manifest.id).into());
+        // Refuse an existing destination before the backup's tree is read.
+        resolve_new_entry(volume, &destination)?;
+
         let mut browser = Browser::open(&target)?;
         let top = browser.find(&manifest, &self.path)?;
         job.run("the restore", |progress| browser.expect_files(&top, progress))?;
@@ -279,9 +291,13 @@ impl Operation for ImportBackup {
         let mut report = ImportedBackup { id: manifest.id, ..ImportedBackup::default() };
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let interruption = Interruption::of_client(volume, job.client);
-        let created =
-            create_atomically(volume, job.mountpoint, &to, spool, |making, parent, name| {
-                let mut builder = Builder {
+        let created = create_atomically(
+            volume,
+            job.mountpoint,
+            &destination,
+            spool,
+            |making, parent, name| {
+                let mut builder = TreeBuilder {
                     volume,
                     making,
                     intake: Intake::new(volume, making, &interruption),
@@ -295,7 +311,8 @@ impl Operation for ImportBackup {
                 let walk = Walk::new(&self.path, top);
                 job.run("the restore", |progress| builder.build(walk, parent, name, progress))?;
                 Ok(builder.quotas)
-            })?;
+            },
+        )?;
         drop(browser);
 
         report.path = format!("/{}", created.display_path.trim_matches('/'));
@@ -305,16 +322,16 @@ impl Operation for ImportBackup {
             }
         }
 
-        if let Some(shortage) = await_copies(volume, &to, &report.damaged, job.progress)? {
+        if let Some(shortage) = await_copies(volume, &destination, &report.damaged, job.progress)? {
             report.warnings.add(&self.path, shortage);
         }
 
         if let Some(id) = backend.filter(|id| !id.is_local()) {
-            let selectors = [What::Path(to)];
+            let selectors = [What::Path(destination)];
             let wait = true;
-            let placed =
+            let result =
                 replicate_to(volume, job.client, &selectors, id.as_str(), wait, job.progress);
-            placed.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
+            result.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
         }
 
         Ok(report)

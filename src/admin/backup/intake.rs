@@ -1,9 +1,11 @@
-//! Stores content that arrives as ready-made blocks, from an archive or a backup, and attaches it
-//! to inodes.
+//! Stores files that arrive as ready-made blocks, from an archive or a backup.
 //!
-//! As on the write path, blocks are stored in batches, and a file gets its content once they are
-//! durable, which queues its uploads. If a cache runs short of disk, the intake waits for eviction.
-//! Only content that a file refers to can be uploaded and evicted. So a large file that is still
+//! A *content* is the DAG of blocks that holds a file's data, identified by its root CID. As on the
+//! write path, blocks are stored in batches. A content is attached to its inode once its blocks are
+//! durable, which queues their upload to the backends.
+//!
+//! If the local store is a cache and runs short of disk, the intake waits for eviction. Only a
+//! content that a file refers to can be uploaded and evicted. So a large file that is still
 //! arriving temporarily gets the part that has arrived as its content.
 
 use std::collections::HashMap;
@@ -27,15 +29,18 @@ use crate::volume::lookup::vfs_failure;
 
 /// Size of each batch of blocks that is appended to the store.
 const BATCH_BYTES: u64 = 4 << 20;
+/// The disk counts as short when it has no space for a write of this size.
+const HEADROOM_BYTES: u64 = 2 * BATCH_BYTES;
 /// The store is synced after this much data, or this many files.
 const SYNC_BYTES: u64 = 64 << 20;
 const SYNC_FILES: usize = 1024;
-/// Number of recent leaves, and of recent files, that are not loaded again when they repeat.
+/// Number of leaf blocks, and of files, that are remembered so that a duplicate is not loaded
+/// again. A table that reaches its limit is cleared.
 const RECENT_LEAVES: usize = 1 << 16;
 const RECENT_FILES: usize = 4096;
-const SPACE_POLL: Duration = Duration::from_millis(25);
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The profile name of a DAG that no profile produces.
-const FOREIGN: &str = "foreign";
+const FOREIGN_PROFILE: &str = "foreign";
 
 /// A function that loads a block and verifies it against its CID.
 pub(super) type Source<'s> = &'s mut dyn FnMut(&Cid) -> Result<Bytes, ContentError>;
@@ -44,12 +49,13 @@ pub(super) type Source<'s> = &'s mut dyn FnMut(&Cid) -> Result<Bytes, ContentErr
 pub(super) enum Role {
     /// The data of a file, which then gets these attributes.
     Data(SetAttributes),
-    /// The block file of an imported directory, which then has this origin.
+    /// A file that holds the original DAG nodes of an imported directory. The directory then gets
+    /// this origin, which records the CID that it was imported with.
     DirectoryNodes(Origin),
 }
 
 /// A content whose blocks are stored but not yet durable, and the inode that will receive it.
-struct Pending {
+struct PendingContent {
     ino: Ino,
     content: GraftContent,
     role: Role,
@@ -65,16 +71,19 @@ pub(super) struct Intake<'i> {
     volume: &'i Volume,
     making: &'i Making,
     interruption: &'i Interruption,
-    /// Keeps garbage collection from the blocks that no inode refers to yet.
-    guard: Option<CommitGuard<'i>>,
+    /// Protects the blocks that no inode refers to yet from garbage collection.
+    gc_guard: Option<CommitGuard<'i>>,
+    /// The blocks that have not been appended to the store yet.
     batch: Vec<Block>,
     batch_bytes: u64,
+    /// Bytes appended to the store since its last sync.
     unsynced_bytes: u64,
     /// The contents that wait for the next sync.
-    pending: Vec<Pending>,
+    pending: Vec<PendingContent>,
     is_short_of_disk: bool,
     /// The lengths of leaves that this intake has stored.
     recent_leaves: HashMap<Cid, u64>,
+    /// The contents of more than one block that this intake has stored, by their root.
     recent_files: HashMap<Cid, GraftContent>,
 }
 
@@ -84,7 +93,7 @@ impl<'i> Intake<'i> {
             volume,
             making,
             interruption,
-            guard: None,
+            gc_guard: None,
             batch: Vec::new(),
             batch_bytes: 0,
             unsynced_bytes: 0,
@@ -108,29 +117,29 @@ impl<'i> Intake<'i> {
         if self.is_short_of_disk {
             self.flush_and_await_space()?;
         }
-        if let Some(content) = self.repeated_file(root)? {
+        if let Some(content) = self.stored_content(root)? {
             return self.attach(ino, content, role).map(Ok);
         }
 
         let file = matches!(role, Role::Data(_)).then_some(ino);
-        let mut copier = Copier { intake: self, source, file, failure: None };
-        let visited = visit_file(root, &mut copier);
-        if let Some(error) = copier.failure {
+        let mut copier = Copier { intake: self, source, file, volume_error: None };
+        let visit_result = visit_file(root, &mut copier);
+        if let Some(error) = copier.volume_error {
             return Err(error);
         }
-        let measured = match visited {
-            Ok(measured) => measured,
+        let layout = match visit_result {
+            Ok(layout) => layout,
             Err(error) => return Ok(Err(error)),
         };
 
         // A profile is a set of chunking parameters. The empty name stands for the volume's own.
-        let profile = match measured.profile.map(|profile| profile.name) {
+        let profile = match layout.profile.map(|profile| profile.name) {
             Some(name) if name == self.volume.identity.profile => "",
-            name => name.unwrap_or(FOREIGN),
+            name => name.unwrap_or(FOREIGN_PROFILE),
         };
         let content =
-            GraftContent { link: measured.link, blocks: measured.blocks, profile: profile.into() };
-        if measured.blocks > 1 {
+            GraftContent { link: layout.link, blocks: layout.blocks, profile: profile.into() };
+        if layout.blocks > 1 {
             if self.recent_files.len() == RECENT_FILES {
                 self.recent_files.clear();
             }
@@ -139,8 +148,8 @@ impl<'i> Intake<'i> {
         self.attach(ino, content, role).map(Ok)
     }
 
-    /// Returns the content at `root` if this intake has stored it, and a file still keeps it.
-    fn repeated_file(&self, root: &Cid) -> Result<Option<GraftContent>> {
+    /// Returns the content at `root` if this intake has stored it, and a file still refers to it.
+    fn stored_content(&self, root: &Cid) -> Result<Option<GraftContent>> {
         let Some(content) = self.recent_files.get(root) else { return Ok(None) };
         if self.pending.iter().any(|pending| pending.content.link.cid == *root) {
             return Ok(Some(content.clone()));
@@ -161,7 +170,7 @@ impl<'i> Intake<'i> {
 
     /// Gives an inode a content whose blocks were added, by the next [`Self::flush`].
     pub fn attach(&mut self, ino: Ino, content: GraftContent, role: Role) -> Result<()> {
-        self.pending.push(Pending { ino, content, role });
+        self.pending.push(PendingContent { ino, content, role });
         if self.is_short_of_disk {
             self.flush_and_await_space()
         } else if self.pending.len() >= SYNC_FILES || self.unsynced_bytes >= SYNC_BYTES {
@@ -174,24 +183,25 @@ impl<'i> Intake<'i> {
     /// Makes the blocks durable, and gives the inodes their contents.
     pub fn flush(&mut self) -> Result<()> {
         self.append()?;
-        // A block that was skipped may be one that another writer has not synced yet.
+        // Sync even if nothing was appended: a block that the store already had may come from
+        // another writer that has not synced it yet.
         self.volume.store.sync_appended().map_err(cannot_store)?;
         self.unsynced_bytes = 0;
 
-        for Pending { ino, content, role } in self.pending.drain(..) {
-            let attached = match role {
+        for PendingContent { ino, content, role } in self.pending.drain(..) {
+            let result = match role {
                 Role::Data(attributes) => self.making.fill(ino, &content, &attributes),
                 Role::DirectoryNodes(origin) => self.making.set_origin(ino, &origin, Some(content)),
             };
-            attached.map_err(cannot_store)?;
+            result.map_err(cannot_store)?;
         }
-        self.guard = None;
+        self.gc_guard = None;
         Ok(())
     }
 
     /// Keeps garbage collection away from the new blocks, which no inode refers to yet.
     fn hold_off_collection(&mut self) {
-        self.guard.get_or_insert_with(|| self.volume.store.begin_commit());
+        self.gc_guard.get_or_insert_with(|| self.volume.store.begin_commit());
     }
 
     /// Writes the batch to the local store, without syncing it.
@@ -201,7 +211,7 @@ impl<'i> Intake<'i> {
         if bytes == 0 {
             return Ok(());
         }
-        debug_assert!(self.guard.is_some(), "blocks are stored without protection from GC");
+        debug_assert!(self.gc_guard.is_some(), "blocks are stored without protection from GC");
 
         vfs.admit_to_disk(bytes).map_err(|error| {
             cannot_store(error).with_hint(format!(
@@ -212,24 +222,27 @@ impl<'i> Intake<'i> {
         })?;
         self.volume.store.append(&std::mem::take(&mut self.batch)).map_err(cannot_store)?;
         self.unsynced_bytes += bytes;
-        self.is_short_of_disk = vfs.is_short_of_disk(2 * BATCH_BYTES).map_err(cannot_store)?;
+        self.is_short_of_disk = vfs.is_short_of_disk(HEADROOM_BYTES).map_err(cannot_store)?;
         Ok(())
     }
 
-    /// Waits as a write does: until a cache has free space, or has shown that it can evict nothing.
+    /// Flushes, and then applies the same backpressure as a write: waits until a cache has free
+    /// space, or has shown that it can evict nothing.
     fn flush_and_await_space(&mut self) -> Result<()> {
         self.flush()?;
         self.is_short_of_disk = false;
 
         let volume = self.volume;
-        while volume.vfs.awaits_eviction(2 * BATCH_BYTES).map_err(cannot_store)? {
+        while volume.vfs.awaits_eviction(HEADROOM_BYTES).map_err(cannot_store)? {
             self.interruption.check("the wait for space in the cache")?;
             // A volume that is not mounted has no eviction thread.
             let start = Instant::now();
             if let Err(error) = volume.evictor.pass() {
                 tracing::warn!(%error, "cache eviction failed; retrying");
             }
-            if volume.shutdown.wait(SPACE_POLL.max(start.elapsed())) {
+
+            // Pause for at least as long as the pass took, so that passes do not run back to back.
+            if volume.shutdown.wait(SPACE_POLL_INTERVAL.max(start.elapsed())) {
                 return Err(failed("the volume is being closed"));
             }
         }
@@ -248,16 +261,20 @@ impl<'i> Intake<'i> {
         prefix.iter().try_for_each(|part| builder.push(part.link, &mut sink)).map_err(failed)?;
         let link = builder.finish(&mut sink).map_err(failed)?;
 
-        let below = prefix.iter().fold(0, |sum: u64, part| sum.saturating_add(part.blocks));
-        let blocks = below.saturating_add(nodes.len() as u64);
+        let prefix_blocks = prefix.iter().fold(0, |sum: u64, part| sum.saturating_add(part.blocks));
+        let blocks = prefix_blocks.saturating_add(nodes.len() as u64);
         nodes.into_iter().try_for_each(|node| self.add(node))?;
-        let content = GraftContent { link, blocks, profile: FOREIGN.into() };
-        self.pending.push(Pending { ino, content, role: Role::Data(SetAttributes::default()) });
+        let content = GraftContent { link, blocks, profile: FOREIGN_PROFILE.into() };
+        self.pending.push(PendingContent {
+            ino,
+            content,
+            role: Role::Data(SetAttributes::default()),
+        });
         self.flush_and_await_space()
     }
 
     /// Returns the length of a leaf that this intake has stored, if the store still has it.
-    fn repeated_leaf(&mut self, id: &Cid) -> Result<Option<u64>> {
+    fn stored_leaf_len(&mut self, id: &Cid) -> Result<Option<u64>> {
         let Some(&len) = self.recent_leaves.get(id) else { return Ok(None) };
         self.hold_off_collection();
         Ok(self.volume.store.contains(id).map_err(cannot_store)?.then_some(len))
@@ -272,22 +289,22 @@ impl<'i> Intake<'i> {
     }
 }
 
-/// Copies the blocks of one file while it is measured.
+/// Copies the blocks of one file while its DAG is visited.
 struct Copier<'c, 'i> {
     intake: &'c mut Intake<'i>,
     source: Source<'c>,
     /// The inode that may temporarily get a prefix of the content. `None` for a directory.
     file: Option<Ino>,
     /// The error of the volume that has stopped the copy.
-    failure: Option<Error>,
+    volume_error: Option<Error>,
 }
 
 impl Copier<'_, '_> {
-    /// Keeps an error of the volume in `failure`, and returns a stand-in that stops the visit. The
-    /// visitor's own error type is reserved for errors of the source.
-    fn stop_on<T>(&mut self, result: Result<T>) -> Result<T, ContentError> {
+    /// Keeps an error of the volume in `volume_error`, and returns a placeholder that stops the
+    /// visit. The visitor's own error type is reserved for errors of the source.
+    fn abort_on_error<T>(&mut self, result: Result<T>) -> Result<T, ContentError> {
         result.map_err(|error| {
-            self.failure = Some(error);
+            self.volume_error = Some(error);
             ContentError::Io(std::io::ErrorKind::Other.into())
         })
     }
@@ -299,20 +316,20 @@ impl FileVisitor for Copier<'_, '_> {
     }
 
     fn raw_len(&mut self, id: &Cid) -> Result<u64, ContentError> {
-        let repeated = self.intake.repeated_leaf(id);
-        if let Some(len) = self.stop_on(repeated)? {
+        let stored_len = self.intake.stored_leaf_len(id);
+        if let Some(len) = self.abort_on_error(stored_len)? {
             return Ok(len);
         }
 
         let data = (self.source)(id)?;
         let len = data.len() as u64;
-        let added = self.intake.add_leaf(Block { cid: *id, data });
-        self.stop_on(added).map(|()| len)
+        let result = self.intake.add_leaf(Block { cid: *id, data });
+        self.abort_on_error(result).map(|()| len)
     }
 
     fn leave_node(&mut self, id: &Cid, block: Bytes) -> Result<(), ContentError> {
-        let added = self.intake.add(Block { cid: *id, data: block });
-        self.stop_on(added)
+        let result = self.intake.add(Block { cid: *id, data: block });
+        self.abort_on_error(result)
     }
 
     fn reach(&mut self, prefix: &[Subtree]) -> Result<(), ContentError> {
@@ -321,8 +338,8 @@ impl FileVisitor for Copier<'_, '_> {
             return Ok(());
         }
 
-        let committed = self.intake.commit_prefix(ino, prefix);
-        self.stop_on(committed)
+        let result = self.intake.commit_prefix(ino, prefix);
+        self.abort_on_error(result)
     }
 }
 

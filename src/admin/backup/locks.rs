@@ -1,5 +1,5 @@
-//! Renews the S3 Object Lock of backup targets with `lock=`, which keeps their objects from being
-//! deleted.
+//! Renews the S3 Object Lock of backup targets. A *target* is a location that stores backups. If
+//! its URL has `lock=`, its objects cannot be deleted until their lock expires.
 //!
 //! Backups share objects, so the newest backup needs objects whose first lock period ended long
 //! ago. Each backup therefore renews the locks of its whole target. Between backups, a mounted
@@ -30,29 +30,29 @@ const RETRY_DELAY: Duration = Duration::from_mins(30);
 
 /// The URL and the last renewal of a locked target.
 #[derive(Clone, Serialize, Deserialize)]
-struct Record {
+struct LockRecord {
     url: String,
     renewed: Option<Renewed>,
     /// When and why the last renewal failed.
     failure: Option<(SystemTime, String)>,
 }
 
-impl Record {
+impl LockRecord {
     fn target(&self) -> String {
         Location::Backend(self.url.clone()).to_string()
     }
 
     /// Returns whether a renewal is due. A failed one is retried after [`RETRY_DELAY`].
     fn is_due(&self, now: SystemTime) -> bool {
-        match &self.failure {
-            Some((failed_at, _)) => {
-                !now.duration_since(*failed_at).is_ok_and(|age| age < RETRY_DELAY)
-            }
-            None => self.renewed.is_none_or(|renewed| renewed.due() <= now),
+        if let Some((failed_at, _)) = &self.failure {
+            let is_recent = now.duration_since(*failed_at).is_ok_and(|age| age < RETRY_DELAY);
+            return !is_recent;
         }
+        self.renewed.is_none_or(|renewal| renewal.due() <= now)
     }
 }
 
+/// Parses the URL of a target. Returns `None` for a directory or an invalid URL.
 fn spec_of(target: &Location) -> Option<BackendSpec> {
     let Location::Backend(url) = target else { return None };
     BackendSpec::parse(url, &[]).ok()
@@ -107,15 +107,16 @@ impl LockedTargets {
     }
 
     /// Returns the record of `target` with its file name in the log.
-    fn find(&self, target: &Location) -> Option<(String, Record)> {
+    fn find(&self, target: &Location) -> Option<(String, LockRecord)> {
         let spec = spec_of(target)?;
-        self.log.records::<Record>(RECORD_PREFIX).into_iter().find(|(_, record)| {
-            BackendSpec::parse(&record.url, &[]).is_ok_and(|earlier| earlier.is_same_backend(&spec))
+        self.log.records::<LockRecord>(RECORD_PREFIX).into_iter().find(|(_, record)| {
+            BackendSpec::parse(&record.url, &[])
+                .is_ok_and(|recorded| recorded.is_same_backend(&spec))
         })
     }
 
     /// Renews a target, and stores the outcome in the record `name`.
-    fn renew_and_record(&self, name: &str, mut record: Record) -> Result<Renewed> {
+    fn renew_and_record(&self, name: &str, mut record: LockRecord) -> Result<Renewed> {
         let existed = self.log.contains(name);
         let result = renew(&Location::Backend(record.url.clone()));
         match &result {
@@ -126,8 +127,9 @@ impl LockedTargets {
             Err(error) => record.failure = Some((SystemTime::now(), error.to_string())),
         }
 
-        // The user may have stopped the renewals meanwhile.
-        if !existed || self.log.contains(name) {
+        // The user may have stopped the renewals meanwhile. Do not bring the record back then.
+        let was_removed = existed && !self.log.contains(name);
+        if !was_removed {
             self.log.write_record(name, &record);
         }
         result
@@ -136,13 +138,13 @@ impl LockedTargets {
     /// Renews a target that has `lock=`, or that had it in an earlier backup.
     pub(super) fn renew_after_backup(&self, target: &Location) -> Result<Option<Renewed>> {
         let (name, record) = match (self.find(target), locked_url(target)?) {
-            (Some((name, earlier)), url) => {
-                (name, Record { url: url.unwrap_or(earlier.url), ..earlier })
+            (Some((name, record)), url) => {
+                (name, LockRecord { url: url.unwrap_or(record.url), ..record })
             }
             (None, Some(url)) => {
                 let name =
                     format!("{RECORD_PREFIX}{}.json", hex(&cid::sha256(url.as_bytes())[..16]));
-                (name, Record { url, renewed: None, failure: None })
+                (name, LockRecord { url, renewed: None, failure: None })
             }
             (None, None) => return Ok(None),
         };
@@ -151,9 +153,11 @@ impl LockedTargets {
 
     /// Records a renewal of a known target that another process has made.
     pub fn note_renewal(&self, target: &Location, renewed: Renewed) {
-        if let Some((name, earlier)) = self.find(target) {
-            self.log
-                .write_record(&name, &Record { renewed: Some(renewed), failure: None, ..earlier });
+        if let Some((name, record)) = self.find(target) {
+            self.log.write_record(
+                &name,
+                &LockRecord { renewed: Some(renewed), failure: None, ..record },
+            );
         }
     }
 
@@ -165,27 +169,30 @@ impl LockedTargets {
 
     /// Returns when the locks of each target expire.
     pub fn expiries(&self) -> Vec<LockExpiry> {
-        let records = self.log.records::<Record>(RECORD_PREFIX).into_iter();
-        records
-            .filter_map(|(_, record)| {
-                Some(LockExpiry::new(record.target(), record.renewed?.until()))
-            })
-            .collect()
+        let mut expiries = Vec::new();
+        for (_, record) in self.log.records::<LockRecord>(RECORD_PREFIX) {
+            if let Some(renewal) = record.renewed {
+                expiries.push(LockExpiry::new(record.target(), renewal.until()));
+            }
+        }
+        expiries
     }
 
     /// Raises an alarm for each target whose last renewal failed, and clears those of the others.
     fn update_alarms(&self, events: &Events) {
-        let mut failing = Vec::new();
-        for (_, record) in self.log.records::<Record>(RECORD_PREFIX) {
+        let mut failing_subjects = Vec::new();
+        for (_, record) in self.log.records::<LockRecord>(RECORD_PREFIX) {
             let Some((_, cause)) = &record.failure else { continue };
             let subject = format!("{BACKUP_LOCK_ALARM}{}", record.target());
             let detail = format!("The locks of a backup target were not renewed: {cause}");
             events.raise(AlarmKind::BelowMin, &subject, &detail);
-            failing.push(subject);
+            failing_subjects.push(subject);
         }
 
         for alarm in events.alarms() {
-            if alarm.subject.starts_with(BACKUP_LOCK_ALARM) && !failing.contains(&alarm.subject) {
+            if alarm.subject.starts_with(BACKUP_LOCK_ALARM)
+                && !failing_subjects.contains(&alarm.subject)
+            {
                 events.clear(alarm.kind, &alarm.subject);
             }
         }
@@ -198,7 +205,7 @@ impl LockedTargets {
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         Worker::new("cairn-locks").every(schedule, move || {
-            for (name, record) in targets.log.records::<Record>(RECORD_PREFIX) {
+            for (name, record) in targets.log.records::<LockRecord>(RECORD_PREFIX) {
                 if record.is_due(SystemTime::now())
                     && let Err(error) = targets.renew_and_record(&name, record)
                 {

@@ -24,6 +24,7 @@ pub(crate) struct BackupLog {
     folder: PathBuf,
 }
 
+/// Returns the name of the record that holds the mountpoint of a directory target's disk.
 fn target_record_name(target: &Path) -> String {
     format!("target-{}", hex(&cid::sha256(target.as_os_str().as_bytes())[..16]))
 }
@@ -35,7 +36,7 @@ impl BackupLog {
 
     /// Writes a record. A failure is only logged, because the work that is recorded has succeeded.
     fn save(&self, name: &str, data: std::io::Result<Vec<u8>>) {
-        let saved = data.and_then(|data| {
+        let result = data.and_then(|data| {
             // Files of another user, such as root, would lock the volume's owner out.
             let owner = self.folder.parent().unwrap_or(&self.folder).metadata()?.uid();
             if owner != rustix::process::geteuid().as_raw() {
@@ -44,7 +45,7 @@ impl BackupLog {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
             replace_file(&self.folder.join(name), &data, 0o600)
         });
-        if let Err(error) = saved {
+        if let Err(error) = result {
             tracing::warn!(%error, name, "cannot update the volume's backup log");
         }
     }
@@ -54,19 +55,24 @@ impl BackupLog {
         serde_json::from_slice(&std::fs::read(self.folder.join(name)).ok()?).ok()
     }
 
-    /// Returns the records whose names start with `prefix`, sorted by name.
+    /// Returns the records whose names start with `prefix`, sorted by name. Those that cannot be
+    /// read are skipped.
     pub(super) fn records<T: DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
-        let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let Ok(entries) = std::fs::read_dir(&self.folder) else { return Vec::new() };
         let mut names: Vec<String> =
-            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+            entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.retain(|name| {
             name.starts_with(prefix) && Path::new(name).extension() == Some("json".as_ref())
         });
         names.sort();
-        names
-            .into_iter()
-            .filter_map(|name| self.read_record(&name).map(|record| (name, record)))
-            .collect()
+
+        let mut records = Vec::new();
+        for name in names {
+            if let Some(record) = self.read_record(&name) {
+                records.push((name, record));
+            }
+        }
+        records
     }
 
     pub(super) fn contains(&self, name: &str) -> bool {
@@ -101,10 +107,10 @@ impl BackupLog {
     /// Remembers where the disk of a directory target is mounted.
     pub fn note_target(&self, target: &Location) {
         let Location::Directory(path) = target else { return };
-        let point = mount_point_of(path).map(|point| point.into_os_string().into_vec());
+        let current_mount = mount_point_of(path).map(|mount| mount.into_os_string().into_vec());
         let recorded_mount = std::fs::read(self.folder.join(target_record_name(path))).ok();
-        if recorded_mount.as_ref() != point.as_ref().ok() {
-            self.save(&target_record_name(path), point);
+        if recorded_mount.as_ref() != current_mount.as_ref().ok() {
+            self.save(&target_record_name(path), current_mount);
         }
     }
 

@@ -4,6 +4,8 @@
 //! Each operation resolves the name to a location and its keys, opens the repository there, and
 //! runs the same code of `archive::backup` as the command line. A [`Job`] reports the progress, and
 //! stops the work when it is interrupted.
+//!
+//! A *drill* is a trial restore into a temporary directory.
 
 use super::create::{create_backup, known_location};
 use super::log::BackupLog;
@@ -52,22 +54,23 @@ impl Operation for ListBackups {
         let LocatedTarget { location, credentials } = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
 
-        let mut listed = ListedBackups { backups: Vec::new() };
+        let mut listing = ListedBackups { backups: Vec::new() };
         if Repository::exists(&location)? {
-            listed = ListedBackups::from_heads(job.open(&location, &credentials)?.heads()?);
+            listing = ListedBackups::from_heads(job.open(&location, &credentials)?.heads()?);
         }
 
         if let Some(id) = &self.backend {
-            listed
+            // Damaged backups are always listed.
+            listing
                 .backups
                 .retain(|backup| backup.damage.is_some() || backup.backend.as_ref() == Some(id));
             // Report an unknown id only if nothing matched: a removed backend may still have
             // backups.
-            if listed.backups.is_empty() {
+            if listing.backups.is_empty() {
                 known_location(job.volume, id)?;
             }
         }
-        Ok(listed)
+        Ok(listing)
     }
 }
 
@@ -133,16 +136,17 @@ impl Operation for DrillBackup {
         let manifest = target.select(self.at.as_deref())?;
         job.refuse_in_mount(&scratch)?;
 
-        let drilled =
+        let report =
             job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))?;
+        // A target may also hold backups of other volumes, whose drills do not belong in this log.
         if manifest.volume == job.volume.identity.id.to_string() {
             let location = locate(job.volume, &self.target)?.location;
             let record =
-                BackupRecord::of_drill(std::slice::from_ref(&manifest), &location, &drilled);
+                BackupRecord::of_drill(std::slice::from_ref(&manifest), &location, &report);
             BackupLog::of(&job.volume.dir).note_drill(&record);
         }
 
-        Ok(drilled)
+        Ok(report)
     }
 }
 

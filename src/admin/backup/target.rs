@@ -1,5 +1,6 @@
-//! Opens backup targets inside the daemon: which ones a client may name, their keys, and the
-//! progress and interruption of work on them.
+//! Opens backup targets inside the daemon. A *target* is a location that stores backups. This
+//! module decides which targets a client may name, finds their keys, and runs work on them as a
+//! [`Job`], which reports progress and can be interrupted.
 //!
 //! A [`TargetName`] can refer only to the target of a schedule, or to a directory in one of the
 //! configured backup folders. So an HTTP client cannot make the daemon read or write anywhere else.
@@ -23,7 +24,7 @@ use crate::types::printable;
 use crate::volume::Volume;
 
 /// Number of steps between progress reports.
-const PROGRESS_EVERY: u64 = 64;
+const STEPS_PER_REPORT: u64 = 64;
 
 /// Reads the current `cairn.toml`.
 pub(crate) fn settings(volume: &Volume) -> Result<Settings> {
@@ -39,6 +40,7 @@ pub(crate) fn find_schedule<'s>(settings: &'s Settings, name: &str) -> Result<&'
     })
 }
 
+/// Reads the keys that a schedule's settings refer to.
 pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials> {
     let identity = spec.identity.as_ref().map(Path::new);
     let passphrase = spec.passphrase_file.as_ref().map(Path::new);
@@ -57,21 +59,22 @@ fn resolve_links(path: &Path) -> Option<PathBuf> {
 /// starts at the first folder.
 pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
     let denied = |text: String| Error::new(ErrorCode::Denied, text);
-    let first = folders.first().ok_or_else(|| {
+    let first_folder = folders.first().ok_or_else(|| {
         denied("no backup folder is configured, so no path can be named over HTTP".into())
             .with_hint("run `cairn config set backup.folders=/PATH` on the machine")
     })?;
-    let path: PathBuf = Path::new(first).join(text.trim()).components().collect();
-    let is_plain =
-        !text.contains("://") && path.components().all(|part| part != Component::ParentDir);
+    let path: PathBuf = Path::new(first_folder).join(text.trim()).components().collect();
+    let is_url = text.contains("://");
+    let has_parent_component = path.components().any(|part| part == Component::ParentDir);
+    let is_plain_path = !is_url && !has_parent_component;
 
     // The text is compared first, so that nothing outside the folders is ever accessed.
     let Some(folder) =
-        folders.iter().map(Path::new).find(|folder| is_plain && path.starts_with(folder))
+        folders.iter().map(Path::new).find(|folder| is_plain_path && path.starts_with(folder))
     else {
-        let allowed = printable(&folders.join(" or "));
+        let folder_list = printable(&folders.join(" or "));
         return Err(denied(format!("{} is outside the backup folders", printable(text)))
-            .with_hint(format!("use a path in {allowed}")));
+            .with_hint(format!("use a path in {folder_list}")));
     };
 
     let display_path = printable(&path.to_string_lossy());
@@ -106,11 +109,14 @@ pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<LocatedTarget
         TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
         TargetName::Path(text) => Location::Directory(confine(&settings.backup.folders, text)?),
     };
+
+    // Several schedules may share the target. Prefer one that has a private key, and then the one
+    // with the most recipients.
     let schedules_of_target =
         settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
-    let with_most_keys =
+    let best_schedule =
         schedules_of_target.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
-    let credentials = with_most_keys.map(credentials_of).transpose()?.unwrap_or_default();
+    let credentials = best_schedule.map(credentials_of).transpose()?.unwrap_or_default();
     Ok(LocatedTarget { location, credentials })
 }
 
@@ -132,11 +138,11 @@ impl<'j> Job<'j> {
     /// mount.
     pub fn refuse_own_directory(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
-        let volume = Some(self.volume.dir.as_path());
-        for (own, description) in [(self.mountpoint, "mount"), (volume, "directory")] {
+        let volume_dir = Some(self.volume.dir.as_path());
+        for (own_path, description) in [(self.mountpoint, "mount"), (volume_dir, "directory")] {
             // The first check keeps the daemon from making requests to its own mount.
-            if let Some(own) = own
-                && (path.starts_with(own) || overlaps(path, own).map_err(failed)?)
+            if let Some(own_path) = own_path
+                && (path.starts_with(own_path) || overlaps(path, own_path).map_err(failed)?)
             {
                 return Err(usage(format!("{target} overlaps the volume's own {description}"))
                     .with_hint("keep backups on another disk or backend"));
@@ -148,8 +154,8 @@ impl<'j> Job<'j> {
 
     /// Refuses a scratch directory in the mount, because the daemon must not hold files open there.
     pub fn refuse_in_mount(&self, path: &Path) -> Result<()> {
-        let is_inside = |own: &Path| {
-            path.starts_with(own) || path.canonicalize().is_ok_and(|real| real.starts_with(own))
+        let is_inside = |mount: &Path| {
+            path.starts_with(mount) || path.canonicalize().is_ok_and(|real| real.starts_with(mount))
         };
         if self.mountpoint.is_some_and(is_inside) {
             return Err(usage("scratch: the directory is inside the volume's own mount"));
@@ -163,6 +169,7 @@ impl<'j> Job<'j> {
         Ok(Repository::open(target, credentials, Access::Read)?)
     }
 
+    /// Opens the existing target that a client has named.
     pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository> {
         let LocatedTarget { location, credentials } = locate(self.volume, name)?;
         self.open(&location, &credentials)
@@ -183,7 +190,7 @@ impl<'j> Job<'j> {
                 )));
             }
 
-            if steps.is_multiple_of(PROGRESS_EVERY) {
+            if steps.is_multiple_of(STEPS_PER_REPORT) {
                 (self.progress)(ProgressReport { what: description.into(), done, total });
             }
             steps += 1;

@@ -3,6 +3,9 @@
 //! An export reads from a cut, which is a consistent view of a tree at one moment, and holds off
 //! garbage collection until the archive is written. The daemon writes directly to the client's file
 //! descriptor, which it opens through `/proc`.
+//!
+//! An export of a backend has no tree to read. It contains the backend's *pins*, which are the
+//! distinct file contents, each named by its CID.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -47,13 +50,14 @@ pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/fd/{fd}"))
 }
 
+/// Opens a client's file descriptor for writing.
 pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
-    let opened = File::options().write(true).open(client_path(pid, fd));
-    opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
+    let file = File::options().write(true).open(client_path(pid, fd));
+    file.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }
 
 /// Takes a cut of the tree at `ino`. All blocks of the cut stay readable while it exists.
-fn cut_of<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
+fn take_cut<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
     volume.vfs.cut(ino).map_err(|error| vfs_failure(error, display_path))
 }
 
@@ -68,7 +72,7 @@ impl Operation for Export {
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
         let fail = |error| vfs_failure(error, &display_path);
-        let cut = cut_of(volume, ino, &display_path)?;
+        let cut = take_cut(volume, ino, &display_path)?;
         let mut unreadable = Unreadable::default();
         if salvage {
             let interruption = Interruption::of_client(volume, client);
@@ -84,6 +88,7 @@ impl Operation for Export {
         let mut roots = vec![top];
         let mut unrestored_rules = 0;
         if metadata {
+            // The metadata rows become a second root of the archive.
             let rows = subtree_rows(&cut.view, ino, &unreadable.inodes).map_err(failed)?;
             unrestored_rules = count_rules(&cut.view, &rows)?;
             let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -95,9 +100,9 @@ impl Operation for Export {
 
         let _hold = cut.into_hold();
         let mut failed_block = None;
-        let written = write_archive(volume, &roots, out, version, &mut failed_block, progress);
-        let report = written.map_err(|error| match failed_block {
-            Some(id) => name_unreadable_file(volume, ino, &id, error),
+        let result = write_archive(volume, &roots, out, version, &mut failed_block, progress);
+        let report = result.map_err(|error| match failed_block {
+            Some(id) => add_file_to_error(volume, ino, &id, error),
             None => error,
         })?;
 
@@ -114,8 +119,9 @@ impl Operation for Export {
     }
 }
 
-/// Adds to the `error` for the block `id` the file below `top` that it belongs to.
-fn name_unreadable_file(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Error {
+/// Extends `error`, a failure to read the block `id`, with the path of the affected file below
+/// `top` and a hint. It stays unchanged if the block belongs to `top` itself.
+fn add_file_to_error(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Error {
     let error = match locate_and_recheck(volume, top, id) {
         Ok(Some(path)) if path.is_empty() => return error,
         Ok(Some(path)) => error.after(&format!("cannot read {}", printable_path(&path))),
@@ -187,15 +193,13 @@ impl Operation for ExportBackend {
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (root, record) in page {
-                if record.refs == 0
-                    || record.profile == DIRECTORY_PROFILE
-                    || record.good_copies().all(|copy| copy.backend != id)
-                {
+                let is_file_data = record.refs > 0 && record.profile != DIRECTORY_PROFILE;
+                if !is_file_data || record.good_copies().all(|copy| copy.backend != id) {
                     continue;
                 }
 
-                directory
-                    .add(volume, Link { cid: root, size: record.size, tsize: record.tsize })?;
+                let link = Link { cid: root, size: record.size, tsize: record.tsize };
+                directory.add(volume, link)?;
                 contents += 1;
             }
             progress(ProgressReport { what: "pins found".into(), done: contents, total: None });
@@ -225,7 +229,7 @@ impl Operation for ExportPieces {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedPieces> {
         check_piece_size(self.piece_size).map_err(usage)?;
         let (ino, path) = resolve(volume, &self.path)?;
-        let cut = cut_of(volume, ino, &path)?;
+        let cut = take_cut(volume, ino, &path)?;
         let root = volume.vfs.cid_at(&cut, ino).map_err(|error| vfs_failure(error, &path))?;
         let _hold = cut.into_hold();
         let dir = client_path(client, self.fd);
@@ -235,13 +239,19 @@ impl Operation for ExportPieces {
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))
         };
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
-        let mut report = |done, total| {
+        let mut report_progress = |done, total| {
             progress(ProgressReport { what: "bytes exported".into(), done, total: Some(total) });
         };
-        let written =
-            write_pieces(&dir, root, self.piece_size, &mut load, &mut prefetch, &mut report);
+        let result = write_pieces(
+            &dir,
+            root,
+            self.piece_size,
+            &mut load,
+            &mut prefetch,
+            &mut report_progress,
+        );
 
-        let pieces = written.map_err(archive_error)?.pieces;
+        let pieces = result.map_err(archive_error)?.pieces;
         Ok(ExportedPieces {
             path,
             cid: root.to_string(),
@@ -374,10 +384,10 @@ fn subtree_rows(
 
         if inode.kind == FileKind::Directory {
             let mut entries = all_entries(view, ino)?;
-
             entries.retain(|(_, dentry)| {
                 dentry.kind == FileKind::Directory || !unreadable.contains(&dentry.ino)
             });
+            // Cookies give the order in which the directory lists its entries.
             entries.sort_by_key(|(_, dentry)| dentry.cookie);
             for (name, dentry) in entries {
                 stack.push(dentry.ino);
@@ -420,7 +430,7 @@ pub(crate) struct Created<T> {
 ///
 /// `build` receives the parent directory and a hidden name, under which it builds the tree. The
 /// tree is renamed on success, through `mountpoint` if watchers must see that, and removed after a
-/// failure or crash.
+/// failure or crash. `spool` records the hidden name for the cleanup after a crash.
 pub(crate) fn create_atomically<T>(
     volume: &Volume,
     mountpoint: Option<&Path>,
@@ -435,22 +445,22 @@ pub(crate) fn create_atomically<T>(
     failpoint::reach("daemon.import.recorded");
 
     let hidden = Name::new(hidden).map_err(failed)?;
-    let builder = volume.vfs.begin_making(parent, &hidden);
-    let finished = build(&builder, parent, &hidden).and_then(|built| {
+    let making = volume.vfs.begin_making(parent, &hidden);
+    let result = build(&making, parent, &hidden).and_then(|output| {
         failpoint::reach("daemon.import.grafted");
         NameEditor::new(mountpoint.map(Into::into)).publish(volume, &hidden, &entry)?;
-        drop(builder);
+        drop(making);
         failpoint::reach("daemon.import.named");
         // The tree must survive a power failure once success is reported.
         volume.namespace.engine().persist().map_err(failed)?;
-        Ok(built)
+        Ok(output)
     });
 
-    if finished.is_err()
-        && let Err(left) = volume.remove_import(parent, &hidden)
+    if result.is_err()
+        && let Err(error) = volume.remove_import(parent, &hidden)
     {
-        tracing::error!(%left, "cannot remove the partially created tree");
+        tracing::error!(left = %error, "cannot remove the partially created tree");
         spool.leave();
     }
-    finished.map(|output| Created { output, display_path: entry.what })
+    result.map(|output| Created { output, display_path: entry.what })
 }

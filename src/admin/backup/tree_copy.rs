@@ -71,7 +71,7 @@ impl<'c> TreeCopy<'c> {
                     let Some(node) = &pair.old else { continue };
                     let directory = directories.last().copied().unwrap_or(parent);
                     let name = walk.names().last().unwrap_or(name);
-                    let ino = self.create(&making, &mut intake, node, directory, name)?;
+                    let ino = self.create_entry(&making, &mut intake, node, directory, name)?;
                     if node.is_directory() {
                         directories.push(ino);
                         walk.enter(pair);
@@ -91,8 +91,9 @@ impl<'c> TreeCopy<'c> {
         intake.flush()
     }
 
-    /// Creates one name. Its content arrives by the next flush of `intake`.
-    fn create(
+    /// Creates a copy of `node` as `name` in `parent`. A file gets its data by the next flush of
+    /// `intake`.
+    fn create_entry(
         &mut self,
         making: &Making,
         intake: &mut Intake<'_>,
@@ -108,7 +109,7 @@ impl<'c> TreeCopy<'c> {
         }
 
         let inode = &node.inode;
-        let new = NewNode {
+        let new_node = NewNode {
             kind: inode.kind,
             mode: inode.mode,
             umask: None,
@@ -124,7 +125,8 @@ impl<'c> TreeCopy<'c> {
         let mut xattrs = node.xattrs.clone();
         xattrs.retain(|(key, _)| !node.is_directory() || key == acl::ACCESS);
         let attributes = attributes_of(node);
-        let ino = making.graft(parent, name, &new, &attributes, &xattrs, None).map_err(failed)?;
+        let ino =
+            making.graft(parent, name, &new_node, &attributes, &xattrs, None).map_err(failed)?;
         // The policy precedes the content, so that no copy goes to a backend that it excludes.
         if !inode.policy.is_empty() {
             making.set_policy(ino, &inode.policy).map_err(failed)?;
@@ -133,6 +135,7 @@ impl<'c> TreeCopy<'c> {
         // An imported inode has an origin, which records the CID that it was imported with.
         let mut origin = self.view.origin(node.ino, inode).map_err(failed)?;
         if let Some(root) = &inode.content {
+            // The content of a directory holds its original DAG nodes, and is set with its origin.
             let role = if node.is_directory() {
                 origin.take().map(Role::DirectoryNodes)
             } else {
@@ -162,18 +165,18 @@ impl<'c> TreeCopy<'c> {
         role: Role,
     ) -> Result<()> {
         let source = self.source;
-        let unevicted = &mut self.bytes_since_eviction;
+        let bytes_since_eviction = &mut self.bytes_since_eviction;
         let mut load = |id: &Cid| {
-            if *unevicted >= EVICTION_BYTES {
-                *unevicted = 0;
+            if *bytes_since_eviction >= EVICTION_BYTES {
+                *bytes_since_eviction = 0;
                 if let Err(error) = source.evictor.pass() {
                     tracing::warn!(%error, "cannot trim the cache of the copy's source");
                 }
             }
 
-            let fetched = source.replicator.fetch_of(root, id);
-            let block = fetched.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
-            *unevicted += block.len() as u64;
+            let result = source.replicator.fetch_of(root, id);
+            let block = result.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
+            *bytes_since_eviction += block.len() as u64;
             Ok(block)
         };
 

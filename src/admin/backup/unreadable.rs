@@ -3,6 +3,9 @@
 //!
 //! An export with `--salvage` reads every block in advance, with [`find_unreadable`]. An export
 //! that fails on a block looks for the affected file afterwards, with [`locate_block`].
+//!
+//! A *content* is the DAG of blocks that an inode refers to: the data of a file, or the original
+//! nodes of an imported directory.
 
 use std::collections::HashSet;
 
@@ -37,11 +40,11 @@ fn each_content(
 
         if inode.kind == FileKind::Directory {
             let separator: &[u8] = if path.is_empty() { b"" } else { b"/" };
-            let listed = view.each_entry(ino, &mut |name, child| {
+            let result = view.each_entry(ino, &mut |name, child| {
                 stack.push(([&path, separator, name.as_bytes()].concat(), child));
                 std::ops::ControlFlow::Continue(())
             });
-            listed.map_err(failed)?;
+            result.map_err(failed)?;
         }
     }
 
@@ -125,10 +128,10 @@ impl FileChecker<'_> {
     /// Reads the content at `root`, and returns the error of its first unreadable block, if any.
     /// Fails if the export is interrupted or the replicator shuts down.
     fn first_read_error(&mut self, root: &Cid) -> Result<Option<ReplicationError>> {
-        let walked = each_block(root, &mut |id| self.read_block(root, id).map(Some));
+        let result = each_block(root, &mut |id| self.read_block(root, id).map(Some));
         self.interruption.check("the export")?;
 
-        match walked {
+        match result {
             Ok(()) => Ok(None),
             Err(error @ ReplicationError::ShuttingDown) => Err(failed(error)),
             Err(error) => Ok(Some(error)),
@@ -137,8 +140,8 @@ impl FileChecker<'_> {
 
     /// Reads the block `id` of the content at `root`, and counts its bytes.
     fn read_block(&mut self, root: &Cid, id: &Cid) -> Result<Bytes, ReplicationError> {
-        // An interruption borrows `ShuttingDown`, the only error that is not blamed on the file.
-        // `first_read_error` then checks the interruption again, to report the real cause.
+        // An interruption is returned as `ShuttingDown`, the only error that does not mark the file
+        // as unreadable. `first_read_error` checks the interruption again to report the real cause.
         if !matches!(self.interruption.cause(), Ok(None)) {
             return Err(ReplicationError::ShuttingDown);
         }
@@ -176,26 +179,26 @@ impl BlockLocation {
     }
 }
 
-/// Finds a path below `top` whose content has the block `wanted`. Only local nodes are read.
+/// Finds a path below `top` whose content has the block `block_id`. Only local nodes are read.
 pub(super) fn locate_block(
     volume: &Volume,
     view: &TreeView<'_>,
     top: Ino,
-    wanted: &Cid,
+    block_id: &Cid,
 ) -> Result<Option<BlockLocation>> {
-    let mut found = None;
+    let mut location = None;
     each_content(view, top, &mut |path, _, root| {
-        let walked = each_block::<std::io::Error>(root, &mut |id| {
-            if found.is_none() && id.hash() == wanted.hash() {
-                found = Some(BlockLocation { path: path.to_vec(), root: *root, block: *id });
+        let result = each_block::<std::io::Error>(root, &mut |id| {
+            if location.is_none() && id.hash() == block_id.hash() {
+                location = Some(BlockLocation { path: path.to_vec(), root: *root, block: *id });
             }
-            if found.is_some() || id.codec() != cid::DAG_PB {
+            if location.is_some() || id.codec() != cid::DAG_PB {
                 return Ok(None);
             }
             // A node that cannot be read hides its leaves, which only makes the message less exact.
             Ok(volume.store.get(id).ok().flatten())
         });
-        walked.map_err(failed)
+        result.map_err(failed)
     })?;
-    Ok(found)
+    Ok(location)
 }

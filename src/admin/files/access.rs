@@ -1,5 +1,8 @@
 //! Permission checks for file access over HTTP. They apply modes and ACLs as the kernel does for
 //! processes that use the mount.
+//!
+//! The token of a request grants an [`Access`]. [`principal`] turns that into the identity whose
+//! permissions are checked. The `may_*` functions return `Denied` if a check fails.
 
 use super::names::EntryPath;
 use crate::metadata::{InodeRecord, MetadataError, Principal};
@@ -83,9 +86,9 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
         return Ok(());
     }
     let (names, display_path) = split_path(path)?;
-    match find_as(volume, &principal(access)?, Ino::ROOT, &names, Principal::SEARCH, &display_path)
-    {
-        Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
+    let caller = principal(access)?;
+    match find_as(volume, &caller, Ino::ROOT, &names, Principal::SEARCH, &display_path) {
+        Err(error) if error.code == ErrorCode::Denied => Err(error),
         _ => Ok(()),
     }
 }
@@ -123,9 +126,12 @@ pub(crate) fn may_change(
     entry: &EntryPath,
 ) -> Result<Option<FileOwner>> {
     let owner = check_permissions(volume, access, entry)?;
-    entry.check_flags(volume).map(|()| owner)
+    entry.check_flags(volume)?;
+    Ok(owner)
 }
 
+/// Checks the modes, ACLs and sticky bit that govern a change of `entry`, if the caller is a named
+/// user. Returns the owner as [`may_change`] does.
 fn check_permissions(
     volume: &Volume,
     access: &Access,
@@ -162,6 +168,7 @@ fn check_permissions(
     if is_restricted && existing.is_some_and(|record| record.uid != user.uid) {
         return Err(denied("may not change another user's entry in a sticky directory"));
     }
+
     let gid = user.groups.first().copied().unwrap_or(parent.gid);
     Ok(Some(FileOwner { uid: user.uid, gid }))
 }

@@ -20,22 +20,23 @@ use crate::volume::lookup::vfs_failure;
 /// Applies one edit and makes it durable.
 pub(crate) fn edit(
     volume: &Volume,
-    names: &NameEditor,
+    name_editor: &NameEditor,
     EditFiles { path, edit, user }: EditFiles,
     progress: Progress<'_>,
 ) -> Result<EditedFiles> {
-    let editor = Editor { volume, names, access: user.map_or(Access::All, Access::User) };
-    let entry = editor.resolve(&path)?;
+    let request =
+        EditRequest { volume, name_editor, access: user.map_or(Access::All, Access::User) };
+    let entry = request.resolve(&path)?;
     let mut edited = EditedFiles { path: display_path(&path), to: None, entries: 1 };
     match edit {
-        FileEdit::CreateDirectory => editor.create_directory(&entry)?,
+        FileEdit::CreateDirectory => request.create_directory(&entry)?,
         FileEdit::Rename { to } => {
-            editor.rename(&entry, &editor.resolve(&to)?)?;
+            request.rename(&entry, &request.resolve(&to)?)?;
             edited.to = Some(display_path(&to));
         }
-        FileEdit::Delete { recursive: false } => editor.delete(&entry)?,
+        FileEdit::Delete { recursive: false } => request.delete(&entry)?,
         FileEdit::Delete { recursive: true } => {
-            edited.entries = editor.delete_tree(entry, progress)?;
+            edited.entries = request.delete_tree(entry, progress)?;
         }
     }
 
@@ -44,9 +45,9 @@ pub(crate) fn edit(
 }
 
 /// Makes the changes of one request, as the user in `access`.
-struct Editor<'e> {
+struct EditRequest<'e> {
     volume: &'e Volume,
-    names: &'e NameEditor,
+    name_editor: &'e NameEditor,
     access: Access,
 }
 
@@ -54,11 +55,11 @@ struct Editor<'e> {
 struct OpenDirectory {
     entry: EntryPath,
     ino: Ino,
-    /// Cookie of the last entry visited.
-    after: u64,
+    /// The position in the directory (its cookie) of the last entry visited.
+    cookie: u64,
 }
 
-impl Editor<'_> {
+impl EditRequest<'_> {
     fn resolve(&self, path: &[u8]) -> Result<EntryPath> {
         may_reach(self.volume, &self.access, path)?;
         resolve_entry(self.volume, path)
@@ -84,18 +85,19 @@ impl Editor<'_> {
         &self,
         ino: Ino,
         record: &InodeRecord,
-        wanted: u32,
-        what: &str,
+        permissions: u32,
+        display_path: &str,
     ) -> Result<()> {
-        let allowed =
-            principal(&self.access)?.may(&self.volume.namespace.tree, ino, record, wanted);
-        if allowed.map_err(failed)? { Ok(()) } else { Err(denied(what)) }
+        let caller = principal(&self.access)?;
+        let tree = &self.volume.namespace.tree;
+        let is_allowed = caller.may(tree, ino, record, permissions).map_err(failed)?;
+        if is_allowed { Ok(()) } else { Err(denied(display_path)) }
     }
 
     fn create_directory(&self, entry: &EntryPath) -> Result<()> {
         let vfs = &self.volume.vfs;
         let _making = vfs.begin_making(entry.parent, &entry.name);
-        let _lock = self.names.lock();
+        let _lock = self.name_editor.lock();
         let FileOwner { uid, gid } = self.require_vacant(entry)?.unwrap_or_else(FileOwner::daemon);
         let mode = 0o777;
         let umask = 0o022;
@@ -112,25 +114,27 @@ impl Editor<'_> {
     }
 
     fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<()> {
-        let _lock = self.names.lock();
+        let _lock = self.name_editor.lock();
         let ExistingEntry { ino, record } = self.require_existing(from)?;
         self.require_vacant(to)?;
         if record.kind == FileKind::Directory && from.parent != to.parent {
             let depth = from.parents.len();
-            if to.parents.starts_with(&from.parents) && to.parents.get(depth) == Some(&from.name) {
+            let is_into_itself =
+                to.parents.starts_with(&from.parents) && to.parents.get(depth) == Some(&from.name);
+            if is_into_itself {
                 return Err(usage(format!("{} cannot be moved into itself", from.what)));
             }
             // Moving a directory changes its `..` entry.
             self.require_permission(ino, &record, Principal::WRITE, &from.what)?;
         }
 
-        self.names.rename(self.volume, from, to)
+        self.name_editor.rename(self.volume, from, to)
     }
 
     fn delete(&self, entry: &EntryPath) -> Result<()> {
-        let _lock = self.names.lock();
+        let _lock = self.name_editor.lock();
         let record = self.require_existing(entry)?.record;
-        self.names.remove(self.volume, entry, record.kind)
+        self.name_editor.remove(self.volume, entry, record.kind)
     }
 
     /// Deletes a tree like `rm -r`, with a permission check for each entry, and returns the number
@@ -152,17 +156,17 @@ impl Editor<'_> {
     /// Deletes `top` depth first, and calls `on_delete` after each entry.
     fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<()> {
         let mut open_directories = Vec::new();
-        let mut unvisited = Some(top);
+        let mut next_entry = Some(top);
         loop {
             if self.volume.shutdown.is_triggered() {
                 return Err(busy("the volume is being unmounted"));
             }
 
-            if let Some(entry) = unvisited.take() {
+            if let Some(entry) = next_entry.take() {
                 let ExistingEntry { ino, record } = self.require_existing(&entry)?;
                 if record.kind == FileKind::Directory {
                     self.require_permission(ino, &record, Principal::READ, &entry.what)?;
-                    open_directories.push(OpenDirectory { entry, ino, after: 0 });
+                    open_directories.push(OpenDirectory { entry, ino, cookie: 0 });
                 } else {
                     self.delete(&entry)?;
                     on_delete();
@@ -172,21 +176,23 @@ impl Editor<'_> {
             let Some(directory) = open_directories.last_mut() else { return Ok(()) };
             // Take the next entry of the innermost directory, or remove that directory if none is
             // left.
-            let page = self.volume.namespace.read_directory(directory.ino, directory.after, 1);
+            let page = self.volume.namespace.read_directory(directory.ino, directory.cookie, 1);
             let Some((name, child)) = page.map_err(failed)?.entries.pop() else {
                 self.delete(&directory.entry)?;
                 on_delete();
                 open_directories.pop();
                 continue;
             };
-            directory.after = child.cookie;
+            directory.cookie = child.cookie;
 
-            // A hidden entry belongs to an upload in progress, which keeps its directory.
+            // A hidden entry belongs to an upload in progress. It is skipped, so its directory
+            // cannot be removed while it exists.
             if !name.as_bytes().starts_with(HIDDEN.as_bytes()) {
-                let above = &directory.entry;
-                let what = format!("{}/{}", above.what, printable_path(name.as_bytes()));
-                let parents = above.parents.iter().chain([&above.name]).cloned().collect();
-                unvisited = Some(EntryPath { parents, parent: directory.ino, name, what });
+                let parent_entry = &directory.entry;
+                let what = format!("{}/{}", parent_entry.what, printable_path(name.as_bytes()));
+                let parents =
+                    parent_entry.parents.iter().chain([&parent_entry.name]).cloned().collect();
+                next_entry = Some(EntryPath { parents, parent: directory.ino, name, what });
             }
         }
     }

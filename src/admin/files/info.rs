@@ -65,8 +65,9 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         })
         .collect();
 
-    let pin: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
-    let pins = volume.replicator.show_pins(&pin).map_err(failed)?;
+    // A pin is a file's content together with its replication state. An inode has at most one.
+    let contents: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
+    let pins = volume.replicator.show_pins(&contents).map_err(failed)?;
     Ok(Info {
         path: display_path,
         inode: ino.0,
@@ -86,7 +87,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
 /// Syncs `ino`, and reports progress even while one file takes long, with the bytes that the
 /// backends have stored meanwhile. The inner result is that of the sync, and the outer one that of
 /// the thread which runs it.
-fn sync_reporting(
+fn sync_with_progress(
     volume: &Volume,
     ino: Ino,
     patience: Patience,
@@ -94,21 +95,23 @@ fn sync_reporting(
 ) -> Result<Result<WriteResult, VfsError>> {
     let bytes_on = |status: &BackendStatus| volume.registry.stored_bytes(&status.id, status.used);
     let stored_bytes = || volume.registry.statuses().iter().map(bytes_on).sum::<u64>();
-    let before = stored_bytes();
+    let initial_bytes = stored_bytes();
     let start = Instant::now();
     let done = AtomicU64::new(0);
     let total = AtomicU64::new(1);
     let work = || {
-        let advance = || volume.advance_whole_points();
-        volume.vfs.sync_with(ino, patience, &advance, &mut |synced, found| {
+        // Once the data is stored, advance the newest restore point that each backend holds in
+        // full, so that the metadata that is stored next records it.
+        let before_metadata = || volume.advance_whole_points();
+        volume.vfs.sync_with(ino, patience, &before_metadata, &mut |synced_count, found_count| {
             // The last file is not counted, because the metadata still has to be stored after it.
-            done.store(synced.min(found - 1), Ordering::Relaxed);
-            total.store(found, Ordering::Relaxed);
+            done.store(synced_count.min(found_count - 1), Ordering::Relaxed);
+            total.store(found_count, Ordering::Relaxed);
         })
     };
 
     with_ticks(work, || {
-        let what = match stored_bytes().saturating_sub(before) {
+        let what = match stored_bytes().saturating_sub(initial_bytes) {
             0 => "files".to_owned(),
             bytes => {
                 let rate = ByteSize(bytes / start.elapsed().as_secs().max(1));
@@ -129,18 +132,20 @@ pub(crate) fn sync(
 ) -> Result<SyncedPath> {
     let (ino, display_path) = resolve(volume, path)?;
     volume.replicator.probe_removable_disks();
-    let reached = sync_reporting(volume, ino, patience, progress)?;
-    let reached = reached.map_err(|e| vfs_failure(e, &display_path))?;
-    if matches!(reached, WriteResult::BelowQuorum | WriteResult::NoReplication) {
+    let result = sync_with_progress(volume, ino, patience, progress)?;
+    let result = result.map_err(|e| vfs_failure(e, &display_path))?;
+
+    if matches!(result, WriteResult::BelowQuorum | WriteResult::NoReplication) {
         let policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &display_path))?;
-        let local_counts = !volume.registry.is_local_cache();
-        let required_copies = policy.copies_to_wait_for(usize::from(policy.target), local_counts);
-        if required_copies > usize::from(local_counts) {
+        let local_is_replica = !volume.registry.is_local_cache();
+        let required_copies =
+            policy.copies_to_wait_for(usize::from(policy.target), local_is_replica);
+        if required_copies > usize::from(local_is_replica) {
             // The client turns this message into an error.
             let text = unsynced_message(volume, &display_path, &policy, required_copies);
-            return Ok(SyncedPath { path: display_path, result: reached, waits: Some(text) });
+            return Ok(SyncedPath { path: display_path, result, waits: Some(text) });
         }
     }
 
-    Ok(SyncedPath { path: display_path, result: reached, waits: None })
+    Ok(SyncedPath { path: display_path, result, waits: None })
 }

@@ -2,7 +2,8 @@
 //!
 //! A page is produced in two steps. The first selects the entries: in storage order, in sorted
 //! order, or by a search of the subtree. Each of these has its own kind of cursor. The second step
-//! reads the attributes and pins of the selected entries.
+//! reads the attributes of the selected entries, and their *pins*: a pin is a file's content
+//! together with its replication state.
 
 use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;
@@ -21,18 +22,19 @@ use crate::volume::lookup::resolve;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListFiles>()];
 
-/// Starts the cursor of an unsorted page. The directory cookie of the last entry follows it.
+/// Starts the cursor of an unsorted page. It is followed by the cookie of the page's last entry,
+/// which is that entry's position in the directory.
 const COOKIE_CURSOR_PREFIX: char = 'd';
 
 /// An entry that has been selected for a page.
-struct Row {
+struct SelectedEntry {
     path: Vec<u8>,
     ino: Ino,
 }
 
 /// The entries of one page, before their attributes are read.
 struct Page {
-    rows: Vec<Row>,
+    rows: Vec<SelectedEntry>,
     /// The cursor of the next page, if there may be one.
     next: Option<String>,
 }
@@ -67,7 +69,7 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
         let rows = page
             .entries
             .into_iter()
-            .map(|entry| Row { path: join(path, &entry.name), ino: entry.ino });
+            .map(|entry| SelectedEntry { path: join(path, &entry.name), ino: entry.ino });
         Page { rows: rows.collect(), next: page.next }
     } else {
         unsorted_page(volume, ino, path, limit, after)?
@@ -85,6 +87,11 @@ fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }
 
+/// Returns the last component of `path`.
+fn file_name(path: &[u8]) -> &[u8] {
+    path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
+}
+
 /// Returns entries of a directory in the order in which they are stored.
 fn unsorted_page(
     volume: &Volume,
@@ -95,10 +102,10 @@ fn unsorted_page(
 ) -> Result<Page> {
     let cookie = match after {
         None => 0,
-        Some(text) => text
-            .strip_prefix(COOKIE_CURSOR_PREFIX)
-            .and_then(|n| n.parse().ok())
-            .ok_or_else(cursor_error)?,
+        Some(cursor) => {
+            let digits = cursor.strip_prefix(COOKIE_CURSOR_PREFIX).ok_or_else(cursor_error)?;
+            digits.parse().map_err(|_| cursor_error())?
+        }
     };
     let page = volume.namespace.read_directory(ino, cookie, limit).map_err(failed)?;
     let next = match page.entries.last() {
@@ -108,11 +115,12 @@ fn unsorted_page(
     let rows = page
         .entries
         .into_iter()
-        .map(|(name, dentry)| Row { path: join(path, name.as_bytes()), ino: dentry.ino });
+        .map(|(name, dentry)| SelectedEntry { path: join(path, name.as_bytes()), ino: dentry.ino });
     Ok(Page { rows: rows.collect(), next })
 }
 
-/// Searches a bounded number of entries, so a page may be empty although more follow.
+/// Returns the entries below `ino` whose names contain `name`, ignoring case. One call examines at
+/// most [`MAX_EXAMINED`] entries, so a page may be empty although more matches follow.
 fn search(
     volume: &Volume,
     ino: Ino,
@@ -135,9 +143,9 @@ fn search(
         let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
             return Ok(Page { rows, next: None });
         };
-        let entry_name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        let entry_name = file_name(&path);
         if String::from_utf8_lossy(entry_name).to_lowercase().contains(&lowercase_name) {
-            rows.push(Row { path, ino: dentry.ino });
+            rows.push(SelectedEntry { path, ino: dentry.ino });
         }
 
         if rows.len() >= limit {
@@ -150,11 +158,11 @@ fn search(
 
 /// Reads the attributes and pins of `rows`. Hidden entries and those that have vanished are left
 /// out.
-fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>> {
+fn describe_entries(volume: &Volume, rows: Vec<SelectedEntry>) -> Result<Vec<ListedEntry>> {
     let mut entries = Vec::new();
     let mut contents = Vec::new();
-    for Row { path, ino } in rows {
-        let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    for SelectedEntry { path, ino } in rows {
+        let name = file_name(&path);
         let inode = match volume.vfs.attributes(ino) {
             // The entry was removed concurrently.
             Err(VfsError::Metadata(MetadataError::NotFound)) => continue,
@@ -181,12 +189,12 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>>
 
     // The replication state of the whole page is computed in one batch, in the order of `contents`.
     let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
-    let mut listed = Vec::with_capacity(entries.len());
+    let mut listed_entries = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {
         if has_pin && let Some(pin) = pins.next() {
             entry.pin = Some(listed_pin(None, &pin));
         }
-        listed.push(entry);
+        listed_entries.push(entry);
     }
-    Ok(listed)
+    Ok(listed_entries)
 }

@@ -64,7 +64,7 @@ fn os_error(error: VfsError) -> io::Error {
 }
 
 /// Translates the error of a change of the entry at `path`.
-fn refused(error: &io::Error, path: &str) -> Error {
+fn change_error(error: &io::Error, path: &str) -> Error {
     let with_reason = |code, reason: &str| Error::new(code, format!("{path}: {reason}"));
     match Errno::from_io_error(error) {
         Some(Errno::NOTEMPTY) => {
@@ -82,8 +82,8 @@ fn refused(error: &io::Error, path: &str) -> Error {
 impl EntryPath {
     /// Fails with `Denied` if an immutable or append-only flag forbids changing the entry.
     pub fn check_flags(&self, volume: &Volume) -> Result<()> {
-        let permitted = volume.namespace.tree.permit_entry_change(self.parent, &self.name);
-        permitted.map_err(|error| vfs_failure(error.into(), &self.what))
+        let result = volume.namespace.tree.permit_entry_change(self.parent, &self.name);
+        result.map_err(|error| vfs_failure(error.into(), &self.what))
     }
 
     /// Renames `name` in the directory `parent` to this entry, without going through the mount.
@@ -140,10 +140,16 @@ impl NameEditor {
     }
 
     /// Returns `name` in the directory of `entry`, or `None` if the volume is not mounted.
-    fn in_mount(&self, volume: &Volume, entry: &EntryPath, name: &Name) -> Option<MountedEntry> {
+    fn mounted_entry(
+        &self,
+        volume: &Volume,
+        entry: &EntryPath,
+        name: &Name,
+    ) -> Option<MountedEntry> {
         let mountpoint = self.mountpoint.as_ref()?;
         // Opening the mountpoint itself sends no request to the mount.
         let is_in_place = Directory::open(mountpoint).is_ok();
+        // The mountpoint has another path if a directory above it was renamed.
         let mountpoint =
             if is_in_place { mountpoint.clone() } else { present_path(&volume.dir, mountpoint) };
 
@@ -153,35 +159,38 @@ impl NameEditor {
         Some(MountedEntry { mountpoint, directory, directory_inode: entry.parent.0, name })
     }
 
-    /// Renames `old` in the directory of `from` to `to`. Returns `None` if the volume is not
-    /// mounted.
+    /// Renames `old_name`, in the parent directory of `from`, to `to`. Returns `None` if the volume
+    /// is not mounted.
     fn rename_in_mount(
         &self,
         volume: &Volume,
         from: &EntryPath,
-        old: &Name,
+        old_name: &Name,
         to: &EntryPath,
         flags: RenameFlags,
     ) -> Option<io::Result<()>> {
-        let old = self.in_mount(volume, from, old)?;
-        Some(old.rename(self.in_mount(volume, to, &to.name)?, flags))
+        let source = self.mounted_entry(volume, from, old_name)?;
+        let destination = self.mounted_entry(volume, to, &to.name)?;
+        Some(source.rename(destination, flags))
     }
 
     /// Renames `from`, which is in the same directory, over `entry`.
     pub fn replace(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
-        let renamed = match self.rename_in_mount(volume, entry, from, entry, RenameFlags::empty()) {
+        let result = match self.rename_in_mount(volume, entry, from, entry, RenameFlags::empty()) {
             Some(result) => result,
             None => {
                 entry.rename_from(volume, entry.parent, from, RenameMode::Replace).map_err(os_error)
             }
         };
-        renamed.map_err(|error| refused(&error, &entry.what))
+        result.map_err(|error| change_error(&error, &entry.what))
     }
 
     /// Renames `from`, which is in the same directory, to `entry`, which must not exist.
     pub fn publish(&self, volume: &Volume, from: &Name, entry: &EntryPath) -> Result<()> {
         entry.check_flags(volume)?;
-        if volume.namespace.tree.permit_entry_change(entry.parent, from).is_ok()
+        let flags_allow_rename =
+            volume.namespace.tree.permit_entry_change(entry.parent, from).is_ok();
+        if flags_allow_rename
             && let Some(Ok(())) =
                 self.rename_in_mount(volume, entry, from, entry, RenameFlags::NOREPLACE)
         {
@@ -198,14 +207,14 @@ impl NameEditor {
 
     /// Moves `from` to `to`, which must not exist.
     pub fn rename(&self, volume: &Volume, from: &EntryPath, to: &EntryPath) -> Result<()> {
-        let renamed =
+        let result =
             match self.rename_in_mount(volume, from, &from.name, to, RenameFlags::NOREPLACE) {
                 Some(result) => result,
                 None => to
                     .rename_from(volume, from.parent, &from.name, RenameMode::NoReplace)
                     .map_err(os_error),
             };
-        renamed.map_err(|error| refused(&error, &format!("{} to {}", from.what, to.what)))
+        result.map_err(|error| change_error(&error, &format!("{} to {}", from.what, to.what)))
     }
 
     /// Recursively removes a file or directory. Symbolic links are removed, not followed.
@@ -213,7 +222,7 @@ impl NameEditor {
         if kind != FileKind::Directory {
             return self.remove(volume, entry, kind);
         }
-        let Some(mounted) = self.in_mount(volume, entry, &entry.name) else {
+        let Some(mounted) = self.mounted_entry(volume, entry, &entry.name) else {
             return volume.remove_tree(entry.parent, &entry.name);
         };
         mounted.remove_tree().map_err(|error| failed(format!("{}: {error}", entry.what)))
@@ -243,14 +252,14 @@ impl NameEditor {
     /// Removes a file or an empty directory.
     pub fn remove(&self, volume: &Volume, entry: &EntryPath, kind: FileKind) -> Result<()> {
         let is_directory = kind == FileKind::Directory;
-        let removed = if let Some(mounted) = self.in_mount(volume, entry, &entry.name) {
+        let result = if let Some(mounted) = self.mounted_entry(volume, entry, &entry.name) {
             mounted.unlink(if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })
         } else if is_directory {
             volume.vfs.remove_directory(entry.parent, &entry.name).map_err(os_error)
         } else {
             volume.vfs.unlink(entry.parent, &entry.name).map_err(os_error)
         };
-        removed.map_err(|error| refused(&error, &entry.what))
+        result.map_err(|error| change_error(&error, &entry.what))
     }
 }
 

@@ -1,4 +1,7 @@
 //! The dry run of removing a file over HTTP.
+//!
+//! It checks the permissions, the precondition and the state of the volume without changing
+//! anything, and describes the entry that would be removed.
 
 use super::access::{may_change, may_reach};
 use super::names::ExistingEntry;
@@ -18,12 +21,13 @@ impl Operation for CheckRemoval {
         may_reach(volume, &access, &self.path)?;
         let entry = resolve_entry(volume, &self.path)?;
         may_change(volume, &access, &entry)?;
-        let what = &entry.what;
+        let display_path = &entry.what;
         let Some(ExistingEntry { ino, record }) = entry.check(volume, &self.expected)? else {
-            return Err(not_found(format!("{what} does not exist")));
+            return Err(not_found(format!("{display_path} does not exist")));
         };
 
-        let busy = |cause: &str| Err(Error::new(ErrorCode::Busy, format!("{what}: {cause}")));
+        let busy =
+            |cause: &str| Err(Error::new(ErrorCode::Busy, format!("{display_path}: {cause}")));
         if ino.is_frozen() {
             return busy("snapshots are read-only");
         }

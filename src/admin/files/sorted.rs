@@ -25,12 +25,15 @@ const ENTRIES_PER_READ: usize = 4096;
 struct SortFields {
     /// The size or the modification time; 0 when sorting by name.
     number: i128,
-    collated: Vec<u8>,
+    /// The name in natural order, as [`collate`] encodes it.
+    collation_key: Vec<u8>,
+    /// Breaks the tie between names that collate equally, such as `a` and `A`.
     name: Vec<u8>,
 }
 
+/// Sort fields that compare in the requested direction. All keys of a listing use one variant.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Directed {
+enum DirectedFields {
     Ascending(SortFields),
     Descending(Reverse<SortFields>),
 }
@@ -39,22 +42,23 @@ enum Directed {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SortKey {
     is_file: bool,
-    fields: Directed,
+    fields: DirectedFields,
 }
 
 impl SortKey {
     pub fn new(order: FileOrder, is_file: bool, number: i128, name: Vec<u8>) -> Self {
-        let fields = SortFields { number, collated: collate(&name), name };
+        let fields = SortFields { number, collation_key: collate(&name), name };
         let fields = if order.descending {
-            Directed::Descending(Reverse(fields))
+            DirectedFields::Descending(Reverse(fields))
         } else {
-            Directed::Ascending(fields)
+            DirectedFields::Ascending(fields)
         };
         Self { is_file, fields }
     }
 
     fn fields(&self) -> &SortFields {
-        let (Directed::Ascending(fields) | Directed::Descending(Reverse(fields))) = &self.fields;
+        let (DirectedFields::Ascending(fields) | DirectedFields::Descending(Reverse(fields))) =
+            &self.fields;
         fields
     }
 
@@ -64,6 +68,7 @@ impl SortKey {
         format!("{}{number}.{}", if self.is_file { 'f' } else { 's' }, path_in_url(name))
     }
 
+    /// Decodes the result of [`Self::to_cursor`]. Returns `None` if `cursor` is malformed.
     pub fn from_cursor(order: FileOrder, cursor: &str) -> Option<Self> {
         let (number, name) = cursor.strip_prefix(['f', 's'])?.split_once('.')?;
         let name = percent_decode_str(name).collect();
@@ -79,7 +84,8 @@ fn collate(name: &[u8]) -> Vec<u8> {
         if run[0].is_ascii_digit() {
             // Drop leading zeros, and put the number of digits first, so that longer numbers sort
             // later. The `0` before it keeps numbers where digits sort among other characters.
-            let digits = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
+            let leading_zeros = run.iter().take_while(|digit| **digit == b'0').count();
+            let digits = &run[leading_zeros..];
             key.extend([b'0', u8::try_from(digits.len()).unwrap_or(u8::MAX)]);
             key.extend(digits);
         } else {

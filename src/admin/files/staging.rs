@@ -1,5 +1,9 @@
 //! Gives restored files their names by a rename in the mount, so that programs which watch a
 //! directory see them arrive, and never see them incomplete.
+//!
+//! Each entry is built under a hidden name in its final directory, and renamed when it is complete.
+//! The hidden name is recorded in a [`Spool`] beforehand, so that an incomplete entry is removed
+//! when the volume is next opened after a crash.
 
 use super::names::{EntryPath, NameEditor};
 use crate::types::error::{Result, failed};
@@ -51,6 +55,7 @@ impl StagingName {
             && let Err(error) = volume.remove_import(self.directory, &name)
         {
             tracing::error!(%error, "cannot remove a partially restored file");
+            // Keep the record, so that the next open of the volume retries the removal.
             spool.leave();
         } else {
             self.hidden = Some(HiddenName { name, spool });
@@ -68,9 +73,9 @@ impl StagingName {
         build: impl FnOnce(&Name) -> Result<T>,
     ) -> Result<T> {
         self.with_hidden_name(volume, |hidden| {
-            let built = build(hidden)?;
+            let output = build(hidden)?;
             editor.publish(volume, hidden, entry)?;
-            Ok(built)
+            Ok(output)
         })
     }
 
@@ -78,6 +83,7 @@ impl StagingName {
     /// no power failure can bring the hidden name back.
     pub fn close(self, volume: &Volume) -> Result<()> {
         match self.hidden {
+            // The binding keeps the record alive until the metadata is durable.
             Some(_hidden) => volume.namespace.engine().persist().map_err(failed),
             None => Ok(()),
         }

@@ -131,7 +131,7 @@ mod tests {
         tree.create(parent, &Name::new(name).unwrap(), &node).unwrap().ino
     }
 
-    fn all(tree: &Namespace, mut walk: TreeWalk) -> Vec<String> {
+    fn remaining_paths(tree: &Namespace, mut walk: TreeWalk) -> Vec<String> {
         let mut paths = Vec::new();
         while let Some((path, _)) = walk.next(tree).unwrap() {
             paths.push(String::from_utf8(path).unwrap());
@@ -154,18 +154,23 @@ mod tests {
         make(&tree, deep, "x", file);
         make(&tree, deep, "y", file);
         make(&tree, Ino::ROOT, "z", file);
-        let whole = all(&tree, TreeWalk::below(Ino::ROOT, Vec::new()));
-        assert_eq!(whole.len(), 155);
-        assert_eq!(whole[151..], ["a/deep", "a/deep/x", "a/deep/y", "z"]);
+        let all_paths = remaining_paths(&tree, TreeWalk::below(Ino::ROOT, Vec::new()));
+        assert_eq!(all_paths.len(), 155);
+        assert_eq!(all_paths[151..], ["a/deep", "a/deep/x", "a/deep/y", "z"]);
 
         // Resume from every possible position.
-        for passed in 0..whole.len() {
+        for visited_count in 0..all_paths.len() {
             let mut walk = TreeWalk::below(Ino::ROOT, Vec::new());
-            for _ in 0..passed {
+            for _ in 0..visited_count {
                 walk.next(&tree).unwrap();
             }
-            let again = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &walk.position()).unwrap();
-            assert_eq!(all(&tree, again), whole[passed..], "{passed}");
+            let resumed_walk =
+                TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &walk.position()).unwrap();
+            assert_eq!(
+                remaining_paths(&tree, resumed_walk),
+                all_paths[visited_count..],
+                "{visited_count}"
+            );
         }
 
         // Resuming inside a removed directory continues after it.
@@ -180,7 +185,7 @@ mod tests {
         }
 
         tree.rmdir(outer, &Name::new("deep").unwrap(), Timestamp::default()).unwrap();
-        let again = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &position).unwrap();
-        assert_eq!(all(&tree, again), ["z"]);
+        let resumed_walk = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &position).unwrap();
+        assert_eq!(remaining_paths(&tree, resumed_walk), ["z"]);
     }
 }

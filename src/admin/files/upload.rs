@@ -35,7 +35,7 @@ pub(crate) struct FileUpload {
     expected: Expected,
     name_editor: Arc<NameEditor>,
     /// The name of the file until it is complete.
-    hidden: Name,
+    hidden_name: Name,
     /// `None` once the file is closed.
     handle: Option<HandleId>,
     offset: u64,
@@ -81,7 +81,7 @@ impl FileUpload {
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
         spool.record(parent, &hidden).map_err(failed)?;
-        let hidden = Name::new(hidden).map_err(failed)?;
+        let hidden_name = Name::new(hidden).map_err(failed)?;
         let making = volume.vfs.begin_making(parent, &entry.name);
         let FileOwner { uid, gid } = owner.unwrap_or_else(FileOwner::daemon);
 
@@ -89,10 +89,17 @@ impl FileUpload {
         let mode = if existing.is_some() { 0o600 } else { 0o644 };
         let rdev = 0;
         let link_target = b"";
-        let created =
-            volume.vfs.make(parent, &hidden, FileKind::File, (mode, rdev), (uid, gid), link_target);
+        let created = volume.vfs.make(
+            parent,
+            &hidden_name,
+            FileKind::File,
+            (mode, rdev),
+            (uid, gid),
+            link_target,
+        );
         let created = created.map_err(|e| vfs_failure(e, what))?;
-        let inherited = match &existing {
+        // A replacement inherits the owner, mode and extended attributes of the old file.
+        let inherit_result = match &existing {
             Some(ExistingEntry { ino, record }) => making.dress(created.ino, (*ino, record)),
             None => Ok(()),
         };
@@ -104,7 +111,7 @@ impl FileUpload {
             entry,
             expected,
             name_editor,
-            hidden,
+            hidden_name,
             handle: None,
             offset: 0,
             making: Some(making),
@@ -112,7 +119,7 @@ impl FileUpload {
             volume,
         };
 
-        inherited.map_err(|e| vfs_failure(e, &upload.entry.what))?;
+        inherit_result.map_err(|e| vfs_failure(e, &upload.entry.what))?;
         let options = OpenOptions { write: true, ..OpenOptions::default() };
         let handle = upload.volume.vfs.open_file(created.ino, options);
         upload.handle = Some(handle.map_err(|e| vfs_failure(e, &upload.entry.what))?);
@@ -142,16 +149,21 @@ impl FileUpload {
         let is_new = existing.is_none();
         if is_new {
             // An append-only directory accepts a new file.
-            let renamed = overriding_flags(|| {
-                entry.rename_from(&self.volume, entry.parent, &self.hidden, RenameMode::NoReplace)
+            let result = overriding_flags(|| {
+                entry.rename_from(
+                    &self.volume,
+                    entry.parent,
+                    &self.hidden_name,
+                    RenameMode::NoReplace,
+                )
             });
-            if let Err(error) = renamed {
+            if let Err(error) = result {
                 // A process may have created the name through the mount first.
                 entry.check(&self.volume, &Expected::Nothing)?;
                 return Err(vfs_failure(error, &entry.what));
             }
         } else {
-            self.name_editor.replace(&self.volume, &self.hidden, entry)?;
+            self.name_editor.replace(&self.volume, &self.hidden_name, entry)?;
         }
         drop(lock);
         self.making = None;
@@ -185,14 +197,16 @@ pub(crate) fn remove(
 }
 
 /// Waits for the replicas that the policy requires, then describes the uploaded path.
-fn written_response(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written> {
+fn sync_and_describe(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written> {
     let synced = sync(volume, path, Patience::FromStart, &mut |_| {})?;
     let mut info = describe(volume, path)?;
     // `Info` holds the result as its serialized name.
     info.result = Some(decode(encode(&synced.result)?)?);
     let (ino, what) = resolve(volume, path)?;
     let record = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
-    let tag = found(ino, &record).filter(|found| !found.is_directory).map(|found| found.tag());
+    // Only a regular file is given an ETag.
+    let file = found(ino, &record).filter(|entry| !entry.is_directory);
+    let tag = file.map(|file| file.tag());
     Ok(Written { info: encode(&info)?, tag, is_new })
 }
 
@@ -229,7 +243,7 @@ impl Upload for ArchiveUpload {
             }
         })?;
         let is_new = true;
-        Ok(written_response(&volume, &path, is_new)?)
+        Ok(sync_and_describe(&volume, &path, is_new)?)
     }
 }
 
@@ -246,12 +260,13 @@ impl Upload for FileUpload {
 
     fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
         let is_new = self.close_and_rename()?;
-        Ok(written_response(&self.volume, &self.path, is_new)?)
+        Ok(sync_and_describe(&self.volume, &self.path, is_new)?)
     }
 }
 
 impl Drop for FileUpload {
     fn drop(&mut self) {
+        // The spool is gone once the file has its final name, and then there is nothing to remove.
         let Some(spool) = self.spool.take() else { return };
         if let Some(handle) = self.handle.take()
             && let Err(error) = self.volume.vfs.release(handle)
@@ -259,8 +274,8 @@ impl Drop for FileUpload {
             tracing::warn!(%error, "cannot close a partially uploaded file");
         }
 
-        if let Err(left) = self.volume.remove_import(self.entry.parent, &self.hidden) {
-            tracing::error!(%left, "cannot remove a partially uploaded file");
+        if let Err(error) = self.volume.remove_import(self.entry.parent, &self.hidden_name) {
+            tracing::error!(left = %error, "cannot remove a partially uploaded file");
             spool.leave();
         }
     }
