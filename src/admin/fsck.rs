@@ -37,31 +37,32 @@ const PINS_PER_PAGE: usize = 1024;
 /// The problems that a check has found.
 #[derive(Default)]
 struct Report {
-    found: u64,
-    repaired: u64,
-    listed: Vec<String>,
+    problem_count: u64,
+    repaired_count: u64,
+    /// The first [`MAX_LISTED_PROBLEMS`] lines, in the order in which they were found.
+    details: Vec<String>,
     /// The lines for the error message, by the kind of problem.
-    kinds: BTreeMap<&'static str, Sample>,
+    samples: BTreeMap<&'static str, Sample>,
 }
 
 /// The first lines of one kind, and the number of further problems.
 #[derive(Default)]
 struct Sample {
     lines: Vec<String>,
-    more: u64,
+    omitted: u64,
 }
 
 impl Report {
     /// Counts a problem. `kind` is the word with which its text starts.
     fn add(&mut self, kind: &'static str, problem: String) {
-        self.found += 1;
+        self.problem_count += 1;
         self.record(kind, problem, 1);
     }
 
     /// Counts a problem without keeping its text.
     fn add_unlisted(&mut self, kind: &'static str) {
-        self.found += 1;
-        self.kinds.entry(kind).or_default().more += 1;
+        self.problem_count += 1;
+        self.samples.entry(kind).or_default().omitted += 1;
     }
 
     /// Adds detail about a problem that is already counted.
@@ -71,25 +72,25 @@ impl Report {
 
     /// Stores a line of text. `problems` is the number of problems that the line stands for.
     fn record(&mut self, kind: &'static str, text: String, problems: u64) {
-        let sample = self.kinds.entry(kind).or_default();
+        let sample = self.samples.entry(kind).or_default();
         if sample.lines.len() < SHOWN_PER_KIND {
             sample.lines.push(text.clone());
         } else {
-            sample.more += problems;
+            sample.omitted += problems;
         }
 
-        if self.listed.len() < MAX_LISTED_PROBLEMS {
-            self.listed.push(text);
+        if self.details.len() < MAX_LISTED_PROBLEMS {
+            self.details.push(text);
         }
     }
 
     /// Returns a few problems of each kind, one per line.
     fn summary(&self) -> String {
         let mut lines = Vec::new();
-        for (kind, sample) in &self.kinds {
+        for (kind, sample) in &self.samples {
             lines.extend_from_slice(&sample.lines);
-            if sample.more > 0 {
-                lines.push(format!("{kind}: {} more like these", grouped(sample.more)));
+            if sample.omitted > 0 {
+                lines.push(format!("{kind}: {} more like these", grouped(sample.omitted)));
             }
         }
         lines.join("\n  ")
@@ -129,25 +130,26 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     }
 
     let mut report = Report::default();
+    // Suspends local garbage collection, so that no block disappears during the check.
     let _hold = volume.store.hold();
     volume.vfs.commit_all().map_err(failed)?;
     read_all_rows(volume).map_err(failed)?;
 
-    let problems = volume
+    let metadata_problems = volume
         .namespace
-        .check(repair, &mut |problem| report.add("metadata", format!("metadata: {problem}")));
-    let problems = problems.map_err(failed)?;
+        .check(repair, &mut |problem| report.add("metadata", format!("metadata: {problem}")))
+        .map_err(failed)?;
     if repair {
-        report.repaired += problems;
+        report.repaired_count += metadata_problems;
     }
 
     check_blocks(volume, request, &mut report, progress)?;
-    check_contents(volume, deep, &mut report, progress)?;
+    check_pins(volume, deep, &mut report, progress)?;
     check_checkpoints(volume, repair, &mut report)?;
     check_events(volume, repair, &mut report);
 
-    let remaining = report.found - report.repaired.min(report.found);
-    let reclaimable_bytes = reclaimable(volume);
+    let remaining = report.problem_count.saturating_sub(report.repaired_count);
+    let reclaimable_bytes = reclaimable_bytes(volume);
     if remaining > 0 {
         let hint = if repair {
             "repairing the rest requires another copy of the data"
@@ -160,11 +162,11 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     }
 
     Ok(FsckReport {
-        problems: report.found,
-        repaired: report.repaired,
+        problems: report.problem_count,
+        repaired: report.repaired_count,
         remaining,
         deep,
-        details: report.listed,
+        details: report.details,
         reclaimable_bytes,
         rebuilt: None,
     })
@@ -180,7 +182,7 @@ fn read_all_rows(volume: &Volume) -> Result<(), MetadataError> {
 }
 
 /// Returns the size of the unreferenced local blocks, which a mount's garbage collector reclaims.
-fn reclaimable(volume: &Volume) -> Option<u64> {
+fn reclaimable_bytes(volume: &Volume) -> Option<u64> {
     match Collector::new(volume, volume.shutdown.clone()).survey() {
         Ok((_, bytes)) => Some(bytes),
         Err(error) => {
@@ -224,7 +226,7 @@ fn repair_blocks(volume: &Volume, damaged_blocks: Vec<Cid>, report: &mut Report)
         // Without an index entry, the fetch downloads the block from another replica and stores it.
         volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
         match volume.replicator.fetch(&id) {
-            Ok(_) => report.repaired += 1,
+            Ok(_) => report.repaired_count += 1,
             Err(error) => report.add_detail("repair", format!("repair: {error}")),
         }
     }
@@ -232,10 +234,11 @@ fn repair_blocks(volume: &Volume, damaged_blocks: Vec<Cid>, report: &mut Report)
 }
 
 /// Returns whether the pin may be only partly cached. `check_blocks` has covered its local blocks.
-fn is_cached(volume: &Volume, record: &ContentRecord) -> bool {
+fn may_be_partly_cached(volume: &Volume, record: &ContentRecord) -> bool {
     volume.store.budget().is_some() && record.good_copies().next().is_some()
 }
 
+/// Reads every block of the content `root`, and fails at the first one that cannot be fetched.
 fn load_all_blocks(volume: &Volume, root: &Cid) -> Result<(), ContentError> {
     let mut load = |id: &Cid| volume.replicator.fetch(id).map_err(|_| ContentError::Missing(*id));
     walk_post_order(root, &mut |_| Ok(true), &mut load, &mut |_, _| Ok(()))
@@ -248,7 +251,7 @@ struct DamagedPin {
 }
 
 /// Checks that every referenced pin is in the local store or has another replica.
-fn check_contents(
+fn check_pins(
     volume: &Volume,
     deep: bool,
     report: &mut Report,
@@ -258,10 +261,10 @@ fn check_contents(
     let mut done = 0;
 
     // Paths are looked up at the end, because each lookup scans the inodes.
-    let mut damaged = Vec::new();
-    let mut add = |root: Cid, problem: String| {
-        if damaged.len() < MAX_LISTED_PROBLEMS {
-            damaged.push(DamagedPin { root, problem });
+    let mut damaged_pins = Vec::new();
+    let mut add_damaged = |root: Cid, problem: String| {
+        if damaged_pins.len() < MAX_LISTED_PROBLEMS {
+            damaged_pins.push(DamagedPin { root, problem });
         } else {
             report.add_unlisted("file");
         }
@@ -273,14 +276,14 @@ fn check_contents(
         after = Some(*last);
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             let is_local = volume.store.contains(root).map_err(failed)?;
-            if !is_local && record.good_copies().all(|copy| copy.backend.is_local()) {
-                add(*root, "it is not in the store and has no other copy".into());
+            if !is_local && !record.is_elsewhere() {
+                add_damaged(*root, "it is not in the store and has no other copy".into());
             } else if deep
                 && is_local
-                && !is_cached(volume, record)
+                && !may_be_partly_cached(volume, record)
                 && let Err(error) = load_all_blocks(volume, root)
             {
-                add(*root, error.to_string());
+                add_damaged(*root, error.to_string());
             }
             done += 1;
         }
@@ -293,8 +296,8 @@ fn check_contents(
     }
 
     // Damaged metadata can make the lookup fail; the CIDs still identify the files.
-    let paths = volume.paths.paths(damaged.iter().map(|pin| pin.root)).unwrap_or_default();
-    for DamagedPin { root, problem } in damaged {
+    let paths = volume.paths.paths(damaged_pins.iter().map(|pin| pin.root)).unwrap_or_default();
+    for DamagedPin { root, problem } in damaged_pins {
         let text = match paths.get(&root) {
             Some(path) => format!("file {path} ({root}): {problem}"),
             None => format!("file {root}: {problem}"),
@@ -322,13 +325,13 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
         let registry = &volume.registry;
         let id = &volume.identity.id;
         match repair_event_file(registry, &volume.bridge, id, (dir, &file)) {
-            Ok(from) => {
+            Ok(source) => {
                 tracing::info!(
                     file = file.name(),
-                    backend = %from,
+                    backend = %source,
                     "restored an event file from a backend"
                 );
-                report.repaired += 1;
+                report.repaired_count += 1;
             }
             Err(error) => {
                 report.add_detail(
@@ -346,8 +349,8 @@ fn verify_checkpoint(dir: &Path, manifest_path: &Path) -> Result<(), String> {
     let manifest = Manifest::decode(&bytes).map_err(|e| e.to_string())?;
     for file in manifest.files() {
         let path = dir.join(Manifest::local_name(file));
-        let mut opened = File::open(&path).map_err(|e| format!("{}: {e}", path.display()))?;
-        let actual = import_file(&Profile::UNIXFS_V1_2025, &mut opened, &mut |_, _| Ok(()))
+        let mut reader = File::open(&path).map_err(|e| format!("{}: {e}", path.display()))?;
+        let actual = import_file(&Profile::UNIXFS_V1_2025, &mut reader, &mut |_, _| Ok(()))
             .map_err(|e| e.to_string())?;
         if actual.cid.to_string() != file.cid {
             return Err(format!("{} does not match its CID", path.display()));
@@ -366,10 +369,13 @@ fn verify_checkpoint(dir: &Path, manifest_path: &Path) -> Result<(), String> {
 /// Checks that the newest local checkpoint matches its CIDs and can be loaded.
 fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<()> {
     let dir = volume.dir.join("checkpoints");
-    let paths =
-        std::fs::read_dir(&dir).map_err(failed)?.map(|entry| entry.map(|entry| entry.path()));
-    let mut manifests: Vec<_> = paths.collect::<Result<_, _>>().map_err(failed)?;
-    manifests.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
+    let mut manifests = Vec::new();
+    for entry in std::fs::read_dir(&dir).map_err(failed)? {
+        let path = entry.map_err(failed)?.path();
+        if path.extension().is_some_and(|extension| extension == "json") {
+            manifests.push(path);
+        }
+    }
     manifests.sort();
 
     let Some(newest) = manifests.last() else { return Ok(()) };
@@ -378,7 +384,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
         if repair {
             let as_new_base = true;
             volume.checkpointer.checkpoint(as_new_base).map_err(failed)?;
-            report.repaired += 1;
+            report.repaired_count += 1;
         }
     } else if let Some(path) = volume.checkpointer.mended() {
         // The checkpoint uploader found and repaired the damage first.
@@ -386,7 +392,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
             "checkpoint",
             format!("checkpoint: {} was damaged; a new one was written", path.display()),
         );
-        report.repaired += 1;
+        report.repaired_count += 1;
     }
 
     Ok(())

@@ -6,6 +6,8 @@
 //! A backend that lacks some current files keeps its *last whole state*: the newest restore point
 //! (its *whole point*) for which it has all the data. That data is not garbage unless the request
 //! abandons it.
+//!
+//! A *hold* keeps the restore point before a mass change, such as a large deletion, from expiring.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -49,6 +51,7 @@ pub(crate) fn gc(
     }
 
     let ids = selected_locations(volume, request.id.as_deref())?;
+    // With `--auth`, the backend uses the given credentials until this guard is dropped.
     let _other_keys = match (request.auth.as_deref(), ids.first()) {
         (Some(source), Some(id)) => Some(OtherKeys::install(volume, id, source)?),
         _ => None,
@@ -59,6 +62,7 @@ pub(crate) fn gc(
         space_reserve(volume.store.root()).release_if_full();
     }
 
+    // Lets metadata commits use the disk space that is reserved for deletions.
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
     let removed_restore_points = release_restore_points(volume, &ids, request)?;
     let locations = collect_locations(volume, &ids, request, progress)?;
@@ -67,7 +71,7 @@ pub(crate) fn gc(
         grace_s: grace_s(volume, request),
         locations,
         removed_restore_points,
-        kept_holds: if request.abandon_whole { names_of_holds(volume) } else { Vec::new() },
+        kept_holds: if request.abandon_whole { held_point_names(volume) } else { Vec::new() },
         kept_for_whole_state: kept_for_whole_states(volume, &ids)?,
     })
 }
@@ -91,7 +95,7 @@ fn release_restore_points(
         volume.advance_whole_points();
     }
 
-    let removed = remove_unexpired_points(&keeper, request)?;
+    let removed_count = remove_unexpired_points(&keeper, request)?;
     if request.run {
         keeper.remove_expired()?;
         keeper.sweep()?;
@@ -101,7 +105,7 @@ fn release_restore_points(
         let retention = Retention::new(&volume.namespace, volume.registry.locations());
         ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
     }
-    Ok(removed)
+    Ok(removed_count)
 }
 
 /// With `--no-grace`, removes the restore points that have not expired, and returns their number.
@@ -124,8 +128,8 @@ fn selected_locations(volume: &Volume, id: Option<&str>) -> Result<Vec<BackendId
         None => {
             let backends = volume.registry.specs().into_iter().map(|spec| spec.id);
             // An unplugged disk is collected when it returns.
-            let present = backends.filter(|id| !volume.registry.is_unplugged(id));
-            std::iter::once(BackendId::local()).chain(present).collect()
+            let attached = backends.filter(|id| !volume.registry.is_unplugged(id));
+            std::iter::once(BackendId::local()).chain(attached).collect()
         }
     })
 }
@@ -141,15 +145,16 @@ fn collect_locations(
     let mut passes = Vec::new();
     let progress = RefCell::new(progress);
     for (done, id) in ids.iter().enumerate() {
-        let report = |report: ProgressReport| (progress.borrow_mut())(report);
+        let report_progress = |report: ProgressReport| (progress.borrow_mut())(report);
         let done = done as u64;
         let total = Some(ids.len() as u64);
-        report(ProgressReport { what: "locations scanned".into(), done, total });
+        report_progress(ProgressReport { what: "locations scanned".into(), done, total });
         let pass = if id.is_local() {
             collect_local(volume, request.run)
         } else {
-            let pass =
-                collect_backend(volume, id, request, &|counts| report(progress_of(id, counts)));
+            let pass = collect_backend(volume, id, request, &|counts| {
+                report_progress(backend_progress(id, counts));
+            });
             if request.run {
                 RecoveryCheck::new(volume).run(id);
             }
@@ -171,18 +176,18 @@ fn collect_locations(
 /// Returns, for each backend that lacks some files, the bytes of earlier versions that it keeps
 /// because they belong to the last state of the volume that it has completely.
 fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<String, u64>> {
-    let mut kept = BTreeMap::new();
+    let mut bytes_by_backend = BTreeMap::new();
     for id in ids.iter().filter(|id| volume.namespace.whole.lacking_count(id) > 0) {
         let bytes = volume.whole_points.superseded_bytes(id).map_err(failed)?;
         if bytes > 0 {
-            kept.insert(id.to_string(), bytes);
+            bytes_by_backend.insert(id.to_string(), bytes);
         }
     }
-    Ok(kept)
+    Ok(bytes_by_backend)
 }
 
 /// Returns the names of the restore points that are currently held.
-fn names_of_holds(volume: &Volume) -> Vec<String> {
+fn held_point_names(volume: &Volume) -> Vec<String> {
     let points = volume.namespace.points.list();
     let now_s = points.clock.seconds();
     points.all.iter().filter(|point| point.is_kept(now_s)).map(RestorePoint::name).collect()
@@ -204,8 +209,9 @@ fn abandon_whole_points(volume: &Volume, ids: &[BackendId]) -> Result<()> {
     Ok(())
 }
 
-/// Reports the listing of a backend, and then the deletions there.
-fn progress_of(id: &BackendId, counts: &Collected) -> ProgressReport {
+/// Returns the progress of a backend pass: the blocks listed, or the blocks deleted once deletion
+/// has begun.
+fn backend_progress(id: &BackendId, counts: &Collected) -> ProgressReport {
     match counts.deleted_blocks {
         0 => ProgressReport {
             what: format!("blocks listed on {id}"),
@@ -220,13 +226,14 @@ fn progress_of(id: &BackendId, counts: &Collected) -> ProgressReport {
     }
 }
 
+/// Returns how long a block must have been garbage before a backend deletes it, in seconds.
 fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
     if request.no_grace { 0 } else { volume.runtime_settings.read().replication.collect_grace_s }
 }
 
 /// Runs a local pass, and repeats it if a new restore point has suspended it. Blocking new restore
 /// points instead would leave the changes that are made during a long pass unprotected.
-fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<CollectReport> {
+fn collect_local_with_retries(volume: &Volume, collector: &Collector) -> Result<CollectReport> {
     const MAX_ATTEMPTS: u32 = 8;
     let newest_point = || volume.namespace.points.list().newest().map(|point| point.number);
 
@@ -256,12 +263,15 @@ fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<Coll
 fn collect_local(volume: &Volume, run: bool) -> Result<GcPass> {
     let collector = Collector::new(volume, volume.shutdown.clone());
     let (blocks, bytes) = collector.survey()?;
-    let report =
-        if run { collect_between_points(volume, &collector)? } else { CollectReport::default() };
-    let evicted = if run { crate::volume::workers::eviction::evict_now(volume)? } else { 0 };
+    let report = if run {
+        collect_local_with_retries(volume, &collector)?
+    } else {
+        CollectReport::default()
+    };
+    let evicted_bytes = if run { crate::volume::workers::eviction::evict_now(volume)? } else { 0 };
     Ok(GcPass::Local(LocalGcPass {
         backend: "local".into(),
-        evicted_bytes: evicted,
+        evicted_bytes,
         dead_blocks: blocks,
         dead_bytes: bytes,
         due_blocks: blocks,
@@ -291,11 +301,11 @@ fn collect_backend(
     let mut report = collect()?;
     if no_grace && report.dead_blocks > report.due_blocks {
         // Blocks that this pass found dead for the first time need a second pass to be deleted.
-        let first = report;
+        let first_pass = report;
         report = collect()?;
-        report.deleted_blocks += first.deleted_blocks;
-        report.deleted_bytes += first.deleted_bytes;
-        report.released_copies += first.released_copies;
+        report.deleted_blocks += first_pass.deleted_blocks;
+        report.deleted_bytes += first_pass.deleted_bytes;
+        report.released_copies += first_pass.released_copies;
     }
 
     if run {

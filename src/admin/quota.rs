@@ -1,4 +1,7 @@
 //! `cairn quota`: sets, shows and removes directory quotas.
+//!
+//! A quota limits the bytes or the inodes, or both, below a directory. A *follower*, which is a
+//! read-only mount of a volume that another machine writes, counts the usage for each request.
 
 use super::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
@@ -59,8 +62,8 @@ impl Operation for SetQuota {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quota> {
         let (ino, path) = resolve(volume, &self.path)?;
         let quotas = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
-        let current = quotas.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
-        let current = current.unwrap_or_default();
+        let own_quota = quotas.iter().find(|quota| quota.ino == ino);
+        let current = own_quota.map(|quota| quota.limits).unwrap_or_default();
         let limits = QuotaLimits {
             bytes: updated_limit(self.bytes, current.bytes),
             inodes: updated_limit(self.inodes, current.inodes),

@@ -1,5 +1,5 @@
 //! Checks the requests that do not come from the volume's owner: those of HTTP clients, and those
-//! that other nodes forward.
+//! that other nodes forward. The *owner* is the user who runs the volume on this machine.
 //!
 //! A *source* is a backend setting that refers to something on this machine: a command, a program's
 //! options or a secret. A remote request may use a source only if `cairn.toml` already uses it for
@@ -55,24 +55,26 @@ fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSp
 
 /// Returns the sources of `requested` that no backend or schedule uses for the same servers.
 fn new_sources(volume: &Volume, settings: &Settings, requested: &BackendSpec) -> Vec<String> {
-    let targets = settings.schedules.iter().filter_map(|spec| spec.target.as_deref());
-    let targets = targets.filter_map(|url| BackendSpec::parse(url, &[]).ok());
-    let configured = volume.registry.specs().into_iter().chain(targets);
-    let existing: Vec<String> = configured
+    let target_urls = settings.schedules.iter().filter_map(|spec| spec.target.as_deref());
+    let schedule_targets = target_urls.filter_map(|url| BackendSpec::parse(url, &[]).ok());
+    let configured_specs = volume.registry.specs().into_iter().chain(schedule_targets);
+    let known_sources: Vec<String> = configured_specs
         .filter(|spec| spec.has_servers_of(requested))
         .flat_map(|spec| spec.local_sources())
         .collect();
 
     let mut sources = requested.local_sources();
-    sources.retain(|source| !existing.contains(source));
+    sources.retain(|source| !known_sources.contains(source));
     sources
 }
 
+/// Fails if the request would change a setting that only the owner may set.
 fn refuse_owner_settings(message: &Message) -> Result<()> {
     if message.name() != SetSettings::NAME {
         return Ok(());
     }
-    match message.decode::<SetSettings>()?.values.keys().find(|key| is_owner_only(key)) {
+    let SetSettings { values, .. } = message.decode()?;
+    match values.keys().find(|key| is_owner_only(key)) {
         Some(key) => Err(denied(format!("{} cannot be set remotely", printable(key)))
             .with_hint("run `cairn config set` on the machine")),
         None => Ok(()),
@@ -100,8 +102,10 @@ pub(crate) fn admit_http(volume: &Volume, message: &Message) -> Result<()> {
     )))
 }
 
-/// Checks a request that another node has forwarded to the `leader`. Unless that node `is_trusted`,
-/// one with a new source fails, and is kept for the owner's confirmation.
+/// Checks a request that another node has forwarded to this node, whose name is `leader`.
+///
+/// If the sender is not trusted, a request that names a new source fails. If it adds, changes or
+/// replaces a backend, it is also saved, so that the owner can confirm it.
 pub(crate) fn admit_forwarded(
     volume: &Volume,
     message: &Message,

@@ -1,5 +1,7 @@
 //! Finds the copies of each file of an inventory.
 //!
+//! A *content* is the data of a file, which identical files share. Its record lists its copies.
+//!
 //! The files come in the order of their paths, and the content records are stored in the order of
 //! their CIDs. In a large volume, each lookup would therefore decompress a table block. So a long
 //! inventory reads the records once, in their own order, into a compact index. It maps each
@@ -9,7 +11,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use crate::metadata::{ContentRecord, CopyRecord, TreeView};
+use crate::metadata::{ContentRecord, TreeView};
 use crate::replication::{CopyStates, CopyStatus};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, Cid, cid};
@@ -26,7 +28,7 @@ type Key = [u8; 36];
 struct Entry {
     key: Key,
     /// The position of its holding in [`Index::holdings`].
-    position: u16,
+    holding_index: u16,
 }
 
 /// The copies of a content, and how many it should have. Most contents have equal holdings, so the
@@ -39,8 +41,12 @@ pub(super) struct Holding {
 
 impl Holding {
     fn new(content: &ContentRecord, states: &CopyStates) -> Self {
-        let with_status = |copy: &CopyRecord| Some((copy.backend.clone(), states.status(copy)?));
-        let copies = content.copies.iter().filter_map(with_status).collect();
+        let mut copies = Vec::new();
+        for copy in &content.copies {
+            if let Some(status) = states.status(copy) {
+                copies.push((copy.backend.clone(), status));
+            }
+        }
         Self { target_copies: content.target, copies }
     }
 
@@ -61,9 +67,10 @@ struct Index {
 }
 
 impl Index {
+    /// Scans the content records, and stops at `capacity` entries or [`MAX_HOLDINGS`] holdings.
     fn read(catalog: &TreeView<'_>, states: &CopyStates, capacity: usize) -> Result<Self> {
         let mut index = Self { entries: Vec::with_capacity(capacity), holdings: Vec::new() };
-        let mut positions: HashMap<Holding, u16> = HashMap::new();
+        let mut holding_indexes: HashMap<Holding, u16> = HashMap::new();
 
         let mut add = |root: &[u8], content: &ContentRecord| {
             if index.entries.len() == capacity || index.holdings.len() == MAX_HOLDINGS {
@@ -71,12 +78,12 @@ impl Index {
             }
 
             if let Ok(key) = Key::try_from(root) {
-                let position = positions.entry(Holding::new(content, states));
-                let position = *position.or_insert_with_key(|holding| {
+                let holding_index = holding_indexes.entry(Holding::new(content, states));
+                let holding_index = *holding_index.or_insert_with_key(|holding| {
                     index.holdings.push(Rc::new(holding.clone()));
                     (index.holdings.len() - 1) as u16
                 });
-                index.entries.push(Entry { key, position });
+                index.entries.push(Entry { key, holding_index });
             }
 
             ControlFlow::Continue(())
@@ -89,25 +96,26 @@ impl Index {
 
     fn get(&self, root: &Cid) -> Option<Rc<Holding>> {
         let key = Key::try_from(cid::bytes(root)).ok()?;
-        let found = self.entries.binary_search_by(|entry| entry.key.cmp(&key)).ok()?;
-        self.holdings.get(usize::from(self.entries[found].position)).cloned()
+        let entry_index = self.entries.binary_search_by(|entry| entry.key.cmp(&key)).ok()?;
+        self.holdings.get(usize::from(self.entries[entry_index].holding_index)).cloned()
     }
 }
 
 /// Looks up holdings: one by one at first, and in an index once enough lookups have been made.
 pub(super) struct Holdings<'h> {
-    /// The view that has the present copies.
+    /// A view of the current metadata, which records the copies even for an earlier tree.
     catalog: &'h TreeView<'h>,
     states: CopyStates,
     /// The number of entries that the index may have.
     capacity: usize,
+    /// The number of records that have been read one by one.
     lookups: u64,
     index: Option<Index>,
 }
 
 impl<'h> Holdings<'h> {
-    /// Creates the lookup. `contents` is about the number of records in `catalog`, and `memory`
-    /// limits the size of the index.
+    /// Creates the lookup. `contents` estimates the number of records in `catalog`, and `memory`
+    /// limits the size of the index, in bytes.
     pub fn new(catalog: &'h TreeView<'h>, states: CopyStates, contents: u64, memory: u64) -> Self {
         let capacity = contents.min(memory / size_of::<Entry>() as u64) as usize;
         Self { catalog, states, capacity, lookups: 0, index: None }

@@ -49,11 +49,12 @@ const COLUMNS: [(&str, ColumnType); 18] = [
 
 /// Number of rows between progress reports.
 const PROGRESS_EVERY: u64 = 4096;
-const CACHED_OWNERS: usize = 4096;
+/// Number of user names at which their cache is emptied.
+const MAX_CACHED_USER_NAMES: usize = 4096;
 /// The index of the copies takes at most the memory budget divided by this number.
 const INDEX_BUDGET_DIVISOR: u64 = 8;
 
-fn cannot_write(error: std::io::Error) -> Error {
+fn write_error(error: std::io::Error) -> Error {
     failed(format!("cannot write the inventory: {error}"))
 }
 
@@ -89,8 +90,8 @@ struct Lister<'l> {
     volume: &'l Volume,
     tree: &'l TreeView<'l>,
     holdings: Holdings<'l>,
-    /// The names that this machine has for the owners.
-    owners: HashMap<u32, Option<String>>,
+    /// A cache of the user name of each uid, or `None` if this machine has no such user.
+    user_names: HashMap<u32, Option<String>>,
     table: Box<dyn TableWriter>,
     rows: u64,
 }
@@ -131,7 +132,7 @@ impl Lister<'_> {
             }
         }
 
-        self.table.finish().map_err(cannot_write)?;
+        self.table.finish().map_err(write_error)?;
         Ok(self.rows)
     }
 
@@ -149,9 +150,12 @@ impl Lister<'_> {
 
     fn write_row(&mut self, path: &str, ino: Ino, inode: &InodeRecord) -> Result<()> {
         let is_file = inode.kind == FileKind::File;
-        let cid = self.volume.vfs.leaf_cid(self.tree, ino, inode);
-        let cid =
-            cid.map_err(|error| vfs_failure(error, &printable(path)))?.map(|id| id.to_string());
+        let cid = self
+            .volume
+            .vfs
+            .leaf_cid(self.tree, ino, inode)
+            .map_err(|error| vfs_failure(error, &printable(path)))?;
+        let cid = cid.map(|cid| cid.to_string());
         let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
 
         let holding = match &inode.content {
@@ -163,10 +167,10 @@ impl Lister<'_> {
         let copies: Vec<_> = copies.map(|(id, status)| (id.as_str(), status.name())).collect();
         let good_copies = holding.map(|holding| (holding.good_copies() as u64).cast_signed());
 
-        if self.owners.len() == CACHED_OWNERS {
-            self.owners.clear();
+        if self.user_names.len() == MAX_CACHED_USER_NAMES {
+            self.user_names.clear();
         }
-        let owner = self.owners.entry(inode.uid).or_insert_with(|| {
+        let owner = self.user_names.entry(inode.uid).or_insert_with(|| {
             nix::unistd::User::from_uid(inode.uid.into()).ok().flatten().map(|user| user.name)
         });
 
@@ -191,7 +195,7 @@ impl Lister<'_> {
             holding.map_or(Field::Null, |_| Field::Copies(&copies)),
         ];
         self.rows += 1;
-        self.table.push(&row).map_err(cannot_write)
+        self.table.push(&row).map_err(write_error)
     }
 }
 
@@ -202,8 +206,9 @@ impl Operation for WriteInventory {
         let state = state.filter(|state| !state.is_current());
         let interruption = Interruption::of_client(volume, client);
 
+        // `tree` supplies the paths. The copies always come from the current metadata, `catalog`.
         let mut list = |tree: &TreeView<'_>, catalog: &TreeView<'_>, top| {
-            let out = client_output(client, self.fd)?;
+            let output = client_output(client, self.fd)?;
             let states = volume.replicator.copy_states();
             let contents = volume.namespace.stats().pins;
             let memory = volume.memory.budget / INDEX_BUDGET_DIVISOR;
@@ -211,8 +216,8 @@ impl Operation for WriteInventory {
                 volume,
                 tree,
                 holdings: Holdings::new(catalog, states, contents, memory),
-                owners: HashMap::new(),
-                table: self.format.writer(out, &COLUMNS).map_err(cannot_write)?,
+                user_names: HashMap::new(),
+                table: self.format.writer(output, &COLUMNS).map_err(write_error)?,
                 rows: 0,
             };
             lister.list(top, &names, &interruption, progress)
@@ -220,9 +225,12 @@ impl Operation for WriteInventory {
 
         let rows = if let Some(state) = &state {
             let (view, top) = state.open(volume, &names)?;
-            let missing =
-                || not_found(format!("{display_path} did not exist at {}", printable(&state.name)));
-            list(&view, &volume.namespace.views.now().map_err(failed)?, top.ok_or_else(missing)?)?
+            let catalog = volume.namespace.views.now().map_err(failed)?;
+            let Some(top) = top else {
+                let at = printable(&state.name);
+                return Err(not_found(format!("{display_path} did not exist at {at}")));
+            };
+            list(&view, &catalog, top)?
         } else {
             let (top, _) = resolve(volume, &self.path)?;
             let view = volume.vfs.cut(top).map_err(|error| vfs_failure(error, &display_path))?.view;

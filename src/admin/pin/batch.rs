@@ -28,6 +28,7 @@ const MAX_LISTED: usize = 3;
 #[derive(Default)]
 pub(crate) struct Failures {
     pub count: u64,
+    /// The first [`MAX_LISTED`] distinct causes. Failures with other causes are only counted.
     causes: Vec<Cause>,
 }
 
@@ -57,6 +58,7 @@ impl Failures {
         }
     }
 
+    /// Returns the summary for an error message: `/a, /b (first cause); /c (second cause)`.
     pub fn text(&self) -> String {
         let describe = |cause: &Cause| {
             let subjects = abbreviated_list(&cause.subjects, cause.count);
@@ -64,11 +66,11 @@ impl Failures {
         };
         let mut parts: Vec<String> = self.causes.iter().map(describe).collect();
 
-        let listed: u64 = self.causes.iter().map(|cause| cause.count).sum();
-        debug_assert!(listed <= self.count, "a cause has failures that were not counted");
-        let others = self.count - listed;
-        if others > 0 {
-            parts.push(format!("and {} more for other reasons", grouped(others)));
+        let listed_count: u64 = self.causes.iter().map(|cause| cause.count).sum();
+        debug_assert!(listed_count <= self.count, "a cause has failures that were not counted");
+        let unlisted_count = self.count - listed_count;
+        if unlisted_count > 0 {
+            parts.push(format!("and {} more for other reasons", grouped(unlisted_count)));
         }
         parts.join("; ")
     }
@@ -85,10 +87,10 @@ pub(crate) fn abbreviated_list(names: &[String], total: u64) -> String {
 /// Measures the progress of an operation on selected pins.
 pub(super) struct Meter {
     /// The start of the label in progress reports.
-    what: String,
+    label_prefix: String,
     started: Instant,
-    pins: u64,
-    bytes: u64,
+    done_pins: u64,
+    done_bytes: u64,
     total_pins: u64,
     total_bytes: u64,
 }
@@ -96,7 +98,7 @@ pub(super) struct Meter {
 impl Meter {
     /// Starts measuring by counting the selected pins and their bytes. This also validates every
     /// selector before any work starts.
-    pub fn start(volume: &Volume, selectors: &[What], what: String) -> Result<Self> {
+    pub fn start(volume: &Volume, selectors: &[What], label_prefix: String) -> Result<Self> {
         let mut total_pins = 0;
         let mut total_bytes = 0u64;
         each_pin(volume, selectors, &mut |_, _, record| {
@@ -104,33 +106,42 @@ impl Meter {
             total_bytes = total_bytes.saturating_add(record.size);
             Ok(())
         })?;
-        Ok(Self { what, started: Instant::now(), pins: 0, bytes: 0, total_pins, total_bytes })
+        Ok(Self {
+            label_prefix,
+            started: Instant::now(),
+            done_pins: 0,
+            done_bytes: 0,
+            total_pins,
+            total_bytes,
+        })
     }
 
     /// Counts one finished pin of `size` bytes.
     pub fn finish(&mut self, size: u64) {
-        self.pins += 1;
-        self.bytes = self.bytes.saturating_add(size);
+        self.done_pins += 1;
+        self.done_bytes = self.done_bytes.saturating_add(size);
     }
 
     /// Counts a pin that needed no work, and leaves its bytes out of the rate.
     pub fn skip(&mut self, size: u64) {
-        self.pins += 1;
+        self.done_pins += 1;
         self.total_bytes = self.total_bytes.saturating_sub(size);
     }
 
+    /// Returns the progress so far, with the average rate and an estimate of the remaining time.
     pub fn report(&self) -> ProgressReport {
-        let total = self.total_bytes.max(self.bytes);
+        let total = self.total_bytes.max(self.done_bytes);
         let millis = self.started.elapsed().as_millis().max(1);
-        let bytes_per_s = u64::try_from(u128::from(self.bytes) * 1000 / millis).unwrap_or(u64::MAX);
-        let seconds_left = (total - self.bytes).checked_div(bytes_per_s);
+        let bytes_per_s =
+            u64::try_from(u128::from(self.done_bytes) * 1000 / millis).unwrap_or(u64::MAX);
+        let seconds_left = (total - self.done_bytes).checked_div(bytes_per_s);
         let pace = seconds_left.map(|seconds| (bytes_per_s, Duration::from_secs(seconds)));
-        let done = ByteSize(self.bytes);
+        let done = ByteSize(self.done_bytes);
         let total = ByteSize(total);
         ProgressReport {
-            what: format!("{}, {done} of {total}{}", self.what, pace_suffix(pace)),
-            done: self.pins,
-            total: Some(self.total_pins.max(self.pins)),
+            what: format!("{}, {done} of {total}{}", self.label_prefix, pace_suffix(pace)),
+            done: self.done_pins,
+            total: Some(self.total_pins.max(self.done_pins)),
         }
     }
 }
@@ -141,7 +152,8 @@ pub(super) fn must_wait(volume: &Volume, requested: bool) -> bool {
     requested || !volume.is_served()
 }
 
-/// Pauses a wait. Fails once the volume is closing, or the process `client` has exited.
+/// Sleeps for one poll interval. Fails once the volume is closing, or the process `client` has
+/// exited.
 pub(crate) fn sleep_unless_closing(volume: &Volume, client: i32) -> Result<()> {
     if volume.shutdown.wait(POLL_INTERVAL) {
         return Err(busy("the volume is being unmounted"));

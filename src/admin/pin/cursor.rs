@@ -1,4 +1,7 @@
 //! Encodes and decodes the pagination cursors of pin and queue listings.
+//!
+//! A *cursor* is the text with which a client requests the next page. Its first letter gives its
+//! kind: `t` for the position of a tree walk, and `k` for an index key in hexadecimal.
 
 use crate::types::error::{Error, Result, usage};
 use crate::types::hex;
@@ -26,9 +29,15 @@ pub(crate) fn cursor_of_key(key: &[u8]) -> String {
 
 /// Decodes a cursor into its index key.
 pub(crate) fn key_of_cursor(text: &str) -> Result<Vec<u8>> {
-    let digits = text.strip_prefix('k').filter(|hex| hex.is_ascii() && hex.len().is_multiple_of(2));
-    let digits = digits.ok_or_else(cursor_error)?;
-    let byte = |offset: usize| u8::from_str_radix(digits.get(offset..offset + 2)?, 16).ok();
-    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-    bytes.ok_or_else(cursor_error)
+    let digits = text.strip_prefix('k').ok_or_else(cursor_error)?;
+    if !digits.is_ascii() || !digits.len().is_multiple_of(2) {
+        return Err(cursor_error());
+    }
+
+    let mut key = Vec::new();
+    for offset in (0..digits.len()).step_by(2) {
+        let pair = &digits[offset..offset + 2];
+        key.push(u8::from_str_radix(pair, 16).map_err(|_| cursor_error())?);
+    }
+    Ok(key)
 }

@@ -1,4 +1,7 @@
 //! Converts pins, paths and timestamps to their form in responses.
+//!
+//! A *pin* is one distinct file content, which identical files share. The replicator describes it
+//! as a [`ShownPin`], which has no paths; they are looked up here, for many pins at a time.
 
 use crate::protocol::operations::pins::{Copy, ListedPin, PinDetails, QueueRow};
 use crate::replication::{ShownCopy, ShownPin, ShownRow};
@@ -16,9 +19,10 @@ pub(super) fn fill_paths<'p>(
     volume: &Volume,
     pins: impl Iterator<Item = &'p mut ListedPin>,
 ) -> Result<()> {
-    let mut unnamed: Vec<&mut ListedPin> = pins.filter(|pin| pin.path.is_none()).collect();
-    find_paths(volume, unnamed.iter_mut().map(|pin| &mut pin.details))?;
-    for pin in unnamed {
+    let mut pins_without_path: Vec<&mut ListedPin> =
+        pins.filter(|pin| pin.path.is_none()).collect();
+    find_paths(volume, pins_without_path.iter_mut().map(|pin| &mut pin.details))?;
+    for pin in pins_without_path {
         pin.path = pin.details.paths.first().cloned();
     }
     Ok(())
@@ -39,17 +43,20 @@ pub(super) fn find_paths<'p>(
     Ok(())
 }
 
+/// Returns a path within the volume as printable text that starts with a slash.
 pub(crate) fn display_path(path: &[u8]) -> String {
     let text = printable_path(path);
     if text.starts_with('/') { text } else { format!("/{text}") }
 }
 
+/// Converts a pin for a listing. `path` is the path by which it was requested, if any.
 pub(crate) fn listed_pin(path: Option<&[u8]>, pin: &ShownPin) -> ListedPin {
     let path = path.map(display_path);
     let details = PinDetails { paths: path.iter().cloned().collect(), ..pin_details(pin) };
     ListedPin { path, details }
 }
 
+/// Converts a pin, and leaves its `paths` empty for [`find_paths`] to set.
 pub(super) fn pin_details(pin: &ShownPin) -> PinDetails {
     PinDetails {
         cid: pin.cid.to_string(),

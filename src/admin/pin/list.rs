@@ -46,21 +46,28 @@ fn cid_range(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
         return Ok((bytes, end));
     }
 
-    let digit = |byte: u8| BASE_32.iter().position(|letter| *letter == byte);
-    let digits: Option<Vec<usize>> = match text.strip_prefix('b') {
-        Some(rest) if text.len() <= MAX_CID_LEN => rest.bytes().map(digit).collect(),
-        _ => None,
-    };
-    let digits = digits.ok_or_else(|| {
+    let Some(digits) = base32_digits(text) else {
         let text = printable(text);
-        usage(format!("`{text}` is neither a path in the mount nor a CID prefix (b...)"))
-    })?;
+        return Err(usage(format!(
+            "`{text}` is neither a path in the mount nor a CID prefix (b...)"
+        )));
+    };
 
     // A prefix need not end at a byte boundary. The smallest CID that has it continues with zero
     // bits, and the largest with one bits.
     let start = pack_digits(&digits, Padding::Zeros);
     let end = [pack_digits(&digits, Padding::Ones), vec![u8::MAX; MAX_CID_LEN]].concat();
     Ok((start, end))
+}
+
+/// Returns the values of the digits that follow the `b` of a CID prefix, or `None` if `text` is not
+/// such a prefix.
+fn base32_digits(text: &str) -> Option<Vec<usize>> {
+    if text.len() > MAX_CID_LEN {
+        return None;
+    }
+    let digits = text.strip_prefix('b')?;
+    digits.bytes().map(|digit| BASE_32.iter().position(|letter| *letter == digit)).collect()
 }
 
 /// The bits that complete the last byte of a prefix.
@@ -104,9 +111,9 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         after,
     } = request;
 
-    let keyword = |text: &String| text.trim().to_lowercase().replace(['-', ' '], "_");
+    let normalize = |text: &String| text.trim().to_lowercase().replace(['-', ' '], "_");
     let state: Option<PinFilter> =
-        state.as_ref().map(|text| keyword(text).parse()).transpose().map_err(usage)?;
+        state.as_ref().map(|text| normalize(text).parse()).transpose().map_err(usage)?;
     let backend = match backend.as_deref() {
         Some("local") => Some(BackendId::local()),
         Some(id) => Some(known_backend(volume, id)?),
@@ -120,7 +127,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         max_size: *max_size,
         since_s: *since_s,
         until_s: *until_s,
-        sort: sort.as_ref().map(|text| keyword(text).parse()).transpose().map_err(usage)?,
+        sort: sort.as_ref().map(|text| normalize(text).parse()).transpose().map_err(usage)?,
         limit: usize::from(*limit),
         ..PinQuery::default()
     };
@@ -141,11 +148,11 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         return Err(cursor_error());
     }
 
-    let found = volume.replicator.list_pins(&query).map_err(failed)?;
+    let page = volume.replicator.list_pins(&query).map_err(failed)?;
     Ok(PinListing {
-        pins: found.pins.iter().map(|pin| listed_pin(None, pin)).collect(),
-        examined: found.examined as u64,
-        next: found.next.map(|key| cursor_of_key(&key)),
+        pins: page.pins.iter().map(|pin| listed_pin(None, pin)).collect(),
+        examined: page.examined as u64,
+        next: page.next.map(|key| cursor_of_key(&key)),
     })
 }
 
@@ -154,14 +161,14 @@ fn list_file(volume: &Volume, ino: Ino, path: &[u8], query: &PinQuery) -> Result
     let replicator = &volume.replicator;
     let locations = replicator.machine().locations();
     let content = content_of(volume, ino)?;
-    let moment = replicator.machine().moment(&locations);
+    let plan_context = replicator.machine().moment(&locations);
 
     let mut pins = Vec::new();
     if let Some((root, record)) = content
-        && query.may_match(&record, &moment)
+        && query.may_match(&record, &plan_context)
     {
-        let found = replicator.show_pins(&[(root, record)]).map_err(failed)?;
-        for pin in found.iter().filter(|pin| query.matches(pin)) {
+        let planned_pins = replicator.show_pins(&[(root, record)]).map_err(failed)?;
+        for pin in planned_pins.iter().filter(|pin| query.matches(pin)) {
             pins.push(listed_pin(Some(path), pin));
         }
     }
@@ -192,16 +199,17 @@ fn list_below(
 
     let mut pins = Vec::new();
     let locations = volume.registry.backend_table().read().locations();
-    let moment = replicator.machine().moment(&locations);
+    let plan_context = replicator.machine().moment(&locations);
     let mut examined = 0;
     let limit = query.limit.max(1);
     let next = loop {
         // Collect the candidates and plan them in one batch.
         let mut paths = Vec::new();
-        let mut found = Vec::new();
+        let mut candidates = Vec::new();
         let mut is_walk_finished = false;
         debug_assert!(pins.len() < limit, "a full page must end the listing");
-        while found.len() < PLAN_BATCH.min(limit - pins.len()) && examined < MAX_EXAMINED {
+        let batch_size = PLAN_BATCH.min(limit - pins.len());
+        while candidates.len() < batch_size && examined < MAX_EXAMINED {
             let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {
                 is_walk_finished = true;
                 break;
@@ -212,13 +220,16 @@ fn list_below(
             }
 
             let content = content_of(volume, dentry.ino)?;
-            if let Some(content) = content.filter(|(_, record)| query.may_match(record, &moment)) {
+            if let Some(content) =
+                content.filter(|(_, record)| query.may_match(record, &plan_context))
+            {
                 paths.push(path);
-                found.push(content);
+                candidates.push(content);
             }
         }
 
-        for (pin, path) in replicator.show_pins(&found).map_err(failed)?.iter().zip(&paths) {
+        let planned_pins = replicator.show_pins(&candidates).map_err(failed)?;
+        for (pin, path) in planned_pins.iter().zip(&paths) {
             if query.matches(pin) {
                 pins.push(listed_pin(Some(path), pin));
             }

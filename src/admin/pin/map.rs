@@ -1,4 +1,7 @@
 //! `cairn pin map`: counts files by directory, replication state and age of verification.
+//!
+//! The result is a table with a row for each entry of the requested directory. A file is counted in
+//! the column for the state of its *pin*: its content, with the copies that it must have.
 
 use super::format::{display_path, rfc3339};
 use super::select::content_of;
@@ -31,40 +34,45 @@ const PROGRESS_EVERY: u64 = 4096;
 
 impl Operation for MapPins {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinMap> {
-        map(volume, &self.path, progress)
+        count_files(volume, &self.path, progress)
     }
 }
 
 /// Returns the index of the column in which a file with this content is counted.
-fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
+fn column_of(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
     match record.pin {
         PinState::BelowMin => return BELOW_MIN_COLUMN,
         PinState::BelowTarget => return BELOW_TARGET_COLUMN,
         PinState::AtTarget | PinState::OverMax => {}
     }
 
-    // Of the `min` most recently verified copies, the oldest one decides.
-    let min = usize::from(volume.replicator.machine().policy_of(record).min.max(1));
+    // Of the `min_copies` most recently verified copies, the oldest one decides.
+    let min_copies = usize::from(volume.replicator.machine().policy_of(record).min.max(1));
     let mut verified_at: Vec<Timestamp> = record.good_copies().map(|copy| copy.at).collect();
     verified_at.sort_unstable_by(|a, b| b.cmp(a));
-    let oldest = verified_at.get(min - 1).or(verified_at.last()).copied().unwrap_or_default();
-    let age = since(oldest, now).as_secs();
-    FIRST_AGE_COLUMN
-        + AGE_LIMITS_S.iter().position(|limit| age <= *limit).unwrap_or(AGE_LIMITS_S.len())
+    let oldest =
+        verified_at.get(min_copies - 1).or(verified_at.last()).copied().unwrap_or_default();
+    let age_s = since(oldest, now).as_secs();
+    let exceeded_limits = AGE_LIMITS_S.iter().filter(|limit_s| age_s > **limit_s).count();
+    FIRST_AGE_COLUMN + exceeded_limits
 }
 
 /// Counts the files below a directory, with one row per direct child.
-fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -> Result<PinMap> {
+fn count_files(
+    volume: &Volume,
+    path: &[u8],
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<PinMap> {
     let (ino, _) = resolve(volume, path)?;
     let now = volume.clock.now();
     let mut walk = TreeWalk::below(ino, Vec::new());
     let mut rows = Vec::<PinMapRow>::new();
     let mut previous_child = None;
-    let mut visited = 0u64;
+    let mut entry_count = 0u64;
     while let Some((entry_path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
-        visited += 1;
-        if visited.is_multiple_of(PROGRESS_EVERY) {
-            progress(ProgressReport { what: "entries".into(), done: visited, total: None });
+        entry_count += 1;
+        if entry_count.is_multiple_of(PROGRESS_EVERY) {
+            progress(ProgressReport { what: "entries".into(), done: entry_count, total: None });
         }
 
         let child = entry_path.split(|byte| *byte == b'/').next().unwrap_or_default();
@@ -88,7 +96,7 @@ fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -
 
         // An empty file has no replicas to classify.
         if let Some((_, record)) = content_of(volume, dentry.ino)? {
-            row.counts[column(volume, &record, now)] += 1;
+            row.counts[column_of(volume, &record, now)] += 1;
         }
     }
 

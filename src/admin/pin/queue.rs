@@ -62,11 +62,11 @@ impl Operation for CancelQueued {
 }
 
 /// Returns the pause state of the queue and of each backend.
-fn paused(volume: &Volume) -> Paused {
+fn pause_state(volume: &Volume) -> Paused {
     let ids: Vec<String> = {
         let backend_table = volume.registry.backend_table().read();
-        let paused = backend_table.members().filter(|(_, member)| member.record.paused);
-        paused.map(|(id, _)| id.to_string()).collect()
+        let paused_members = backend_table.members().filter(|(_, member)| member.record.paused);
+        paused_members.map(|(id, _)| id.to_string()).collect()
     };
     Paused { all: volume.registry.backend_table().read().is_paused(), backends: ids }
 }
@@ -79,15 +79,15 @@ fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing
         return Err(usage(text));
     }
 
-    let found = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
+    let page = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
     let pending = volume.namespace.stats().queued;
-    let mut items: Vec<QueueItem> = found.items.iter().map(queue_item).collect();
+    let mut items: Vec<QueueItem> = page.items.iter().map(queue_item).collect();
     find_paths(volume, items.iter_mut().map(|item| &mut item.details))?;
     Ok(QueueListing {
         pending,
-        paused: paused(volume),
+        paused: pause_state(volume),
         items,
-        next: found.next.map(|key| cursor_of_key(&key)),
+        next: page.next.map(|key| cursor_of_key(&key)),
     })
 }
 
@@ -130,9 +130,10 @@ fn set_queue_state(
     let subject = id.as_ref().map_or("volume", |id| id.as_str());
     let kind = if pause { EventKind::QueuePaused } else { EventKind::QueueResumed };
     record_event(volume, kind, subject, "");
-    Ok(QueuePauses { backend: id.as_ref().map(ToString::to_string), paused: paused(volume) })
+    Ok(QueuePauses { backend: id.as_ref().map(ToString::to_string), paused: pause_state(volume) })
 }
 
+/// Retries the selected pins, or the whole queue if there are no selectors.
 fn retry(
     volume: &Volume,
     selectors: &[What],
@@ -152,28 +153,29 @@ fn retry(
 fn retry_whole_queue(volume: &Volume, progress: &mut dyn FnMut(ProgressReport)) -> Result<u64> {
     let total = Some(volume.namespace.stats().queued);
     let machine = volume.replicator.machine();
-    let mut retried = 0u64;
+    let mut retried_count = 0u64;
     let mut after = None;
     loop {
-        let (count, last) = machine.retry_page(after.as_ref(), PINS_PER_BATCH).map_err(failed)?;
-        retried += count;
-        progress(ProgressReport { what: "files requeued".into(), done: retried, total });
-        if last.is_none() {
+        let (count, next_cursor) =
+            machine.retry_page(after.as_ref(), PINS_PER_BATCH).map_err(failed)?;
+        retried_count += count;
+        progress(ProgressReport { what: "files requeued".into(), done: retried_count, total });
+        if next_cursor.is_none() {
             break;
         }
-        after = last;
+        after = next_cursor;
     }
 
     volume.replicator.hurry();
-    Ok(retried)
+    Ok(retried_count)
 }
 
 /// Retries the selected pins, and returns their number.
 fn retry_selected(volume: &Volume, selectors: &[What]) -> Result<u64> {
-    let mut retried = 0u64;
+    let mut retried_count = 0u64;
     let mut batch: Vec<Cid> = Vec::new();
     each_pin(volume, selectors, &mut |_, root, _| {
-        retried += 1;
+        retried_count += 1;
         batch.push(root);
         if batch.len() >= PINS_PER_BATCH {
             volume.replicator.retry(&std::mem::take(&mut batch)).map_err(failed)?;
@@ -182,9 +184,10 @@ fn retry_selected(volume: &Volume, selectors: &[What]) -> Result<u64> {
     })?;
 
     volume.replicator.retry(&batch).map_err(failed)?;
-    Ok(retried)
+    Ok(retried_count)
 }
 
+/// Cancels the queued work of the selected pins.
 fn cancel(
     volume: &Volume,
     selectors: &[What],

@@ -26,7 +26,7 @@ impl Operation for ReplicatePins {
 }
 
 /// A pin whose replication was requested.
-struct Requested {
+struct RequestedPin {
     /// The path or CID that names the pin in messages.
     label: String,
     root: Cid,
@@ -36,16 +36,18 @@ struct Requested {
 /// Retries pins a page at a time, and counts how they end.
 struct Replication<'v> {
     volume: &'v Volume,
+    /// The pid of the requesting process, whose exit ends the wait.
     client: i32,
     wait: bool,
     meter: Meter,
+    /// Number of pins that have reached their target.
     complete: u64,
     failures: Failures,
 }
 
 impl Replication<'_> {
     /// Retries the pins of `page` and empties it. With `wait`, returns once all have ended.
-    fn run_page(&mut self, page: &mut Vec<Requested>, progress: Progress<'_>) -> Result<()> {
+    fn run_page(&mut self, page: &mut Vec<RequestedPin>, progress: Progress<'_>) -> Result<()> {
         let roots: Vec<Cid> = page.iter().map(|pin| pin.root).collect();
         self.volume.replicator.retry(&roots).map_err(failed)?;
         while !page.is_empty() {
@@ -77,6 +79,7 @@ impl Replication<'_> {
     }
 }
 
+/// Retries the selected pins. With `wait`, fails if any of them cannot reach its target.
 fn replicate(
     volume: &Volume,
     client: i32,
@@ -91,7 +94,7 @@ fn replicate(
     let mut page = Vec::new();
     let files = each_pin(volume, selectors, &mut |label, root, record| {
         contents += 1;
-        page.push(Requested { label: label.to_owned(), root, size: record.size });
+        page.push(RequestedPin { label: label.to_owned(), root, size: record.size });
         if page.len() < MAX_IN_FLIGHT { Ok(()) } else { replication.run_page(&mut page, progress) }
     })?;
 
@@ -123,6 +126,7 @@ enum TargetState {
     Blocked(String),
 }
 
+/// Returns whether the pin `root` has reached its target, or still can.
 fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
     let Some(record) = volume.namespace.content(root).map_err(failed)? else {
         return Ok(TargetState::Reached);
@@ -137,11 +141,11 @@ fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
         return Ok(TargetState::Reached);
     }
 
-    let under_way = volume.replicator.machine().is_busy(root)
+    let is_in_progress = volume.replicator.machine().is_busy(root)
         || pin.copies.iter().any(|copy| {
             matches!(copy.state, CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending)
         });
-    if under_way {
+    if is_in_progress {
         return Ok(TargetState::InProgress);
     }
 

@@ -1,4 +1,7 @@
 //! Replicates pins to several backends in one request, and optionally verifies the replicas.
+//!
+//! A *pin* is one distinct file content. The request is run as one [`ReplicatePins`] for each
+//! backend, and then one [`VerifyPins`] for each. If it names no backend, the policy chooses them.
 
 use super::select::each_content;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -17,9 +20,9 @@ const LOCAL: &str = "local";
 
 /// Returns the number of selected pins. With `must_be_local`, fails unless the local store has
 /// each.
-fn count_pins(volume: &Volume, of: &[What], must_be_local: bool) -> Result<u64> {
+fn count_pins(volume: &Volume, selectors: &[What], must_be_local: bool) -> Result<u64> {
     let mut count = 0;
-    each_content(volume, of, &mut |label, _, record| {
+    each_content(volume, selectors, &mut |label, _, record| {
         count += 1;
         if must_be_local && !record.is_here() {
             return Err(usage(format!(
@@ -59,15 +62,16 @@ fn verify_replicas(
 
 impl Operation for ReplicateToBackends {
     fn run(self, mut context: Context<'_>) -> Result<ReplicatedToBackends> {
-        let Self { of, backends: ids, verify, wait } = self;
+        let Self { of: selectors, backends: ids, verify, wait } = self;
         // Validate everything before the first upload.
         for id in ids.iter().filter(|id| *id != LOCAL) {
             known_backend(context.volume, id).map_err(usage)?;
         }
 
-        let contents = count_pins(context.volume, &of, ids.iter().any(|id| id == LOCAL))?;
+        let includes_local = ids.iter().any(|id| id == LOCAL);
+        let contents = count_pins(context.volume, &selectors, includes_local)?;
         let mut replicate = |to: Option<&String>| {
-            run_step(ReplicatePins { of: of.clone(), to: to.cloned(), wait }, &mut context)
+            run_step(ReplicatePins { of: selectors.clone(), to: to.cloned(), wait }, &mut context)
         };
         if ids.is_empty() {
             replicate(None)?;
@@ -77,14 +81,13 @@ impl Operation for ReplicateToBackends {
         let mut backends = Vec::new();
         let mut failures = Vec::new();
         for id in &ids {
-            let there_before = if id == LOCAL {
+            let already_present = if id == LOCAL {
                 Ok(contents)
             } else {
-                let result = replicate(Some(id));
-                result.map(|result| result.there_before.unwrap_or_default())
+                replicate(Some(id)).map(|report| report.there_before.unwrap_or_default())
             };
 
-            match there_before {
+            match already_present {
                 Ok(there_before) => {
                     backends.push(BackendReplicas { backend: id.clone(), there_before });
                 }
@@ -99,7 +102,8 @@ impl Operation for ReplicateToBackends {
             return Err(Error::new(ErrorCode::Degraded, failures.join("; ")));
         }
 
-        let verified = if verify { Some(verify_replicas(&of, &ids, &mut context)?) } else { None };
+        let verified =
+            if verify { Some(verify_replicas(&selectors, &ids, &mut context)?) } else { None };
 
         Ok(ReplicatedToBackends {
             contents,

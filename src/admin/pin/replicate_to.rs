@@ -2,6 +2,8 @@
 //!
 //! Such a replica is uploaded and managed like any other. It is kept as long as the policy's
 //! maximum allows.
+//!
+//! The unit of work is the *pin*: one distinct file content, which identical files share.
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, sleep_unless_closing};
 use super::select::each_pin;
@@ -16,7 +18,7 @@ use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 
 /// Returns the reason that backend `id` cannot accept this replica now, if any.
-fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
+fn refusal_reason(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {
     let locations = volume.registry.backend_table().read().locations();
     let Some(location) = locations.get(id) else { return Some("the backend was removed".into()) };
     let policy = volume.replicator.machine().policy_of(record);
@@ -38,6 +40,10 @@ fn refusal(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<St
     Some(reason)
 }
 
+fn has_replica_on(record: &ContentRecord, id: &BackendId) -> bool {
+    record.good_copies().any(|copy| copy.backend == *id)
+}
+
 /// An upload in flight.
 struct Upload {
     /// The path or CID that names the pin (the file content) in messages.
@@ -54,7 +60,7 @@ struct Placement<'v> {
     meter: Meter,
     in_flight: Vec<Upload>,
     /// Number of pins whose upload has finished.
-    placed: u64,
+    uploaded: u64,
     /// Number of pins that the backend had already.
     already_present: u64,
     failures: Failures,
@@ -76,12 +82,12 @@ impl Placement<'_> {
         loop {
             let current = volume.namespace.content(&root).map_err(failed)?;
             let record = current.as_ref().unwrap_or(record);
-            if record.good_copies().any(|copy| copy.backend == *id) {
+            if has_replica_on(record, id) {
                 self.already_present += 1;
                 self.meter.skip(record.size);
                 return Ok(());
             }
-            if let Some(cause) = refusal(volume, id, record) {
+            if let Some(cause) = refusal_reason(volume, id, record) {
                 self.failures.add(label, &cause);
                 self.meter.skip(record.size);
                 return Ok(());
@@ -114,10 +120,9 @@ impl Placement<'_> {
             // Read in this order, so that an upload that ends in between does not count as failed.
             let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
             let record = self.volume.namespace.content(&upload.root).map_err(failed)?;
-            let has_replica =
-                |record: &ContentRecord| record.good_copies().any(|copy| copy.backend == *self.id);
-            match record.filter(|record| !has_replica(record)) {
-                None => self.placed += 1,
+            match record.filter(|record| !has_replica_on(record, self.id)) {
+                // The backend has the replica, or the pin no longer exists.
+                None => self.uploaded += 1,
                 Some(_) if is_busy => {
                     self.in_flight.push(upload);
                     continue;
@@ -134,13 +139,14 @@ impl Placement<'_> {
         Ok(())
     }
 
-    /// Explains an upload that ended without a replica. A pin at its target has no queue row.
+    /// Explains an upload that ended without a replica. A pin at its target has no queue row to
+    /// record the error, so the backend's last error is the fallback.
     fn failure_cause(&self, root: &Cid, record: &ContentRecord) -> Result<String> {
         let row = self.volume.namespace.queue_row(root).map_err(failed)?;
         let backend =
             self.volume.registry.statuses().into_iter().find(|status| status.id == *self.id);
         let causes = [
-            refusal(self.volume, self.id, record),
+            refusal_reason(self.volume, self.id, record),
             row.map(|row| row.last_error),
             backend.map(|backend| backend.last_error),
         ];
@@ -165,7 +171,7 @@ pub(crate) fn replicate_to(
         id: &id,
         meter: Meter::start(volume, selectors, format!("files copied to {id}"))?,
         in_flight: Vec::new(),
-        placed: 0,
+        uploaded: 0,
         already_present: 0,
         failures: Failures::default(),
     };
@@ -179,7 +185,7 @@ pub(crate) fn replicate_to(
         placement.poll(progress)?;
     }
 
-    let Placement { placed, already_present, failures, .. } = placement;
+    let Placement { uploaded, already_present, failures, .. } = placement;
     if failures.count > 0 {
         let count = counted(failures.count, "file", "files");
         let text = format!("{count} cannot be copied to {id}: {}", failures.text());
@@ -189,7 +195,7 @@ pub(crate) fn replicate_to(
     Ok(PinsReplicated {
         contents,
         files,
-        complete: wait.then_some(placed),
+        complete: wait.then_some(uploaded),
         to: Some(id.to_string()),
         there_before: Some(already_present),
     })

@@ -52,9 +52,9 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
 /// Returns `root` if none of them is stored.
 pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid> {
     let alias = (root.codec() == cid::DAG_PB).then(|| cid::raw_alias(&root));
-    for form in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
-        if volume.namespace.content(&form).map_err(failed)?.is_some() {
-            return Ok(form);
+    for candidate in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
+        if volume.namespace.content(&candidate).map_err(failed)?.is_some() {
+            return Ok(candidate);
         }
     }
     Ok(root)
@@ -67,22 +67,26 @@ pub(super) fn each_pin(
     selectors: &[What],
     visit: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
 ) -> Result<u64> {
-    let mut by_cid = Vec::new();
+    let mut roots_named_by_cid = Vec::new();
     for selector in selectors {
         if let What::Cid(text) = selector {
             let (root, _) = find_pin(volume, text)?;
-            by_cid.push(root);
+            roots_named_by_cid.push(root);
         }
     }
 
-    let paths = volume.paths.paths(by_cid).map_err(failed)?;
+    let paths = volume.paths.paths(roots_named_by_cid).map_err(failed)?;
     let mut visited = HashSet::new();
     let mut files = 0;
     each_content(volume, selectors, &mut |label, root, record| {
         let is_path = label.starts_with('/');
         let is_new = !visited.contains(&root);
         // A path is one file. A CID stands for all files that have it, but is counted only once.
-        files += if is_path { 1 } else { u64::from(is_new) * record.refs };
+        if is_path {
+            files += 1;
+        } else if is_new {
+            files += record.refs;
+        }
         if !is_new {
             return Ok(());
         }

@@ -30,21 +30,21 @@ const PROGRESS_EVERY: u64 = 4096;
 impl Operation for GetPinStatus {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PinStatus> {
         if self.of.is_empty() {
-            return Ok(PinStatus::Totals(totals(volume)));
+            return Ok(PinStatus::Totals(volume_totals(volume)));
         }
 
         let mut pins = selected_pins(volume, &self.of, progress)?;
-        let stored = pins.iter_mut().filter_map(|pin| match pin {
+        let stored_pins = pins.iter_mut().filter_map(|pin| match pin {
             SelectedPin::Stored(pin) => Some(&mut **pin),
             SelectedPin::Directory { .. } | SelectedPin::Empty { .. } => None,
         });
-        fill_paths(volume, stored)?;
+        fill_paths(volume, stored_pins)?;
         Ok(PinStatus::Selected { pins })
     }
 }
 
 /// Returns the volume's pin totals from counters, without reading any pin.
-fn totals(volume: &Volume) -> PinTotals {
+fn volume_totals(volume: &Volume) -> PinTotals {
     let stats = volume.namespace.stats();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
     let CopyCounts { verified, claimed, stale, draining } =
@@ -117,6 +117,7 @@ fn directory_totals(
     Ok(totals)
 }
 
+/// Returns the status of each selector: the pin of a file or CID, or the totals of a directory.
 fn selected_pins(
     volume: &Volume,
     selectors: &[What],

@@ -1,8 +1,9 @@
 //! `cairn pin unpin`: reduces files to a single replica by setting their policy.
 //!
-//! A pin exists as long as a file has its content, so unpinning never removes it. The command sets
-//! [`UNPINNED_POLICY`] on paths instead, and the replicator then releases the surplus replicas. A
-//! CID stands for all files that have it.
+//! A *pin* is one distinct file content, identified by its root CID. It exists as long as a file
+//! has that content, so unpinning never removes it. The command sets [`UNPINNED_POLICY`] on paths
+//! instead, and the replicator then releases the surplus replicas. A CID stands for all files that
+//! have it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
@@ -41,12 +42,12 @@ impl Operation for Unpin {
 /// Unpins the given paths and, with `files`, all files that have the given CIDs. All arguments are
 /// validated before anything changes.
 fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<PinsUnpinned> {
-    let &Unpin { ref of, files, dry_run } = request;
-    let Selection { roots, inodes: mut selected_inodes } = resolve_selectors(volume, of)?;
+    let &Unpin { of: ref selectors, files: unpins_all_files, dry_run } = request;
+    let Selection { roots, inodes: mut selected_inodes } = resolve_selectors(volume, selectors)?;
     // Without `--files`, a CID is refused, and its files are found only to name them in the error.
-    let limit = if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS };
-    let mut files_by_root = files_of(volume, &roots, limit, progress)?;
-    if !files && let Some(root) = roots.first() {
+    let limit = if unpins_all_files { MAX_FILES + 1 } else { MAX_LISTED_PATHS };
+    let mut files_by_root = find_files(volume, &roots, limit, progress)?;
+    if !unpins_all_files && let Some(root) = roots.first() {
         return Err(still_referenced_error(volume, root, &files_by_root)?);
     }
     if files_by_root.values().map(Vec::len).sum::<usize>() > MAX_FILES {
@@ -58,19 +59,19 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
 
     exclude_snapshot_files(&mut files_by_root)?;
 
-    let found = locate_files(volume, &roots, &files_by_root)?;
+    let located_files = locate_files(volume, &roots, &files_by_root)?;
 
     selected_inodes.extend(files_by_root.values().flatten());
     volume.vfs.commit_all().map_err(failed)?;
     let effect = UnpinEffect::predict(volume, &selected_inodes, UNPINNED_POLICY, progress)?;
     let mut unpinned = Vec::new();
-    for selector in of {
+    for selector in selectors {
         let What::Path(path) = selector else { continue };
         unpinned.push(unpin_path(volume, path, None, dry_run, progress)?);
     }
 
-    let unpins_by_cid = !found.is_empty() && !dry_run;
-    for FoundFile { root, path } in found {
+    let unpins_by_cid = !located_files.is_empty() && !dry_run;
+    for LocatedFile { root, path } in located_files {
         let path = path.strip_prefix(b"/").unwrap_or(&path);
         unpinned.push(unpin_path(volume, path, Some(&root), dry_run, progress)?);
     }
@@ -126,7 +127,7 @@ fn resolve_selectors(volume: &Volume, selectors: &[What]) -> Result<Selection> {
 }
 
 /// A file that was selected by its CID.
-struct FoundFile {
+struct LocatedFile {
     root: Cid,
     path: Vec<u8>,
 }
@@ -137,21 +138,21 @@ fn locate_files(
     volume: &Volume,
     roots: &[Cid],
     files_by_root: &BTreeMap<Cid, Vec<Ino>>,
-) -> Result<Vec<FoundFile>> {
-    let mut found = Vec::new();
+) -> Result<Vec<LocatedFile>> {
+    let mut located_files = Vec::new();
     for root in roots {
-        let before = found.len();
+        let count_before = located_files.len();
         for ino in files_by_root.get(root).into_iter().flatten() {
             // An unlinked open file has no path and disappears on close.
             if let Some(path) = volume.namespace.path_of(*ino).map_err(failed)? {
-                found.push(FoundFile { root: *root, path });
+                located_files.push(LocatedFile { root: *root, path });
             }
         }
-        if found.len() == before {
+        if located_files.len() == count_before {
             return Err(still_referenced_error(volume, root, files_by_root)?);
         }
     }
-    Ok(found)
+    Ok(located_files)
 }
 
 /// Leaves out the files of snapshots, whose policies cannot change, so that they keep their
@@ -172,42 +173,42 @@ fn exclude_snapshot_files(files_by_root: &mut BTreeMap<Cid, Vec<Ino>>) -> Result
 }
 
 /// Returns the files that reference each of `roots`, at most `limit` in total.
-fn files_of(
+fn find_files(
     volume: &Volume,
     roots: &[Cid],
     limit: usize,
     progress: Progress<'_>,
 ) -> Result<BTreeMap<Cid, Vec<Ino>>> {
     debug_assert!(roots.is_sorted(), "the roots are searched by bisection");
-    let mut found: BTreeMap<Cid, Vec<Ino>> = BTreeMap::new();
+    let mut files_by_root: BTreeMap<Cid, Vec<Ino>> = BTreeMap::new();
     if roots.is_empty() {
-        return Ok(found);
+        return Ok(files_by_root);
     }
 
     // Commit first: a file with pending writes may no longer have its recorded CID.
     volume.vfs.commit_all().map_err(failed)?;
-    let mut count = 0;
-    let mut searched = 0u64;
+    let mut match_count = 0;
+    let mut scanned_count = 0u64;
     each_file_of_all(volume, &mut |ino, root| {
-        searched += 1;
-        if searched.is_multiple_of(PROGRESS_EVERY) {
+        scanned_count += 1;
+        if scanned_count.is_multiple_of(PROGRESS_EVERY) {
             let what = "files scanned".into();
-            progress(ProgressReport { what, done: searched, total: None });
+            progress(ProgressReport { what, done: scanned_count, total: None });
         }
 
         if roots.binary_search(&root).is_ok() {
-            let inos = found.entry(root).or_default();
+            let inos = files_by_root.entry(root).or_default();
             // Count a file with hard links once.
             if !inos.contains(&ino) {
                 inos.push(ino);
-                count += 1;
+                match_count += 1;
             }
         }
 
-        Ok(if count >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        Ok(if match_count >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
 
-    Ok(found)
+    Ok(files_by_root)
 }
 
 /// Builds the error for a CID that files still reference.
@@ -217,14 +218,14 @@ fn still_referenced_error(
     files_by_root: &BTreeMap<Cid, Vec<Ino>>,
 ) -> Result<Error> {
     let refs = volume.namespace.content(root).map_err(failed)?.map_or(0, |record| record.refs);
-    let mut named = Vec::new();
+    let mut paths = Vec::new();
     for ino in files_by_root.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {
         if let Ok(Some(path)) = volume.namespace.path_of(*ino) {
-            named.push(display_path(&path));
+            paths.push(display_path(&path));
         }
     }
 
-    if named.is_empty() {
+    if paths.is_empty() {
         let text = format!(
             "cannot unpin {root}: its file is deleted but still open, or is being modified; \
              close the file to release the pin, or try again"
@@ -232,13 +233,13 @@ fn still_referenced_error(
         return Ok(busy(text));
     }
 
-    let more = refs.saturating_sub(named.len() as u64);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    let unlisted = refs.saturating_sub(paths.len() as u64);
+    let more = if unlisted > 0 { format!(" and {unlisted} more") } else { String::new() };
     let have = if refs == 1 { "file has" } else { "files have" };
     Ok(usage(format!(
         "{refs} {have} {root}: {}{more}. Unpin these paths, use --files to unpin every file with \
          this CID, or remove the files",
-        named.join(", ")
+        paths.join(", ")
     )))
 }
 
@@ -260,11 +261,11 @@ impl PinCounts {
     }
 }
 
-/// Unpins one path. If it was found by CID, fails unless it still has that CID.
+/// Unpins one path. If it was selected by the CID `expected_root`, fails unless it still has it.
 fn unpin_path(
     volume: &Volume,
     path: &[u8],
-    found_by: Option<&Cid>,
+    expected_root: Option<&Cid>,
     dry_run: bool,
     progress: Progress<'_>,
 ) -> Result<UnpinnedPath> {
@@ -272,7 +273,7 @@ fn unpin_path(
 
     let text = display_path(path);
     let (ino, _) = resolve(volume, path)?;
-    if let Some(root) = found_by {
+    if let Some(root) = expected_root {
         let unchanged = content_of(volume, ino)?.filter(|(current, _)| current == root);
         let Some((_, record)) = unchanged else {
             return Err(busy(format!(
@@ -291,20 +292,20 @@ fn unpin_path(
         })?;
     }
 
-    let before = volume.namespace.inode(ino).map_err(failed)?.policy;
+    let previous_rule = volume.namespace.inode(ino).map_err(failed)?.policy;
     if !dry_run {
         rules::set_path(volume, path, UNPINNED_POLICY, progress)?;
         record_event(volume, EventKind::PinRemoved, &text, "");
     }
 
-    let before = if before.is_empty() { "''".to_owned() } else { before };
+    let undo_argument = if previous_rule.is_empty() { "''" } else { previous_rule.as_str() };
     Ok(UnpinnedPath {
         path: text,
-        cid: found_by.map(ToString::to_string),
+        cid: expected_root.map(ToString::to_string),
         contents: counts.contents,
         copies_elsewhere: counts.copies_on_backends,
         shared: counts.shared,
         policy: UNPINNED_POLICY.to_owned(),
-        undo: format!("cairn policy set {before} PATH"),
+        undo: format!("cairn policy set {undo_argument} PATH"),
     })
 }

@@ -30,11 +30,13 @@ pub(super) struct UnpinEffect {
     pub bytes: u64,
     /// Files whose policy still requires several replicas.
     pub files_kept: u64,
+    /// The replicas that each location would release.
     released: BTreeMap<BackendId, BackendTotals>,
 }
 
 /// A pin that several files have.
 struct SharedPin {
+    /// The number of its files that are at or below the selected paths.
     selected_files: u64,
     /// The policy with the highest limits among its files.
     policy: Policy,
@@ -51,7 +53,7 @@ fn include_other_files(
     }
     each_file_of_all(change.volume, &mut |ino, root| {
         if let Some(pin) = shared.get_mut(&root) {
-            pin.require(change.policy_of(ino)?.policy);
+            pin.raise_policy(change.policy_of(ino)?.policy);
         }
         Ok(ControlFlow::Continue(()))
     })
@@ -59,7 +61,7 @@ fn include_other_files(
 
 impl SharedPin {
     /// Takes the policy of another file with this content, if its limits are higher.
-    fn require(&mut self, policy: Policy) {
+    fn raise_policy(&mut self, policy: Policy) {
         if (policy.max, policy.target) > (self.policy.max, self.policy.target) {
             self.policy = policy;
         }
@@ -67,21 +69,21 @@ impl SharedPin {
 }
 
 impl UnpinEffect {
-    /// Predicts the effect of setting `rule` on each inode of `tops`.
+    /// Predicts the effect of setting `rule` on each inode of `selected_inodes`.
     pub fn predict(
         volume: &Volume,
-        tops: &HashSet<Ino>,
+        selected_inodes: &HashSet<Ino>,
         rule: &str,
         progress: Progress<'_>,
     ) -> Result<Self> {
         let machine = volume.replicator.machine();
         let locations = machine.locations();
-        let moment = machine.moment(&locations);
+        let plan_context = machine.moment(&locations);
         let base = volume.policy.read().overridden_by(&volume.policy_override).map_err(failed)?;
-        let change = RuleChange { volume, tops, rule, base };
+        let change = RuleChange { volume, selected_inodes, rule, base };
         let mut effect = Self::default();
         let mut shared = HashMap::<Cid, SharedPin>::new();
-        for top in tops {
+        for top in selected_inodes {
             each_file(volume, *top, &mut |ino, root| {
                 let NewPolicy { policy, outermost } = change.policy_of(ino)?;
                 let record = volume.namespace.content(&root).map_err(failed)?;
@@ -98,7 +100,7 @@ impl UnpinEffect {
                 } else if record.refs > 1 && shared.len() < MAX_SHARED {
                     shared.insert(root, SharedPin { selected_files: 1, policy });
                 } else {
-                    effect.add(&root, &record, &policy, 1, &moment);
+                    effect.add(&root, &record, &policy, 1, &plan_context);
                 }
 
                 if effect.files.is_multiple_of(PROGRESS_EVERY) {
@@ -113,7 +115,7 @@ impl UnpinEffect {
         include_other_files(&change, &mut shared)?;
         for (root, pin) in &shared {
             if let Some(record) = volume.namespace.content(root).map_err(failed)? {
-                effect.add(root, &record, &pin.policy, pin.selected_files, &moment);
+                effect.add(root, &record, &pin.policy, pin.selected_files, &plan_context);
             }
         }
         Ok(effect)
@@ -126,13 +128,13 @@ impl UnpinEffect {
         record: &ContentRecord,
         policy: &Policy,
         files: u64,
-        moment: &Moment<'_>,
+        plan_context: &Moment<'_>,
     ) {
         if policy.max > 1 {
             self.files_kept += files;
         }
 
-        let steps = forecast(&Content { root, record, policy }, moment).steps;
+        let steps = forecast(&Content { root, record, policy }, plan_context).steps;
         for step in steps.into_iter().filter(|step| step.job == Job::Release) {
             let totals = self.released.entry(step.place).or_insert_with_key(|id| BackendTotals {
                 id: id.to_string(),
@@ -157,10 +159,11 @@ struct NewPolicy {
     outermost: Option<Ino>,
 }
 
-/// A rule that is about to replace the rules of some inodes.
+/// A rule that is about to replace the rules of the selected inodes. A *rule* is the policy text
+/// that an inode stores, and applies to everything below it.
 struct RuleChange<'c> {
     volume: &'c Volume,
-    tops: &'c HashSet<Ino>,
+    selected_inodes: &'c HashSet<Ino>,
     rule: &'c str,
     /// The volume's policy, to which the rules of a file's ancestors are applied.
     base: Policy,
@@ -178,7 +181,7 @@ impl RuleChange<'_> {
                 Err(MetadataError::NotFound) => break,
                 inode => inode.map_err(failed)?,
             };
-            if self.tops.contains(&ancestor) {
+            if self.selected_inodes.contains(&ancestor) {
                 outermost = Some(ancestor);
                 rules.push(self.rule.to_owned());
             } else if !inode.policy.is_empty() {

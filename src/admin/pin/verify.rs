@@ -29,8 +29,10 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<VerifyPins>()];
 /// jobs.
 const MAX_WITHOUT_WAIT: u64 = 4096;
 
-/// A pin whose replicas are being verified.
+/// A pin whose replicas are being verified. The replicator keeps their outcomes until this is
+/// dropped.
 struct PendingVerification {
+    /// The path or CID that names the pin in messages.
     label: String,
     root: Cid,
     size: u64,
@@ -52,7 +54,7 @@ struct VerificationTally {
     audited: u64,
     repaired: u64,
     /// Replicas skipped because they were verified recently.
-    recent: u64,
+    skipped_recent: u64,
     bad: Failures,
     unreadable: Failures,
     contents: u64,
@@ -115,7 +117,7 @@ impl ReplicaFilter<'_> {
 
             let is_recent = self.min_age.is_some_and(|age| since(copy.at, self.now) < age);
             if is_recent && copy.state == CopyState::Verified {
-                tally.recent += 1;
+                tally.skipped_recent += 1;
                 continue;
             }
 
@@ -135,13 +137,13 @@ impl ReplicaFilter<'_> {
 
 impl Operation for VerifyPins {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<PinsVerified> {
-        let verified = verify(volume, &self, client, progress);
+        let result = verify(volume, &self, client, progress);
         // The recovery check repairs damage, so it runs second. Otherwise the verification would
         // not report that damage.
         if self.of.iter().any(is_whole_volume) {
             RecoveryCheck::new(volume).run_all();
         }
-        verified
+        result
     }
 }
 
@@ -150,7 +152,7 @@ struct Verification<'v> {
     volume: &'v Volume,
     client: i32,
     job: Job,
-    /// The results are collected. Otherwise the jobs are only queued.
+    /// Whether the results are collected. Otherwise the jobs are only queued.
     wait: bool,
     filter: ReplicaFilter<'v>,
     meter: Meter,
@@ -234,12 +236,12 @@ impl Verification<'_> {
         let machine = self.volume.replicator.machine();
         for _ in 0..self.window.len() {
             let Some(pending) = self.window.pop_front() else { break };
-            if machine.is_busy(&pending.root)
-                || !tally_if_finished(self.volume, &pending, &mut self.tally)?
-            {
-                self.window.push_back(pending);
-            } else {
+            let is_finished = !machine.is_busy(&pending.root)
+                && tally_if_finished(self.volume, &pending, &mut self.tally)?;
+            if is_finished {
                 self.meter.finish(pending.size);
+            } else {
+                self.window.push_back(pending);
             }
         }
 
@@ -264,7 +266,7 @@ fn verify(
 ) -> Result<PinsVerified> {
     let selectors = &request.of;
     let wait = must_wait(volume, request.wait);
-    let only = match request.backend.as_deref() {
+    let only_backend = match request.backend.as_deref() {
         Some("local") => Some(BackendId::local()),
         Some(id) => Some(known_backend(volume, id)?),
         None => None,
@@ -276,7 +278,7 @@ fn verify(
         job: if request.audit { Job::Audit } else { Job::Verify },
         wait,
         filter: ReplicaFilter {
-            backend: only.as_ref(),
+            backend: only_backend.as_ref(),
             min_age: request.older_s.map(Duration::from_secs),
             now: volume.clock.now(),
         },
@@ -290,21 +292,22 @@ fn verify(
     verification.await_remaining(progress)?;
 
     let mut tally = verification.tally;
-    let metadata_repaired = if wait && !request.audit && selectors.iter().any(is_whole_volume) {
-        verify_metadata(volume, client, only.as_ref(), &mut tally.unreadable, progress)?
+    let includes_metadata = wait && !request.audit && selectors.iter().any(is_whole_volume);
+    let metadata_repaired = if includes_metadata {
+        verify_metadata(volume, client, only_backend.as_ref(), &mut tally.unreadable, progress)?
     } else {
         0
     };
 
     tally.check()?;
-    let VerificationTally { verified, audited, repaired, recent, contents, .. } = tally;
+    let VerificationTally { verified, audited, repaired, skipped_recent, contents, .. } = tally;
     Ok(PinsVerified {
         contents,
         files,
         verified,
         audited,
         repaired,
-        left_out: recent,
+        left_out: skipped_recent,
         waited: wait,
         metadata_repaired,
     })
@@ -315,28 +318,29 @@ fn is_whole_volume(selector: &What) -> bool {
     matches!(selector, What::Path(path) if path.iter().all(|byte| *byte == b'/'))
 }
 
-/// Verifies the newest checkpoint and the structure of the packs on each backend, or on `only`.
-/// Returns the number of blocks and packs repaired.
+/// Verifies the newest checkpoint and the structure of the packs on each backend, or on
+/// `only_backend`. Returns the number of blocks and packs repaired.
 fn verify_metadata(
     volume: &Volume,
     client: i32,
-    only: Option<&BackendId>,
+    only_backend: Option<&BackendId>,
     unreadable: &mut Failures,
     progress: Progress<'_>,
 ) -> Result<u64> {
     let mut repaired = 0;
-    let checkpointer = &volume.checkpointer;
     let locations = volume.registry.backend_table().read().locations();
-    let is_selected = |id: &BackendId| !id.is_local() && only.is_none_or(|only| only == id);
-    // `takes(0)` selects the backends that currently accept writes, which a repair needs.
-    for location in
-        locations.all.iter().filter(|location| is_selected(&location.id) && location.takes(0))
-    {
+    let is_selected =
+        |id: &BackendId| !id.is_local() && only_backend.is_none_or(|selected| selected == id);
+    for location in &locations.all {
+        // A repair needs a backend that currently accepts writes, which `takes(0)` tests.
+        if !is_selected(&location.id) || !location.takes(0) {
+            continue;
+        }
+
         let label = format!("metadata at {} verified", location.id);
         progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
-        let verified = checkpointer.prove(&location.id);
-        match verified.and_then(|blocks| Ok(blocks + scrub_packs(volume, &location.id)?)) {
-            Ok(blocks) => repaired += blocks,
+        match verify_backend_metadata(volume, &location.id) {
+            Ok(count) => repaired += count,
             Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume, client)?,
             Err(error) => {
                 unreadable.add(&format!("metadata at {}", location.id), &error.to_string());
@@ -346,6 +350,13 @@ fn verify_metadata(
     }
 
     Ok(repaired)
+}
+
+/// Verifies the checkpoint and then the packs on one backend, and returns the number of repairs.
+fn verify_backend_metadata(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError> {
+    let repaired_blocks = volume.checkpointer.prove(id)?;
+    let repaired_packs = scrub_packs(volume, id)?;
+    Ok(repaired_blocks + repaired_packs)
 }
 
 /// Checks the structure of all packs on a backend, and returns the number repaired.
@@ -388,7 +399,9 @@ fn tally_if_finished(
     let cause = row.map(|row| row.last_error).unwrap_or_default();
     for id in &pending.backends {
         let subject = format!("{} at {id}", pending.label);
-        match outcomes.iter().find(|(location, _)| location == id).map(|(_, outcome)| outcome) {
+        let outcome =
+            outcomes.iter().find(|(location, _)| location == id).map(|(_, outcome)| outcome);
+        match outcome {
             // A replica already known to be bad is uploaded again instead of verified.
             Some(Outcome::Bad(_) | Outcome::Stored(..)) if is_good(id) => tally.repaired += 1,
             Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&subject, &cause),

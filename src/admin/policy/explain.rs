@@ -32,8 +32,8 @@ impl Operation for ExplainPolicy {
         let policies = volume.replicator.policies();
         let default = volume.policy.read().clone();
         let base = default.overridden_by(&volume.policy_override).map_err(failed)?;
-        let texts: Vec<String> = path_rules.iter().map(|(_, rule)| rule.clone()).collect();
-        let resolved = policies.resolve(&base, &texts);
+        let rule_texts: Vec<String> = path_rules.iter().map(|(_, rule)| rule.clone()).collect();
+        let resolved = policies.resolve(&base, &rule_texts);
 
         let mut steps = volume_steps(volume, default, base);
 
@@ -41,9 +41,10 @@ impl Operation for ExplainPolicy {
         for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
             let from = volume.namespace.path_of(*ancestor).map_err(failed)?.unwrap_or_default();
             let (name, _) = split_rule(text);
+            let definition = name.and_then(|name| definitions.get(name));
             let on_path = Some(PathRule {
                 name: name.map(str::to_owned),
-                definition: name.and_then(|name| definitions.get(name)).map(|d| d.text.clone()),
+                definition: definition.map(|definition| definition.text.clone()),
                 problem: problem.clone(),
             });
             let rule = AppliedRule { from: printable_path(&from), text: text.clone(), on_path };
@@ -102,7 +103,7 @@ fn volume_steps(volume: &Volume, default: Policy, base: Policy) -> Vec<RuleStep>
 
 /// Describes the policies of all files that have the content `root`.
 fn content_policies(volume: &Volume, root: &Cid, record: &ContentRecord) -> ContentPolicies {
-    /// The number of the volume's own policy.
+    /// A content refers to its policies by number. This one stands for the volume's own policy.
     const VOLUME_POLICY: u32 = 0;
 
     let policies = volume.replicator.policies();
@@ -158,6 +159,7 @@ fn source_of_each_option(steps: &[RuleStep]) -> Vec<Part> {
     parts.into()
 }
 
+/// Returns whether the rule `text`, a list such as `min=1,max=2`, assigns the option `key`.
 fn sets_option(text: &str, key: &str) -> bool {
     text.split(',').filter_map(|part| part.split_once('=')).any(|(name, _)| name.trim() == key)
 }

@@ -1,6 +1,7 @@
 //! `cairn policy set --dry-run`: previews the effect of changing the volume's policy.
 //!
 //! The preview counts *pins*. A pin is one distinct file content, which identical files share.
+//! Its good copies are compared with the target and the maximum of the policy that it would have.
 
 use std::collections::BTreeMap;
 

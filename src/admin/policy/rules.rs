@@ -92,6 +92,7 @@ impl Operation for RemovePolicy {
     }
 }
 
+/// Converts an error of the VFS. An invalid rule is reported as a usage error.
 fn rule_failure(error: VfsError, path: &str) -> Error {
     match error {
         VfsError::InvalidPolicy(text) => usage(text),
@@ -172,12 +173,14 @@ pub(crate) fn set_volume(
     progress: Progress<'_>,
 ) -> Result<VolumePolicyChange> {
     let VolumePolicies { policy, definitions } = changed_policy(volume, text)?;
-    let mounted = policy.overridden_by(&volume.policy_override).map_err(usage)?;
-    let earlier = PartialBackends::current(volume);
+    let mount_policy = policy.overridden_by(&volume.policy_override).map_err(usage)?;
+    // The response warns if the change leaves further backends with only some of the files.
+    let partial_before = PartialBackends::current(volume);
+
     Config::set_policy(&volume.dir, &policy).map_err(failed)?;
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.policy.write().clone_from(&policy);
-    volume.vfs.set_policy(mounted);
+    volume.vfs.set_policy(mount_policy);
     let contents =
         volume.vfs.converge(Ino::ROOT, &mut progress_reporter(progress)).map_err(failed)?;
 
@@ -185,9 +188,10 @@ pub(crate) fn set_volume(
     volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, "volume", &policy.to_string());
-    let in_effect = volume.policy_in_effect();
-    let root_policy = (in_effect != policy).then(|| in_effect.to_string());
-    let warning = shares::warning_since(volume, &earlier);
+
+    let effective_policy = volume.policy_in_effect();
+    let root_policy = (effective_policy != policy).then(|| effective_policy.to_string());
+    let warning = shares::warning_since(volume, &partial_before);
     Ok(VolumePolicyChange { root_policy, policy: policy.to_string(), contents, warning })
 }
 
@@ -202,10 +206,9 @@ pub(crate) fn set_path(
     let text = text.trim();
     let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &path))?;
     refuse_excluded_voter(volume, &policy)?;
-    let earlier = PartialBackends::under_policy(
-        volume,
-        &volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &path))?,
-    );
+
+    let previous_policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &path))?;
+    let partial_before = PartialBackends::under_policy(volume, &previous_policy);
     let contents = volume.vfs.set_policy_now(ino, text, &mut progress_reporter(progress));
     let contents = contents.map_err(|e| rule_failure(e, &path))?;
     record_event(volume, EventKind::PolicySet, &path, text);
@@ -217,23 +220,25 @@ pub(crate) fn set_path(
         set: text.to_owned(),
         contents,
         unknown_backends,
-        warning: PartialBackends::under_policy(volume, &policy).warning_since(&earlier, &policy),
+        warning: PartialBackends::under_policy(volume, &policy)
+            .warning_since(&partial_before, &policy),
     })
 }
 
 /// Returns the backends that `policy` names but the volume does not have.
 fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
     let specs = volume.registry.specs();
-    let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
-    let unknown = named.filter(|id| !id.is_local() && !specs.iter().any(|spec| spec.id == **id));
-    unknown.map(ToString::to_string).collect()
+    let named_ids = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
+    let unknown_ids =
+        named_ids.filter(|id| !id.is_local() && !specs.iter().any(|spec| spec.id == **id));
+    unknown_ids.map(ToString::to_string).collect()
 }
 
 /// Creates or changes a named policy, and replans the pins that use it.
 fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
     let policy = volume.policy.read().clone();
-    let checked = check_definition(&policy, name, text).map_err(usage)?;
-    refuse_excluded_voter(volume, &checked)?;
+    let named_policy = check_definition(&policy, name, text).map_err(usage)?;
+    refuse_excluded_voter(volume, &named_policy)?;
 
     let mut definitions = definitions_of(volume);
     let changed = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
@@ -247,10 +252,10 @@ fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
     Ok(DefinedPolicy {
         name: name.to_owned(),
         text: text.trim().to_owned(),
-        policy: checked.to_string(),
+        policy: named_policy.to_string(),
         changed,
         contents_considered: contents,
-        unknown_backends: unknown_backends(volume, &checked),
+        unknown_backends: unknown_backends(volume, &named_policy),
     })
 }
 
@@ -274,14 +279,14 @@ fn not_defined<'n>(name: &str, defined: impl Iterator<Item = &'n String>) -> Err
 /// Removes a named policy. Fails if any path uses it.
 fn remove(volume: &Volume, name: &str) -> Result<()> {
     let policy = volume.policy.read().clone();
-    let before = definitions_of(volume);
-    let mut definitions = before.clone();
-    definitions.remove(name).ok_or_else(|| not_defined(name, before.keys()))?;
+    let previous_definitions = definitions_of(volume);
+    let mut definitions = previous_definitions.clone();
+    definitions.remove(name).ok_or_else(|| not_defined(name, previous_definitions.keys()))?;
 
     // Withdraw the definition first, so that no path starts using it during the check.
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     if let Err(failure) = delete_if_unused(volume, name) {
-        apply_policies(volume, &policy, &before).map_err(usage)?;
+        apply_policies(volume, &policy, &previous_definitions).map_err(usage)?;
         return Err(failure);
     }
 
@@ -316,18 +321,18 @@ fn paths_using(volume: &Volume, name: &str) -> Result<Vec<String>> {
     });
     scan.map_err(failed)?;
 
-    let mut used = Vec::new();
+    let mut paths = Vec::new();
     for ino in inos {
-        used.push(match volume.namespace.path_of(ino).map_err(failed)? {
+        paths.push(match volume.namespace.path_of(ino).map_err(failed)? {
             Some(path) => printable_path(&path),
             None => format!("inode {ino} (deleted but still open)"),
         });
     }
 
     if unlisted > 0 {
-        used.push(format!("{unlisted} more"));
+        paths.push(format!("{unlisted} more"));
     }
-    Ok(used)
+    Ok(paths)
 }
 
 #[cfg(test)]

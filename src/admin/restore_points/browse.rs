@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::preview::{effect_of, is_hidden, state_of};
+use super::preview::{effect_of, is_hidden, select_state};
 use super::select::State;
 use crate::admin::files::sorted::SortKey;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -20,7 +20,7 @@ use crate::volume::lookup::split_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListMoments>(), register::<BrowsePast>()];
 
-const ORDER: FileOrder = FileOrder { by: SortBy::Name, descending: false };
+const NAME_ORDER: FileOrder = FileOrder { by: SortBy::Name, descending: false };
 
 impl Operation for ListMoments {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Moment>> {
@@ -30,6 +30,7 @@ impl Operation for ListMoments {
     }
 }
 
+/// Loads the node at the path whose components are `names`, if `view` has one.
 pub(super) fn node_at(
     view: &TreeView<'_>,
     names: &[Name],
@@ -53,27 +54,28 @@ pub(super) fn describe(
     })
 }
 
-/// Returns the first `limit` entries that follow `after`, in the order of the file browser.
+/// Returns the first `limit` entries that follow `after`, in the order of the file browser:
+/// directories first, and then by name. The stored order differs, so the whole directory is read.
 fn first_entries(
     view: &TreeView<'_>,
     directory: Ino,
     after: Option<&SortKey>,
     limit: usize,
 ) -> Result<BTreeMap<SortKey, (Name, Ino)>, MetadataError> {
-    let mut first = BTreeMap::new();
-    let mut last = None;
+    let mut entries = BTreeMap::new();
+    let mut last_name = None;
     loop {
-        let page = view.dentries_after(directory, last.as_ref())?;
-        let Some((name, _)) = page.last() else { return Ok(first) };
-        last = Some(name.clone());
+        let page = view.dentries_after(directory, last_name.as_ref())?;
+        let Some((name, _)) = page.last() else { return Ok(entries) };
+        last_name = Some(name.clone());
         for (name, entry) in page {
             let is_file = entry.kind != FileKind::Directory;
-            let key = SortKey::new(ORDER, is_file, 0, name.as_bytes().to_vec());
+            let key = SortKey::new(NAME_ORDER, is_file, 0, name.as_bytes().to_vec());
             if !is_hidden(&name) && after.is_none_or(|after| key > *after) {
-                first.insert(key, (name, entry.ino));
+                entries.insert(key, (name, entry.ino));
             }
-            if first.len() > limit {
-                first.pop_last();
+            if entries.len() > limit {
+                entries.pop_last();
             }
         }
     }
@@ -82,19 +84,22 @@ fn first_entries(
 impl Operation for BrowsePast {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PastDirectory> {
         let (names, _) = split_path(&self.path)?;
-        let after =
-            self.after.map(|text| SortKey::from_cursor(ORDER, &text).ok_or_else(cursor_error));
-        let after = after.transpose()?;
-        let state = state_of(volume, &names, self.at.as_deref())?;
+        let after = match &self.after {
+            Some(cursor) => {
+                Some(SortKey::from_cursor(NAME_ORDER, cursor).ok_or_else(cursor_error)?)
+            }
+            None => None,
+        };
+
+        let state = select_state(volume, &names, self.at.as_deref())?;
         let (view, top) = state.open(volume, &names)?;
         let top = top.map(|ino| TreeNode::load(&view, ino)).transpose().map_err(failed)?;
         let current = volume.namespace.views.now().map_err(failed)?;
+        let current_top = node_at(&current, &names).map_err(failed)?;
         let mut directory = PastDirectory {
             at: state.moment(),
             shown_at: None,
-            exists_now: node_at(&current, &names)
-                .map_err(failed)?
-                .is_some_and(|node| node.is_directory()),
+            exists_now: current_top.is_some_and(|node| node.is_directory()),
             entries: Vec::new(),
             next: None,
         };

@@ -22,12 +22,12 @@ use crate::volume::lookup::split_path;
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListDeleted>()];
 
 /// Number of directory names at which their cache is emptied.
-const CACHED_NAMES: usize = 100_000;
+const MAX_CACHED_NAMES: usize = 100_000;
 /// Bounds the walk to the root in damaged metadata.
 const MAX_DEPTH: usize = 4096;
 
-/// The names of directories by restore point. An inode records only its parent, so without them
-/// each directory of a deleted tree would scan all of its ancestors.
+/// A cache of the names that directories had at restore points. An inode records its parent but not
+/// its name, so building a path would otherwise scan the entries of every ancestor each time.
 #[derive(Default)]
 struct DirectoryNames {
     cache: HashMap<DirectoryAtPoint, Name>,
@@ -53,13 +53,13 @@ impl DirectoryNames {
             return Ok(Some(name.clone()));
         }
 
-        let mut found = None;
-        let mut last = None;
+        let mut own_name = None;
+        let mut last_name = None;
         loop {
-            let page = view.dentries_after(parent, last.as_ref())?;
-            let Some((name, _)) = page.last() else { return Ok(found) };
-            last = Some(name.clone());
-            if self.cache.len() >= CACHED_NAMES {
+            let page = view.dentries_after(parent, last_name.as_ref())?;
+            let Some((name, _)) = page.last() else { return Ok(own_name) };
+            last_name = Some(name.clone());
+            if self.cache.len() >= MAX_CACHED_NAMES {
                 self.cache.clear();
             }
 
@@ -68,8 +68,8 @@ impl DirectoryNames {
                     self.cache.insert(DirectoryAtPoint { point, ino: entry.ino }, name);
                 }
             }
-            if found.is_none() {
-                found = self.cache.get(&key).cloned();
+            if own_name.is_none() {
+                own_name = self.cache.get(&key).cloned();
             }
         }
     }
@@ -115,15 +115,15 @@ struct Search<'n> {
     current: TreeView<'n>,
     /// The text that a name must contain, in lower case.
     term: Option<String>,
-    max_found: usize,
+    max_results: usize,
     names: DirectoryNames,
-    /// The directory of the last entry.
-    directory: Ino,
-    /// Its path by point, or `None` if its entries are not listed.
-    paths: HashMap<u64, Option<Vec<Name>>>,
-    found: BTreeMap<Rank, DeletedPath>,
-    /// The point of each path in `found`.
-    points: HashMap<Vec<Name>, u64>,
+    /// The directory that was visited last. Entries arrive grouped by directory.
+    cached_directory: Ino,
+    /// The path of that directory at each point, or `None` if its entries are not listed.
+    cached_paths: HashMap<u64, Option<Vec<Name>>>,
+    results: BTreeMap<Rank, DeletedPath>,
+    /// The point of each path in `results`.
+    point_of_result: HashMap<Vec<Name>, u64>,
 }
 
 impl Search<'_> {
@@ -133,12 +133,12 @@ impl Search<'_> {
         point: u64,
         directory: Ino,
     ) -> Result<Option<Vec<Name>>, MetadataError> {
-        if self.directory != directory {
-            self.directory = directory;
-            self.paths.clear();
+        if self.cached_directory != directory {
+            self.cached_directory = directory;
+            self.cached_paths.clear();
         }
 
-        let vacant = match self.paths.entry(point) {
+        let vacant = match self.cached_paths.entry(point) {
             Entry::Occupied(cached) => return Ok(cached.get().clone()),
             Entry::Vacant(vacant) => vacant,
         };
@@ -156,6 +156,15 @@ impl Search<'_> {
         Ok(vacant.insert(path).clone())
     }
 
+    /// Returns whether a deletion that was last seen at `point` can enter the results. Once they
+    /// are full, only a deletion that is newer than their oldest one can.
+    fn has_capacity_for(&self, point: u64) -> bool {
+        if self.results.len() < self.max_results {
+            return true;
+        }
+        self.results.keys().next_back().is_none_or(|oldest| Reverse(point) < oldest.point)
+    }
+
     /// Considers one name that `directory` had at `point`, and lists it if it counts as deleted.
     fn visit(
         &mut self,
@@ -164,28 +173,25 @@ impl Search<'_> {
         name: Name,
     ) -> Result<(), MetadataError> {
         let number = point.number;
-        let matches =
+        let name_contains =
             |term: &str| String::from_utf8_lossy(name.as_bytes()).to_lowercase().contains(term);
-        if is_hidden(&name) || !self.term.as_deref().is_none_or(matches) {
+        if is_hidden(&name) || !self.term.as_deref().is_none_or(name_contains) {
             return Ok(());
         }
 
-        // A full list takes only deletions that are newer than its oldest one.
-        let is_full = self.found.len() >= self.max_found;
-        if is_full
-            && self.found.keys().next_back().is_some_and(|last| Reverse(number) >= last.point)
-        {
+        if !self.has_capacity_for(number) {
             return Ok(());
         }
+
         let Some(mut path) = self.listed_path(number, directory)? else { return Ok(()) };
         if self.current.resolve(directory, std::slice::from_ref(&name))?.is_some() {
             return Ok(());
         }
 
         path.push(name);
-        if self.points.get(&path).is_some_and(|listed| *listed >= number)
-            || self.current.resolve(Ino::ROOT, &path)?.is_some()
-        {
+        let is_already_listed =
+            self.point_of_result.get(&path).is_some_and(|listed_at| *listed_at >= number);
+        if is_already_listed || self.current.resolve(Ino::ROOT, &path)?.is_some() {
             return Ok(());
         }
 
@@ -193,7 +199,7 @@ impl Search<'_> {
         let Some(old) = node_at(&view, &path)? else { return Ok(()) };
         // If the inode still has as many names as it had then, it was only renamed.
         let links = if old.is_directory() { 1 } else { old.inode.nlink };
-        if self.current.find_inode(old.ino)?.is_some_and(|moved| moved.nlink >= links) {
+        if self.current.find_inode(old.ino)?.is_some_and(|inode| inode.nlink >= links) {
             return Ok(());
         }
 
@@ -206,17 +212,21 @@ impl Search<'_> {
     /// Lists `path` as last seen at `point`, in place of any older entry for it. Drops the last
     /// entry if the list then exceeds its limit.
     fn insert(&mut self, point: u64, path: Vec<Name>, deleted: DeletedPath) {
-        if let Some(older) = self.points.insert(path.clone(), point) {
-            self.found.remove(&Rank { point: Reverse(older), path: path.clone() });
+        if let Some(older) = self.point_of_result.insert(path.clone(), point) {
+            self.results.remove(&Rank { point: Reverse(older), path: path.clone() });
         }
 
-        self.found.insert(Rank { point: Reverse(point), path }, deleted);
-        if self.found.len() > self.max_found
-            && let Some((last, _)) = self.found.pop_last()
+        self.results.insert(Rank { point: Reverse(point), path }, deleted);
+        if self.results.len() > self.max_results
+            && let Some((last, _)) = self.results.pop_last()
         {
-            self.points.remove(&last.path);
+            self.point_of_result.remove(&last.path);
         }
-        debug_assert_eq!(self.found.len(), self.points.len(), "each path is listed once");
+        debug_assert_eq!(
+            self.results.len(),
+            self.point_of_result.len(),
+            "each path is listed once"
+        );
     }
 }
 
@@ -228,9 +238,9 @@ impl Operation for ListDeleted {
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.
             let (names, _) = split_path(path)?;
-            let earlier = history(volume, &names)?.into_iter().filter_map(|path| path.node);
-            let present = node_at(&current, &names).map_err(failed)?;
-            earlier.chain(present).map(|node| Some(node.ino)).collect()
+            let earlier_nodes = history(volume, &names)?.into_iter().filter_map(|path| path.node);
+            let current_node = node_at(&current, &names).map_err(failed)?;
+            earlier_nodes.chain(current_node).map(|node| Some(node.ino)).collect()
         } else {
             [None].into()
         };
@@ -240,12 +250,13 @@ impl Operation for ListDeleted {
             volume,
             current,
             term: self.name.as_deref().map(str::to_lowercase),
-            max_found: limit + 1,
+            // One result beyond the limit shows whether there are more.
+            max_results: limit + 1,
             names: DirectoryNames::default(),
-            directory: Ino::ROOT,
-            paths: HashMap::new(),
-            found: BTreeMap::new(),
-            points: HashMap::new(),
+            cached_directory: Ino::ROOT,
+            cached_paths: HashMap::new(),
+            results: BTreeMap::new(),
+            point_of_result: HashMap::new(),
         };
 
         for directory in directories {
@@ -259,8 +270,8 @@ impl Operation for ListDeleted {
         }
 
         Ok(DeletedPaths {
-            has_more: search.found.len() > limit,
-            paths: search.found.into_values().take(limit).collect(),
+            has_more: search.results.len() > limit,
+            paths: search.results.into_values().take(limit).collect(),
             is_recording: volume.restore_points.interval().is_some(),
         })
     }

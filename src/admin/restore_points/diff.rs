@@ -1,4 +1,7 @@
 //! `cairn diff`: the paths that differ between two states of the tree.
+//!
+//! A *state* is a snapshot, a restore point or the current tree. The two trees are walked together.
+//! Every difference is counted, and the first ones are listed, up to the limit of the request.
 
 use super::select::{State, path_of};
 use crate::admin::backup::interruption::Interruption;
@@ -28,7 +31,7 @@ fn change_of(pair: &Pair) -> Option<ChangeKind> {
     }
 }
 
-fn size(node: Option<&TreeNode>) -> Option<u64> {
+fn file_size(node: Option<&TreeNode>) -> Option<u64> {
     node.filter(|node| node.inode.kind == FileKind::File).map(|node| node.inode.size)
 }
 
@@ -39,7 +42,7 @@ fn changed_path(change: ChangeKind, mut path: String, pair: &Pair) -> ChangedPat
     if new.or(old).is_some_and(TreeNode::is_directory) && path != "/" {
         path.push('/');
     }
-    ChangedPath { change, path, old_size: size(old), new_size: size(new) }
+    ChangedPath { change, path, old_size: file_size(old), new_size: file_size(new) }
 }
 
 /// Returns the tree of `state`, and the inode of `path` if it exists there.
@@ -60,13 +63,13 @@ fn open_tree<'v>(
 
 impl Operation for CompareTrees {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<Differences> {
-        let (top, _) = split_path(&self.path)?;
+        let (names, _) = split_path(&self.path)?;
         let from = State::select(volume, &self.from)?;
         let to = State::select(volume, &self.to)?;
-        let (old, old_top) = open_tree(volume, &from, &top)?;
-        let (new, new_top) = open_tree(volume, &to, &top)?;
+        let (old, old_top) = open_tree(volume, &from, &names)?;
+        let (new, new_top) = open_tree(volume, &to, &names)?;
         if old_top.or(new_top).is_none() {
-            return Err(not_found(format!("{} exists at neither time", path_of(&top))));
+            return Err(not_found(format!("{} exists at neither time", path_of(&names))));
         }
 
         let mut differences =
@@ -91,7 +94,7 @@ impl Operation for CompareTrees {
                 }
 
                 if differences.changes.len() < self.limit as usize {
-                    let path = path_of(top.iter().chain(walk.names()));
+                    let path = path_of(names.iter().chain(walk.names()));
                     differences.changes.push(changed_path(change, path, &pair));
                 }
             }

@@ -23,6 +23,7 @@ use crate::volume::lookup::vfs_failure;
 
 /// A directory that exists in both trees.
 struct Directory {
+    /// The hidden name under which its restored entries are built.
     staging: StagingName,
     /// The restore has changed its mode, or its entries and with them its modification time.
     is_changed: bool,
@@ -34,19 +35,20 @@ impl Directory {
     }
 }
 
-/// The paths that differ, and that a flag protects.
+/// The paths that differ, but that an immutable or append-only flag keeps from being restored.
 #[derive(Default)]
-struct Protected {
+struct ProtectedPaths {
     count: u64,
     first: Option<String>,
 }
 
-impl Protected {
+impl ProtectedPaths {
     fn add(&mut self, path: String) {
         self.count += 1;
         self.first.get_or_insert(path);
     }
 
+    /// Fails if any path was protected. `undo` names the restore point from before the restore.
     fn into_result(self, undo: &str) -> Result<()> {
         let Some(first) = self.first else { return Ok(()) };
         let text = format!(
@@ -76,9 +78,9 @@ pub(super) struct InPlace<'r, 'v> {
     /// The earlier tree.
     pub view: &'r TreeView<'v>,
     /// Makes the copies if `view` is of another volume, whose contents this one cannot refer to.
-    pub other_volume: Option<CopyTree<'r>>,
-    /// Remove the names that the earlier tree lacks.
-    pub deletes: bool,
+    pub copy_from_other_volume: Option<CopyTree<'r>>,
+    /// Whether to remove the names that the earlier tree lacks.
+    pub deletes_extra_names: bool,
     pub restoration: &'r mut Restoration,
     pub report: &'r mut RestoredPath,
     /// Receives the number of files so far. An error stops the restore.
@@ -88,12 +90,12 @@ pub(super) struct InPlace<'r, 'v> {
 impl InPlace<'_, '_> {
     /// Restores the inode `top` of the earlier tree at `path`, whose directory is `parent`.
     pub fn run(&mut self, top: Ino, parent: Ino, path: &[Name]) -> Result<()> {
-        let restored = self.walk(top, parent, path);
-        // Links that were added later are missing from the cached attributes.
+        let result = self.walk(top, parent, path);
+        // A file's cached link count may predate the hard links that the restore has added to it.
         for ino in self.restoration.links.values() {
             self.volume.vfs.invalidate_attributes(*ino).map_err(failed)?;
         }
-        restored
+        result
     }
 
     /// Compares the two trees from `top` down, and changes each entry that differs.
@@ -104,7 +106,7 @@ impl InPlace<'_, '_> {
         let mut walk = Comparison::new(self.view, Some(top), &current, existing).map_err(failed)?;
         let mut directory = Directory::new(parent);
         let mut ancestors = Vec::new();
-        let mut protected = Protected::default();
+        let mut protected = ProtectedPaths::default();
         while let Some(step) = walk.step().map_err(failed)? {
             let names = path.iter().chain(walk.names());
             match step {
@@ -114,11 +116,7 @@ impl InPlace<'_, '_> {
                         ancestors.push(std::mem::replace(&mut directory, entered));
                         walk.enter(pair);
                     }
-                    (Some(old), Some(new))
-                        if old.has_content_of(new)
-                            && has_same_attributes(old, new)
-                            && !volume.vfs.awaits_patches(new.ino) =>
-                    {
+                    (Some(old), Some(new)) if self.is_unchanged(old, new) => {
                         self.restore_flags(old, new)?;
                     }
                     _ => self.restore_entry(
@@ -129,10 +127,10 @@ impl InPlace<'_, '_> {
                     )?,
                 },
                 Compared::Leave(Pair { old, new }) => {
-                    let Some(above) = ancestors.pop() else { break };
+                    let Some(parent_directory) = ancestors.pop() else { break };
                     let Some(old) = old else { break };
                     let Some(new) = new else { break };
-                    let finished = std::mem::replace(&mut directory, above);
+                    let finished = std::mem::replace(&mut directory, parent_directory);
                     self.leave_directory(&finished, &old, &new, names, &mut protected)?;
                     finished.staging.close(volume)?;
                 }
@@ -141,6 +139,14 @@ impl InPlace<'_, '_> {
 
         directory.staging.close(volume)?;
         protected.into_result(self.report.undo.as_deref().unwrap_or_default())
+    }
+
+    /// Returns whether `new` equals `old`, apart from its flags. A file that awaits recovered
+    /// writes never does, because they may still change its content.
+    fn is_unchanged(&self, old: &TreeNode, new: &TreeNode) -> bool {
+        old.has_content_of(new)
+            && has_same_attributes(old, new)
+            && !self.volume.vfs.awaits_patches(new.ino)
     }
 
     /// Prepares a directory that both trees have for the restore of its entries.
@@ -155,8 +161,8 @@ impl InPlace<'_, '_> {
 
         // The policy comes first, so that the files below are not replicated by another rule.
         if old.inode.policy != new.inode.policy && new.flags().is_empty() {
-            let set = vfs.set_policy_at(new.ino, &old.inode.policy);
-            set.map_err(|error| vfs_failure(error, &path_of(names)))?;
+            vfs.set_policy_at(new.ino, &old.inode.policy)
+                .map_err(|error| vfs_failure(error, &path_of(names)))?;
         }
 
         // The mode is restricted first too, so that restored files are never more exposed than
@@ -174,17 +180,19 @@ impl InPlace<'_, '_> {
         old: &TreeNode,
         new: &TreeNode,
         names: impl Iterator<Item = &'n Name>,
-        protected: &mut Protected,
+        protected: &mut ProtectedPaths,
     ) -> Result<()> {
-        let has_old_time = !directory.is_changed && old.inode.mtime == new.inode.mtime;
-        let is_same = has_same_attributes(old, new);
+        let mtime_matches = !directory.is_changed && old.inode.mtime == new.inode.mtime;
+        let attributes_match = has_same_attributes(old, new);
         if !new.flags().is_empty() {
-            if !is_same {
+            if !attributes_match {
                 protected.add(path_of(names));
             }
-        } else if !has_old_time || !is_same {
-            let restored = self.volume.vfs.restore_attributes(new.ino, old);
-            restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
+        } else if !mtime_matches || !attributes_match {
+            self.volume
+                .vfs
+                .restore_attributes(new.ino, old)
+                .map_err(|error| vfs_failure(error, &path_of(names)))?;
         }
 
         self.restore_flags(old, new)
@@ -209,7 +217,7 @@ impl InPlace<'_, '_> {
             permitted => permitted?,
         }
 
-        let Some(top) = new.filter(|new| new.is_directory() && self.deletes) else {
+        let Some(top) = new.filter(|new| new.is_directory() && self.deletes_extra_names) else {
             return Ok(false);
         };
 
@@ -227,21 +235,21 @@ impl InPlace<'_, '_> {
         Ok(false)
     }
 
-    /// Creates, replaces or removes one entry of `directory`.
+    /// Creates, replaces or removes one entry of `directory`. `names` is the entry's whole path.
     fn restore_entry(
         &mut self,
         pair: &Pair,
         directory: &mut Directory,
-        mut parents: Vec<Name>,
-        protected: &mut Protected,
+        mut names: Vec<Name>,
+        protected: &mut ProtectedPaths,
     ) -> Result<()> {
         let volume = self.volume;
-        let what = path_of(&parents);
+        let what = path_of(&names);
 
         // A hidden name belongs to an import or upload that was in progress.
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
-        let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
-        let entry = EntryPath { parents, parent: directory.staging.directory, name, what };
+        let Some(name) = names.pop_if(is_visible) else { return Ok(()) };
+        let entry = EntryPath { parents: names, parent: directory.staging.directory, name, what };
 
         // Leave the entry alone if its earlier content is lost or unreachable. That does not matter
         // if only the attributes differ, because the file is then as readable afterwards as now.
@@ -255,9 +263,8 @@ impl InPlace<'_, '_> {
             return Ok(());
         }
 
-        if (pair.old.is_some() || self.deletes)
-            && self.is_protected(&entry, pair.new.as_ref()).map_err(failed)?
-        {
+        let would_change = pair.old.is_some() || self.deletes_extra_names;
+        if would_change && self.is_protected(&entry, pair.new.as_ref()).map_err(failed)? {
             protected.add(entry.what);
             return Ok(());
         }
@@ -269,7 +276,7 @@ impl InPlace<'_, '_> {
                     .staging
                     .create(volume, editor, &entry, |name| self.copy(old, &entry, name))?;
             }
-            (Some(_), Some(new)) if new.is_directory() && !self.deletes => {
+            (Some(_), Some(new)) if new.is_directory() && !self.deletes_extra_names => {
                 self.report.blocked += 1;
                 return Ok(());
             }
@@ -279,7 +286,7 @@ impl InPlace<'_, '_> {
                     .with_hidden_name(volume, |staged| self.replace(old, new, &entry, staged))?;
                 self.report.replaced += 1;
             }
-            (None, Some(new)) if self.deletes => {
+            (None, Some(new)) if self.deletes_extra_names => {
                 self.editor.remove_all(volume, &entry, new.inode.kind)?;
                 self.report.removed += 1;
             }
@@ -311,26 +318,27 @@ impl InPlace<'_, '_> {
         // afterwards.
         let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
         volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
-        let replaced = self.editor.replace(volume, staged, entry);
+        let result = self.editor.replace(volume, staged, entry);
         if !old.flags().is_empty() {
             volume.vfs.set_inode_flags(ino, old.flags()).map_err(failed)?;
         }
-        replaced
+        result
     }
 
     /// Copies `old` and everything below it to `name`, beside `entry`.
     fn copy(&mut self, old: &TreeNode, entry: &EntryPath, name: &Name) -> Result<()> {
-        if let Some(copy) = &mut self.other_volume {
+        if let Some(copy) = &mut self.copy_from_other_volume {
             return copy(old.ino, entry.parent, name);
         }
 
-        let before = self.report.files;
+        let files_before = self.report.files;
         let progress = &mut self.progress;
         let mut on_page = |counts: &TreeCounts| {
-            progress(before + counts.files).map_err(|error| std::io::Error::other(error).into())
+            progress(files_before + counts.files)
+                .map_err(|error| std::io::Error::other(error).into())
         };
-        let making = self.volume.vfs.begin_making(entry.parent, name);
-        let copied = making.copy_from(
+        let pending_entry = self.volume.vfs.begin_making(entry.parent, name);
+        let copied = pending_entry.copy_from(
             self.view,
             old.ino,
             entry.parent,

@@ -1,4 +1,8 @@
 //! `cairn versions`, `cairn diff` and `cairn restore`: the earlier states of the tree.
+//!
+//! A *state* is the tree at one moment: a restore point, a snapshot or the current tree.
+//! [`select`] resolves a name or a time to a state, and the other modules read, compare or restore
+//! states.
 
 pub(crate) mod browse;
 pub(crate) mod deleted;

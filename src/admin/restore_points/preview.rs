@@ -26,7 +26,7 @@ const MAX_LISTED_PATHS: usize = 10;
 const TIME_LIMIT: Duration = Duration::from_secs(25);
 
 /// Returns the state that `at` selects, or the last one before the path was deleted.
-pub(super) fn state_of(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State> {
+pub(super) fn select_state(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State> {
     match at {
         Some(at) => State::select(volume, at),
         None => last_state_with(volume, names),
@@ -65,6 +65,7 @@ pub(super) fn effect_of(
     }))
 }
 
+/// Counts `node`, and lists its path if it is among the first [`MAX_LISTED_PATHS`].
 fn add_affected(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> String) {
     if node.is_directory() {
         affected.directories += 1;
@@ -82,20 +83,20 @@ fn add_affected(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce
 impl Operation for PreviewRestore {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<RestorePreview> {
         let start = Instant::now();
-        let (top, _) = split_path(&self.path)?;
-        let state = state_of(volume, &top, self.at.as_deref())?;
-        let (earlier, old_top) = state.open(volume, &top)?;
+        let (names, _) = split_path(&self.path)?;
+        let state = select_state(volume, &names, self.at.as_deref())?;
+        let (earlier, old_top) = state.open(volume, &names)?;
         if old_top.is_none() {
-            return Err(not_found(format!("{} did not exist at that time", path_of(&top))));
+            return Err(not_found(format!("{} did not exist at that time", path_of(&names))));
         }
 
         let mut current = volume.namespace.views.now().map_err(failed)?;
-        if current.resolve(Ino::ROOT, &top).map_err(failed)?.is_some() {
+        if current.resolve(Ino::ROOT, &names).map_err(failed)?.is_some() {
             // A restore also replaces what has been written to open files.
             current = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
         }
 
-        let new_top = current.resolve(Ino::ROOT, &top).map_err(failed)?;
+        let new_top = current.resolve(Ino::ROOT, &names).map_err(failed)?;
         let mut walk = Comparison::new(&earlier, old_top, &current, new_top).map_err(failed)?;
         let mut preview =
             RestorePreview { from: state.moment(), effects: BTreeMap::new(), is_partial: false };
@@ -116,7 +117,7 @@ impl Operation for PreviewRestore {
             if let Some(effect) = effect
                 && let Some(node) = pair.old.as_ref().or(pair.new.as_ref())
             {
-                let path = || path_of(top.iter().chain(walk.names()));
+                let path = || path_of(names.iter().chain(walk.names()));
                 add_affected(preview.effects.entry(effect).or_default(), node, path);
             }
 

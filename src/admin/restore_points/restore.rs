@@ -39,7 +39,7 @@ pub(crate) const OPERATIONS: &[Registered] =
     &[register::<RestorePath>(), register::<LocateVersion>()];
 
 /// Returns the command that lists the versions of a path.
-fn list_versions(volume: &Volume, names: &[Name]) -> Suggestion {
+fn versions_command(volume: &Volume, names: &[Name]) -> Suggestion {
     let mut path = PathBuf::from("/");
     path.extend(names.iter().map(|name| OsStr::from_bytes(name.as_bytes())));
     Suggestion::cairn("versions").path(path).on(&volume.dir)
@@ -73,7 +73,7 @@ fn open_source<'v>(volume: &'v Volume, names: &[Name], at: Option<&str>) -> Resu
             exact_local_time(&state.moment().time),
             printable(&state.name)
         ))
-        .with_hint(format!("{} shows when it did", list_versions(volume, names)))
+        .with_hint(format!("{} shows when it did", versions_command(volume, names)))
     })?;
     Ok(Source { state, view, top })
 }
@@ -98,7 +98,7 @@ pub(in crate::admin) fn require_readable(
         return Err(damaged(problem).with_hint("attach it, and restore again"));
     }
 
-    let versions = list_versions(volume, names);
+    let versions = versions_command(volume, names);
     Err(not_found(format!("the content of that version of {path} is no longer stored"))
         .with_hint(format!("{versions} shows which versions are; older ones may be in a backup")))
 }
@@ -141,10 +141,13 @@ impl Operation for LocateVersion {
             if node.is_directory() {
                 report.directories += 1;
                 walk.enter(pair);
-            } else if !restoration
+                continue;
+            }
+
+            let is_unreadable = restoration
                 .skips(&volume.namespace.deltas, node.ino, &node.inode)
-                .map_err(failed)?
-            {
+                .map_err(failed)?;
+            if !is_unreadable {
                 report.files += 1;
                 report.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
             }
@@ -155,7 +158,8 @@ impl Operation for LocateVersion {
     }
 }
 
-/// Returns the directory that contains a path, and recreates it and its ancestors as they were.
+/// Returns the directory whose path is `parents`. Any directory of that path that no longer exists
+/// is recreated as it was in `state`.
 fn restore_parents(
     volume: &Volume,
     editor: &NameEditor,
@@ -166,27 +170,27 @@ fn restore_parents(
     let mut parent = Ino::ROOT;
     for (depth, name) in parents.iter().enumerate() {
         let names = &parents[..=depth];
-        let fail = |error| vfs_failure(error, &path_of(names));
+        let path_error = |error| vfs_failure(error, &path_of(names));
         match volume.vfs.lookup(parent, name) {
             Ok((ino, inode)) if inode.kind == FileKind::Directory => parent = ino,
-            Ok(_) => return Err(fail(MetadataError::NotADirectory(parent).into())),
+            Ok(_) => return Err(path_error(MetadataError::NotADirectory(parent).into())),
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
                 let old = match state.scope(names) {
                     Some((top, below)) => view.resolve(top, below).map_err(failed)?,
                     None => None,
                 };
-                let old = old.ok_or_else(|| fail(MetadataError::NotFound.into()))?;
+                let old = old.ok_or_else(|| path_error(MetadataError::NotFound.into()))?;
                 let old = TreeNode::load(view, old).map_err(failed)?;
 
                 let parents = parents[..depth].to_vec();
                 let entry = EntryPath { parents, parent, name: name.clone(), what: path_of(names) };
                 let mut staging = StagingName::new(parent);
-                parent = staging.create(volume, editor, &entry, |hidden| {
-                    create_directory(volume, parent, hidden, &old).map_err(fail)
+                parent = staging.create(volume, editor, &entry, |hidden_name| {
+                    create_directory(volume, parent, hidden_name, &old).map_err(path_error)
                 })?;
                 staging.close(volume)?;
             }
-            Err(error) => return Err(fail(error)),
+            Err(error) => return Err(path_error(error)),
         }
     }
 
@@ -211,13 +215,14 @@ pub(crate) fn create_directory(
         now: volume.clock.now(),
     };
 
-    let making = volume.vfs.begin_making(parent, name);
-    let ino = making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
+    let pending_entry = volume.vfs.begin_making(parent, name);
+    let ino = pending_entry.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
     volume.vfs.restore_attributes(ino, old).map(|()| ino)
 }
 
-/// Returns the name of a restore point that has the current tree.
-pub(super) fn point_of_now(volume: &Volume) -> Result<String> {
+/// Returns the name of a restore point that has the current tree, with which a restore can be
+/// undone. Creates one, unless nothing has changed since the newest.
+pub(super) fn ensure_undo_point(volume: &Volume) -> Result<String> {
     if volume.vfs.unchanged_point_state().map_err(failed)?.is_some()
         && let Some(newest) = volume.namespace.points.list().all.last()
     {
@@ -230,7 +235,7 @@ pub(super) fn point_of_now(volume: &Volume) -> Result<String> {
 /// Returns the error for a path that still exists, and for which no version was chosen.
 fn version_required_error(volume: &Volume, names: &[Name]) -> Error {
     let problem = format!("{} exists, so --at must say which version to restore", path_of(names));
-    usage(problem).with_hint(format!("{} lists them", list_versions(volume, names)))
+    usage(problem).with_hint(format!("{} lists them", versions_command(volume, names)))
 }
 
 /// Returns the rule that a copy of `top` needs in the directory `parent` to keep its earlier
@@ -242,8 +247,8 @@ fn rule_to_keep(
     inode: &InodeRecord,
     parent: Ino,
 ) -> Result<Option<String>> {
-    let saved = volume.vfs.policy_in(view, top).map_err(failed)?;
-    volume.vfs.rule_to_keep(&saved, parent, &inode.policy).map_err(failed)
+    let earlier_policy = volume.vfs.policy_in(view, top).map_err(failed)?;
+    volume.vfs.rule_to_keep(&earlier_policy, parent, &inode.policy).map_err(failed)
 }
 
 /// Logs the restore point with which a restore in place can be undone.
@@ -264,7 +269,7 @@ impl Operation for RestorePath {
         // Blocks local garbage collection until the restored files refer to their content.
         let _hold = volume.store.hold();
         // The user asked for files to be replaced, so that is not reported as a mass change.
-        let _intended = volume.vfs.bursts().intend_losses();
+        let _intended_losses = volume.vfs.bursts().intend_losses();
         if self.at.is_none() && self.to.is_none() && volume.vfs.resolve(&names).is_ok() {
             return Err(version_required_error(volume, &names));
         }
@@ -274,12 +279,14 @@ impl Operation for RestorePath {
         let mut restoration = Restoration::limited_to(Arc::clone(&sources));
         let inode = view.inode(top).map_err(failed)?;
         require_readable(volume, Arc::clone(&sources), top, &inode, &names)?;
+
         let interruption = Interruption::of_client(volume, client);
         let is_cancelled = || interruption.check("the restore").is_err();
         // Versions that are stored only as differences to another version need their blocks first.
-        let rebuilt =
-            volume.vfs.rebuild_deltas_for_restore(&view, top, sources.as_ref(), &is_cancelled);
-        rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
+        volume
+            .vfs
+            .rebuild_deltas_for_restore(&view, top, sources.as_ref(), &is_cancelled)
+            .map_err(|error| vfs_failure(error, &path_of(&names)))?;
 
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
@@ -290,14 +297,20 @@ impl Operation for RestorePath {
         if let Some(to) = &self.to {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
             let created =
-                create_atomically(volume, mountpoint, to, spool, |making, parent, name| {
+                create_atomically(volume, mountpoint, to, spool, |pending_entry, parent, name| {
                     restoration.top_rule = rule_to_keep(volume, &view, top, &inode, parent)?;
                     let mut on_page = |counts: &TreeCounts| {
                         report_files(counts.files)
                             .map_err(|error| std::io::Error::other(error).into())
                     };
-                    let copied =
-                        making.copy_from(&view, top, parent, name, &mut restoration, &mut on_page);
+                    let copied = pending_entry.copy_from(
+                        &view,
+                        top,
+                        parent,
+                        name,
+                        &mut restoration,
+                        &mut on_page,
+                    );
                     copied.map_err(|error| vfs_failure(error, "restore"))
                 });
             let counts = created?.output;
@@ -308,7 +321,7 @@ impl Operation for RestorePath {
             report.bytes = counts.bytes;
         } else {
             report.path = path_of(&names);
-            report.undo = Some(point_of_now(volume)?);
+            report.undo = Some(ensure_undo_point(volume)?);
             let parents = &names[..names.len().saturating_sub(1)];
             let editor = NameEditor::new(mountpoint.map(Into::into));
             let parent = restore_parents(volume, &editor, &state, &view, parents)?;
@@ -316,16 +329,17 @@ impl Operation for RestorePath {
                 volume,
                 editor: &editor,
                 view: &view,
-                other_volume: None,
-                deletes: self.delete,
+                copy_from_other_volume: None,
+                deletes_extra_names: self.delete,
                 restoration: &mut restoration,
                 report: &mut report,
                 progress: &mut report_files,
             };
 
-            let restored = in_place.run(top, parent, &names);
+            let result = in_place.run(top, parent, &names);
+            // Even a failed restore may have replaced files, which is not a mass change either.
             excuse_losses(&volume.namespace).map_err(failed)?;
-            restored?;
+            result?;
             volume.namespace.engine().persist().map_err(failed)?;
             record_undo_point(volume, &report);
         }

@@ -33,7 +33,8 @@ pub(in crate::admin) struct State {
     pub name: String,
     pub time: Timestamp,
     source: Source,
-    /// The next state is of the same second, so that only the exact time selects this one.
+    /// Whether the next state falls in the same second, so that only an exact time selects this
+    /// one.
     needs_exact_time: bool,
 }
 
@@ -140,16 +141,24 @@ impl State {
     /// Returns how long this state lasted, if it is a restore point before a burst of changes.
     pub fn lasted_before_burst_s(&self, now: Timestamp) -> Option<i64> {
         let Source::Point(point) = &self.source else { return None };
-        let so_far = now.seconds.saturating_sub(point.created.seconds);
-        point.is_before_burst.then(|| point.end.map_or(so_far, |end| end.lasted_s.cast_signed()))
+        if !point.is_before_burst {
+            return None;
+        }
+        match point.end {
+            Some(end) => Some(end.lasted_s.cast_signed()),
+            None => Some(now.seconds.saturating_sub(point.created.seconds)),
+        }
     }
 
     /// Returns the path from the volume's root at which the mount shows `names` in this state.
     pub fn browsable_path(&self, names: &[Name]) -> Vec<u8> {
         let is_point = matches!(self.source, Source::Point(_));
         let folder = if is_point { RESTORE_POINTS_FOLDER } else { SNAPSHOTS_FOLDER };
-        let below = self.scope(names).map_or(names, |(_, below)| below).iter().map(Name::as_bytes);
-        [folder, self.name.as_bytes()].into_iter().chain(below).collect::<Vec<_>>().join(&b'/')
+        let names_in_scope = self.scope(names).map_or(names, |(_, below)| below);
+
+        let mut components: Vec<&[u8]> = vec![folder, self.name.as_bytes()];
+        components.extend(names_in_scope.iter().map(Name::as_bytes));
+        components.join(&b'/')
     }
 
     /// Returns whether the state is a restore point that has lost some of its files.
@@ -167,8 +176,8 @@ impl State {
         Moment { name: printable(&self.name), time: format(self.time) }
     }
 
-    /// Returns the root of the state, and the part of a path that lies below it. A snapshot of one
-    /// directory knows nothing of other paths.
+    /// Returns the root of the state, and the part of a path that lies below it. Returns `None`
+    /// if the state is a snapshot of a directory that does not contain the path.
     pub fn scope<'n>(&self, names: &'n [Name]) -> Option<(Ino, &'n [Name])> {
         let Source::Snapshot { top, path } = &self.source else { return Some((Ino::ROOT, names)) };
         let depth = (0..=names.len()).find(|depth| path_of(&names[..*depth]) == *path)?;

@@ -1,4 +1,8 @@
 //! Finds out which locations can supply the data of an earlier state.
+//!
+//! A snapshot or restore point can name a file whose data is lost, or is only on a backend that is
+//! unreachable. A restore leaves such files out, and [`VolumeSources`] tells it which they are. A
+//! listing relies on the known health of the backends, while a restore probes them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +29,7 @@ pub(in crate::admin) struct VolumeSources {
     evictor: Arc<Evictor>,
     bridge: Bridge,
     /// The result of each backend's probe, or `None` if the known health is trusted.
-    probed: Option<Mutex<HashMap<BackendId, bool>>>,
+    probe_results: Option<Mutex<HashMap<BackendId, bool>>>,
 }
 
 impl VolumeSources {
@@ -36,7 +40,7 @@ impl VolumeSources {
             registry: Arc::clone(&volume.registry),
             evictor: Arc::clone(&volume.evictor),
             bridge: volume.bridge.clone(),
-            probed: None,
+            probe_results: None,
         }
     }
 
@@ -44,11 +48,11 @@ impl VolumeSources {
     /// unplugged minutes before the next regular probe.
     pub fn probing(volume: &Volume) -> Arc<Self> {
         volume.replicator.probe_removable_disks();
-        Arc::new(Self { probed: Some(Mutex::default()), ..Self::as_known(volume) })
+        Arc::new(Self { probe_results: Some(Mutex::default()), ..Self::as_known(volume) })
     }
 
     /// Returns whether each of these blocks is on a reachable backend.
-    fn backends_have(&self, mut blocks: Vec<Cid>) -> bool {
+    fn are_on_backends(&self, mut blocks: Vec<Cid>) -> bool {
         for (id, backend) in self.registry.reachable() {
             let mut absent = Vec::new();
             for batch in blocks.chunks(PRESENCE_BATCH) {
@@ -64,11 +68,11 @@ impl VolumeSources {
                     continue;
                 };
 
-                let lacking = batch
+                let unconfirmed = batch
                     .iter()
                     .zip(presences)
                     .filter(|(_, presence)| !matches!(presence, Presence::Present(_)));
-                absent.extend(lacking.map(|(block, _)| *block));
+                absent.extend(unconfirmed.map(|(block, _)| *block));
             }
             blocks = absent;
         }
@@ -95,28 +99,34 @@ impl VolumeSources {
 
 impl Sources for VolumeSources {
     fn is_reachable(&self, id: &BackendId) -> bool {
-        match &self.probed {
-            Some(probed) => *probed.lock().entry(id.clone()).or_insert_with(|| self.probe(id)),
+        match &self.probe_results {
+            Some(probe_results) => {
+                *probe_results.lock().entry(id.clone()).or_insert_with(|| self.probe(id))
+            }
             None => self.registry.get(id).is_some(),
         }
     }
 
     fn has_unrecorded(&self, root: &Cid) -> Result<bool, MetadataError> {
-        // A local store that is a replica records each file that it has. The exception is a partly
-        // edited file, which a file of a single raw block cannot be.
+        // Unless the local store is a cache, it records a replica of each file that it has. The
+        // only exception is a partly edited file, and a single raw block is never partly edited.
         if root.codec() == cid::RAW && !self.registry.is_local_cache() {
             return Ok(false);
         }
 
         let missing = self.evictor.missing_blocks(root);
         let missing = missing.map_err(|error| MetadataError::Storage(error.to_string()))?;
-        if missing.is_empty() || missing.contains(root) {
-            return Ok(missing.is_empty());
+        if missing.is_empty() {
+            return Ok(true);
+        }
+        if missing.contains(root) {
+            return Ok(false);
         }
 
         // The missing blocks may be on the backends. Asking is slow, so sources that do not probe
         // ask only about a version that they would otherwise report as lost.
         let is_recorded = self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere());
-        Ok((self.probed.is_some() || !is_recorded) && self.backends_have(missing))
+        let should_query_backends = self.probe_results.is_some() || !is_recorded;
+        Ok(should_query_backends && self.are_on_backends(missing))
     }
 }

@@ -1,4 +1,7 @@
 //! `cairn versions`: the states that a path had at the restore points and snapshots.
+//!
+//! The path is looked up in each earlier state of the tree, and then in the current one. A run of
+//! states in which it did not change is listed as one version.
 
 use super::select::{State, path_of};
 use super::sources::VolumeSources;
@@ -22,15 +25,16 @@ pub(super) struct PathState {
 
 /// Looks a path up in each earlier state that covers it, oldest first.
 pub(super) fn history(volume: &Volume, names: &[Name]) -> Result<Vec<PathState>> {
-    let mut found = Vec::new();
+    let mut path_states = Vec::new();
     for state in State::earlier(volume)? {
         match node_in(volume, &state, names) {
-            Ok(node) => found.push(PathState { state, node }),
+            Ok(node) => path_states.push(PathState { state, node }),
+            // The state does not cover the path, or has just been removed.
             Err(failure) if failure.code == ErrorCode::NotFound => {}
             Err(failure) => return Err(failure),
         }
     }
-    Ok(found)
+    Ok(path_states)
 }
 
 fn node_in(volume: &Volume, state: &State, names: &[Name]) -> Result<Option<TreeNode>> {
@@ -81,8 +85,11 @@ impl Operation for ListVersions {
         let current_node = node_in(volume, &current, &names)?;
         states.push(PathState { state: current, node: current_node });
 
-        let first = states.iter().position(|path| path.node.is_some());
-        let states = &states[first.ok_or_else(|| never_existed(&names))?..];
+        let Some(first_existing) = states.iter().position(|path| path.node.is_some()) else {
+            return Err(never_existed(&names));
+        };
+        let states = &states[first_existing..];
+
         // Of consecutive states with the same version, only the last is listed.
         let mut versions = Vec::new();
         for (position, PathState { state, node }) in states.iter().enumerate() {

@@ -1,5 +1,7 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
 //!
+//! A *schedule* repeats a task, such as a backup. Its *target* is where the backups are stored.
+//!
 //! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is
 //! checked against its target and its source before it is saved, so that a mistake shows at once
 //! and not at its first run.
@@ -43,9 +45,9 @@ impl Operation for ListSchedules {
 /// target of another schedule is allowed, and supplies the keys.
 fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     let Some(target) = spec.target.clone() else { return Ok(()) };
-    if spec.location().is_err()
-        || !settings.schedules.iter().any(|other| other.location() == spec.location())
-    {
+    let is_known_target = spec.location().is_ok()
+        && settings.schedules.iter().any(|other| other.location() == spec.location());
+    if !is_known_target {
         let path =
             confine(&settings.backup.folders, &target).map_err(|error| error.after("target"))?;
         spec.target = Some(path.to_string_lossy().into_owned());
@@ -53,15 +55,16 @@ fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()>
 
     let same_target: Vec<_> =
         settings.schedules.iter().filter(|other| other.location() == spec.location()).collect();
-    let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
+    let file_settings: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
         ("exclude_file", |spec| &spec.exclude_file),
         ("identity", |spec| &spec.identity),
         ("passphrase_file", |spec| &spec.passphrase_file),
         ("scratch", |spec| &spec.scratch),
     ];
 
-    for (key, file) in files {
-        if file(spec).is_some() && same_target.iter().all(|peer| file(peer) != file(spec)) {
+    for (key, file_of) in file_settings {
+        let file = file_of(spec);
+        if file.is_some() && same_target.iter().all(|peer| file_of(peer) != file) {
             let text = format!("{key}: a file cannot be named over HTTP");
             return Err(Error::new(ErrorCode::Denied, text).with_hint("use `cairn schedule add`"));
         }
@@ -92,6 +95,8 @@ fn check_target(job: &Job<'_>, spec: &ScheduleSpec) -> Result<()> {
     test_lock(&target).map_err(|error| error.after("target"))?;
 
     let credentials = credentials_of(spec)?;
+    // A passphrase that looks like a comment line may open an existing target, but must be checked
+    // before it protects a new one.
     if credentials.is_comment && !Repository::exists(&target)? {
         credentials.check_for_new_target()?;
     }
@@ -100,8 +105,8 @@ fn check_target(job: &Job<'_>, spec: &ScheduleSpec) -> Result<()> {
 
 /// Checks the source and the exclude file of a backup schedule, and records the disk of its target.
 fn prepare_backup(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
-    let found = resolve(volume, spec.source_path().as_bytes());
-    let (ino, path) = found.map_err(|error| error.after("path"))?;
+    let (ino, path) =
+        resolve(volume, spec.source_path().as_bytes()).map_err(|error| error.after("path"))?;
     if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
         return Err(InvalidKey::new("path", format!("{path} is not a directory")).into());
     }
@@ -134,9 +139,10 @@ impl Operation for SetSchedule {
         spec.check_encryption()?;
         let exists = settings.schedules.iter().any(|other| other.name == spec.name);
         if exists && !self.replace {
-            let taken = InvalidKey::new("name", format!("schedule `{}` already exists", spec.name));
+            let duplicate_name =
+                InvalidKey::new("name", format!("schedule `{}` already exists", spec.name));
             let hint = format!("choose another name{}", Self::OR_REPLACE);
-            return Err(Error::from(taken).with_hint(hint));
+            return Err(Error::from(duplicate_name).with_hint(hint));
         }
 
         if !exists && settings.schedules.len() >= MAX_SCHEDULES {
@@ -171,13 +177,13 @@ impl Operation for RemoveSchedule {
         record_event(volume, EventKind::SettingChanged, &format!("schedules.{name}"), "removed");
         volume.registry.activity().note();
         let points = volume.namespace.points.list();
-        let own = points.all.iter().filter(|point| point.schedule.as_ref() == Some(&name));
-        Ok(RemovedSchedule { snapshots: own.count() as u64, removed: name })
+        let own_points = points.all.iter().filter(|point| point.schedule.as_ref() == Some(&name));
+        Ok(RemovedSchedule { snapshots: own_points.count() as u64, removed: name })
     }
 }
 
-/// Returns whether the schedule `name` is bound to one machine, so that the leader has no part in
-/// it.
+/// Returns whether the schedule `name` belongs to one machine instead of the cluster's leader,
+/// because its target is a directory of that machine.
 pub(crate) fn is_bound_to_machine(volume: &Volume, name: &str) -> Result<bool> {
     Ok(match find_schedule(&settings(volume)?, name) {
         Ok(spec) => !is_shared(spec),

@@ -34,7 +34,8 @@ impl Drop for Permit {
 }
 
 impl Permit {
-    /// Fails with the name of the schedule that is in the way.
+    /// Registers a run of `spec`. If it or another schedule with the same target is running, fails
+    /// with the name of that schedule.
     pub fn acquire(volume: &Arc<Volume>, spec: &ScheduleSpec) -> Result<Self, String> {
         let target = spec.location().ok().map(|location| location.to_string());
         let mut active = volume.schedule_log.active.lock();
@@ -80,8 +81,8 @@ impl Permit {
         };
 
         let mut job = Job { volume, mountpoint, client, progress: &mut publish };
-        let performed = perform(&mut job, spec, &mut outcome);
-        let result = match &performed {
+        let task_result = perform(&mut job, spec, &mut outcome);
+        let result = match &task_result {
             Ok(()) if outcome.is_skipped => RunResult::Skipped,
             Ok(()) => RunResult::Ok,
             Err(failure) => self.classify_failure(failure, client),
@@ -93,7 +94,7 @@ impl Permit {
             result,
             bytes: outcome.bytes,
             written_bytes: outcome.written_bytes,
-            detail: match &performed {
+            detail: match &task_result {
                 Ok(()) => outcome.detail,
                 Err(failure) => failure.one_line(),
             },
@@ -103,7 +104,8 @@ impl Permit {
             let had_failed = record.failure().is_some();
             record.backup = outcome.backup;
             record.add(run.clone(), started, volume.clock.now());
-            // A daemon saves no skipped run by itself, so that an unused disk can sleep.
+            // A daemon does not write the history for a skipped run alone, so that an idle disk can
+            // spin down.
             let must_save = result != RunResult::Skipped || had_failed || !volume.is_served();
             ((), must_save)
         });
@@ -111,7 +113,7 @@ impl Permit {
         if volume.is_served() && !volume.shutdown.is_triggered() {
             update_alarms(volume, spec)?;
         }
-        performed.map(|()| run)
+        task_result.map(|()| run)
     }
 
     /// Distinguishes a failure of the task itself from an interruption.
@@ -141,12 +143,13 @@ impl Permit {
 struct Problem {
     kind: AlarmKind,
     text: String,
-    /// The run is only late, and may be catching up.
+    /// Whether the run is only overdue. It may still catch up, so its alarm is raised after a
+    /// delay.
     is_delay: bool,
 }
 
 /// Returns the reason for a schedule's alarm, if its last run failed or its next one is overdue.
-fn problem(
+fn find_problem(
     volume: &Volume,
     spec: &ScheduleSpec,
     record: &ScheduleRecord,
@@ -171,30 +174,31 @@ fn describe_delay(task: ScheduleTask, name: &str, due: Timestamp) -> String {
 }
 
 /// Raises or clears the alarms of the schedules that only another node can run. That node may be
-/// down.
+/// down, and then cannot raise them itself.
 pub(super) fn update_remote_alarms(volume: &Volume) {
     let now = volume.clock.now();
-    let wait = Duration::from_secs(volume.config.events.alarm_after_s);
-    let mut subjects = Vec::new();
+    let alarm_delay = Duration::from_secs(volume.config.events.alarm_after_s);
+    let mut current_subjects = Vec::new();
     for (node, deadlines) in volume.schedule_log.remote() {
         let node = printable(&node);
         for deadline in deadlines {
             let name = printable(&deadline.name);
-            let cause = (now.seconds > deadline.overdue_after.seconds).then(|| {
+            let is_overdue = now.seconds > deadline.overdue_after.seconds;
+            let cause = is_overdue.then(|| {
                 format!(
                     "on node \"{node}\", {}",
                     describe_delay(deadline.task, &name, deadline.due)
                 )
             });
             let subject = format!("{ALARM_PREFIX}{name}{NODE_SEPARATOR}{node}");
-            volume.events.observe(AlarmKind::BelowMin, &subject, cause.as_deref(), wait);
-            subjects.push(subject);
+            volume.events.observe(AlarmKind::BelowMin, &subject, cause.as_deref(), alarm_delay);
+            current_subjects.push(subject);
         }
     }
 
     for alarm in volume.events.alarms() {
         let name = alarm.subject.strip_prefix(ALARM_PREFIX).unwrap_or_default();
-        if name.contains(NODE_SEPARATOR) && !subjects.contains(&alarm.subject) {
+        if name.contains(NODE_SEPARATOR) && !current_subjects.contains(&alarm.subject) {
             volume.events.clear(alarm.kind, &alarm.subject);
         }
     }
@@ -203,16 +207,21 @@ pub(super) fn update_remote_alarms(volume: &Volume) {
 /// Raises or clears the alarms of a schedule. They reuse existing alarm kinds instead of adding
 /// one, so that hooks which are already configured receive them.
 pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
-    let found = volume
+    let current_problem = volume
         .schedule_log
-        .read(spec, volume.clock.now(), |record| problem(volume, spec, record))?;
+        .read(spec, volume.clock.now(), |record| find_problem(volume, spec, record))?;
     let subject = format!("{ALARM_PREFIX}{}", spec.name);
     for kind in [AlarmKind::BelowMin, AlarmKind::Corrupt] {
-        let found = found.as_ref().filter(|problem| problem.kind == kind);
-        let is_delay = found.is_some_and(|problem| problem.is_delay);
-        let wait =
+        let problem = current_problem.as_ref().filter(|problem| problem.kind == kind);
+        let is_delay = problem.is_some_and(|problem| problem.is_delay);
+        let alarm_delay =
             Duration::from_secs(if is_delay { volume.config.events.alarm_after_s } else { 0 });
-        volume.events.observe(kind, &subject, found.map(|problem| problem.text.as_str()), wait);
+        volume.events.observe(
+            kind,
+            &subject,
+            problem.map(|problem| problem.text.as_str()),
+            alarm_delay,
+        );
     }
     Ok(())
 }
@@ -225,7 +234,7 @@ pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleSta
     Ok(ScheduleStatus {
         schedule: spec.clone(),
         next: rfc3339(record.next(spec.task, spec.timing()?, now)),
-        problem: problem(volume, spec, &record)?.map(|problem| problem.text),
+        problem: find_problem(volume, spec, &record)?.map(|problem| problem.text),
         running: log.active.lock().get(&spec.name).map(|run| run.progress.clone()),
         history: record.runs,
     })

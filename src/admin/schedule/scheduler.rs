@@ -1,7 +1,8 @@
 //! The thread that starts the schedules of a mounted volume when they are due.
 //!
-//! The volume's writer runs every schedule. Any other machine runs only those whose target is one
-//! of its own directories, but still raises the alarms of every schedule that it knows about.
+//! The volume's *writer*, the one machine that commits changes, runs every schedule. Any other
+//! machine runs only those whose backup target is one of its own directories, but still raises the
+//! alarms of every schedule that it knows about.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -29,7 +30,7 @@ pub(crate) struct Scheduler {
     is_writer: bool,
     specs: Vec<ScheduleSpec>,
     /// Identifies the version of `cairn.toml` that was read last.
-    stamp: Option<FileStamp>,
+    config_stamp: Option<FileStamp>,
 }
 
 /// The attributes of a file that change whenever it is edited or replaced.
@@ -51,7 +52,7 @@ impl Scheduler {
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         let volume = Arc::downgrade(volume);
-        let mut scheduler = Self { mountpoint, is_writer, specs: Vec::new(), stamp: None };
+        let mut scheduler = Self { mountpoint, is_writer, specs: Vec::new(), config_stamp: None };
         Worker::new("cairn-schedule").every(schedule, move || {
             let Some(volume) = volume.upgrade() else { return Next::Stop };
             scheduler.reload(&volume);
@@ -62,17 +63,17 @@ impl Scheduler {
         })
     }
 
-    /// Reads the schedules if the file has changed. While it is invalid, the last ones stay.
+    /// Reads the schedules if the file has changed. While it is invalid, the previous ones stay.
     fn reload(&mut self, volume: &Volume) {
         let file = std::fs::metadata(Config::path(&volume.dir));
-        let stamp = file.ok().map(|file| FileStamp {
+        let config_stamp = file.ok().map(|file| FileStamp {
             ino: file.ino(),
             ctime_s: file.ctime(),
             ctime_ns: file.ctime_nsec(),
         });
-        let has_changed = stamp != self.stamp;
-        self.stamp = stamp;
-        if !has_changed || stamp.is_none() {
+        let has_changed = config_stamp != self.config_stamp;
+        self.config_stamp = config_stamp;
+        if !has_changed || config_stamp.is_none() {
             return;
         }
 
@@ -91,9 +92,9 @@ impl Scheduler {
     /// node's schedule has [`NODE_SEPARATOR`] in its subject, and is left alone.
     fn clear_alarms_of_removed_schedules(&self, volume: &Volume) {
         for alarm in volume.events.alarms() {
-            let name = alarm.subject.strip_prefix(ALARM_PREFIX);
-            let name = name.filter(|name| !name.contains(NODE_SEPARATOR));
-            if name.is_some_and(|name| self.specs.iter().all(|spec| spec.name != name)) {
+            let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) else { continue };
+            let is_remote = name.contains(NODE_SEPARATOR);
+            if !is_remote && self.specs.iter().all(|spec| spec.name != name) {
                 volume.events.clear(alarm.kind, &alarm.subject);
             }
         }
@@ -108,6 +109,7 @@ impl Scheduler {
         can_write || (!is_shared(spec) && has_current_source())
     }
 
+    /// Updates the alarms of each schedule, and starts those that are due and not running.
     fn start_due(&self, volume: &Arc<Volume>) -> Result<()> {
         for spec in &self.specs {
             update_alarms(volume, spec)?;
@@ -123,9 +125,12 @@ impl Scheduler {
                     .read(spec, now, |record| record.next(spec.task, timing, now));
                 next.seconds <= now.seconds
             };
-            if !is_due()
-                || Interruption::of_client(volume, NO_CLIENT).cause().map_err(failed)?.is_some()
-            {
+            if !is_due() {
+                continue;
+            }
+            let is_interrupted =
+                Interruption::of_client(volume, NO_CLIENT).cause().map_err(failed)?.is_some();
+            if is_interrupted {
                 continue;
             }
 

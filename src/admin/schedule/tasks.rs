@@ -2,6 +2,8 @@
 //!
 //! A task writes its results to a [`TaskOutcome`] as it goes, so the history shows what a failed
 //! run has achieved. Snapshot and backup tasks also apply their schedule's retention rules.
+//!
+//! The *target* of a schedule is the directory or backend that stores its backups.
 
 use std::path::PathBuf;
 
@@ -29,13 +31,15 @@ use crate::volume::workers::restore_points::RestorePointKeeper;
 /// The results of a task so far, which are recorded even if a later step fails.
 #[derive(Default)]
 pub(super) struct TaskOutcome {
+    /// Whether nothing had changed, so that no new snapshot or backup was needed.
     pub is_skipped: bool,
     pub bytes: u64,
     pub written_bytes: u64,
+    /// The text for the history, such as the name of the snapshot or the ID of the backup.
     pub detail: String,
     /// The ID and the fingerprint of the schedule's last backup.
     pub backup: Option<(String, String)>,
-    /// An earlier run has succeeded, so the target must exist.
+    /// Whether an earlier run has succeeded, so that the target must exist.
     pub has_target: bool,
 }
 
@@ -67,9 +71,10 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     }
 
     let state = volume.vfs.unchanged_point_state().map_err(failed)?;
-    let unchanged = points_of_schedule(volume, spec).pop().filter(|last| Some(last.state) == state);
-    outcome.is_skipped = unchanged.is_some();
-    let point = match unchanged {
+    let reusable_point =
+        points_of_schedule(volume, spec).pop().filter(|last| Some(last.state) == state);
+    outcome.is_skipped = reusable_point.is_some();
+    let point = match reusable_point {
         Some(point) => point,
         None => volume
             .vfs
@@ -150,15 +155,15 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
 
     spec.check_encryption()?;
     require_current_tree(job.volume)?;
-    let lines = match spec.exclude_file.as_deref() {
+    let exclude_lines = match spec.exclude_file.as_deref() {
         Some(file) => Patterns::read_file(file.as_ref())?,
         None => Vec::new(),
     };
-    let in_mount = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
-    let from_file = Patterns::of_lines(lines, &SourcePaths::exactly(in_mount));
+    let mounted_source = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
+    let file_patterns = Patterns::of_lines(exclude_lines, &SourcePaths::exactly(mounted_source));
     let options = Options {
         schedule: Some(spec.name.clone()),
-        exclude: [from_file, spec.exclude.clone()].concat(),
+        exclude: [file_patterns, spec.exclude.clone()].concat(),
         exclude_caches: spec.exclude_caches,
         compression: spec.compress.unwrap_or(Compression::Zstd),
         unless_same_as: outcome.backup.clone(),
@@ -169,8 +174,8 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     let request = CreateBackup { path: path.into(), target, backend: None, options, credentials };
     let created = create_backup(job, &request).or_else(|error| {
         // A full target would otherwise never get the space of its expired backups.
-        let is_pruned = prune_own(job, spec, &request).is_ok_and(|removed| removed);
-        if is_pruned { create_backup(job, &request) } else { Err(error) }
+        let has_freed_space = prune_own_backups(job, spec, &request).is_ok_and(|removed| removed);
+        if has_freed_space { create_backup(job, &request) } else { Err(error) }
     })?;
 
     outcome.bytes = created.bytes;
@@ -184,31 +189,36 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
         "could not be read",
     )?;
     outcome.backup = Some((created.id, created.fingerprint));
-    let pruned = prune_own(job, spec, &request).map(drop);
+    let pruned = prune_own_backups(job, spec, &request).map(drop);
     pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", outcome.detail)))
 }
 
 /// Applies a schedule's rules to its own backups. Returns whether any had expired.
-fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> Result<bool> {
+fn prune_own_backups(
+    job: &mut Job<'_>,
+    spec: &ScheduleSpec,
+    request: &CreateBackup,
+) -> Result<bool> {
     let rules = spec.retention()?;
     if rules == Retention::default() {
         return Ok(false);
     }
 
-    let volume = job.volume.identity.id.to_string();
+    let volume_id = job.volume.identity.id.to_string();
     let path = spec.source_path();
     let settings = settings(job.volume)?;
+    // Other schedules may back up the same path to the same target, so their rules are passed too.
     let mut others = Vec::new();
     for other in settings.schedules.iter().filter(|other| other.name != spec.name) {
         if other.task == ScheduleTask::Backup
             && other.source_path() == path
-            && other.location().is_ok_and(|location| may_be_same(&location, &request.target))
+            && other.location().is_ok_and(|location| may_be_same_target(&location, &request.target))
         {
             others.push((other.name.as_str(), other.retention()?));
         }
     }
 
-    let scope = ScheduleScope { name: &spec.name, series: (&volume, &path, None), others };
+    let scope = ScheduleScope { name: &spec.name, series: (&volume_id, &path, None), others };
     let pruning = Pruning { rules, now: job.volume.clock.now(), schedule: Some(scope) };
     let repository = job.open(&request.target, &request.credentials)?;
     job.run("the prune", |progress| {
@@ -221,8 +231,9 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
     })
 }
 
-/// Returns whether two addresses lead to one target, apart from their settings and links.
-fn may_be_same(first: &Location, other: &Location) -> bool {
+/// Returns whether two locations may be one target. Symbolic links are resolved, and the settings
+/// of a backend are ignored.
+fn may_be_same_target(first: &Location, other: &Location) -> bool {
     let canonical = |location: &Location| match location {
         Location::Directory(path) => path.canonicalize().unwrap_or_else(|_| path.clone()),
         Location::Backend(_) => PathBuf::from(location.to_string()),
@@ -230,28 +241,27 @@ fn may_be_same(first: &Location, other: &Location) -> bool {
     canonical(first) == canonical(other)
 }
 
-fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
+fn open_target(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
     job.open(&spec.location()?, &credentials_of(spec)?)
 }
 
 /// Reads back the schedule's fraction of the target, and fails at any damage.
 fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
-    let target = open(job, spec)?;
+    let target = open_target(job, spec)?;
     let fraction = spec.fraction()?;
-    let verified =
+    let report =
         job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
-    outcome.bytes = verified.bytes_read;
-    outcome.detail =
-        format!("{} of {}", verified.parts_read, counted(verified.parts, "part", "parts"));
+    outcome.bytes = report.bytes_read;
+    outcome.detail = format!("{} of {}", report.parts_read, counted(report.parts, "part", "parts"));
 
-    for backup in &verified.backups {
+    for backup in &report.backups {
         let predicate = format!("of backup {} cannot be restored", printable(&backup.id));
         require_no_problems(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
         let predicate = format!("{predicate} with IPFS tools");
         require_no_problems(&backup.lost_nodes, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
     }
     require_no_problems(
-        &verified.damaged_parts,
+        &report.damaged_parts,
         ErrorCode::Damaged,
         ["part is", "parts are"],
         "damaged",
@@ -260,12 +270,12 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
 
 /// Restores this volume's newest backups into a scratch directory, to show that a restore works.
 fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
-    let target = open(job, spec)?;
-    let volume = job.volume.identity.id.to_string();
+    let target = open_target(job, spec)?;
+    let volume_id = job.volume.identity.id.to_string();
     let path = spec.source_path();
     let mut manifests = target.newest_of_each()?;
     manifests.retain(|manifest| {
-        manifest.volume == volume && (spec.path.is_none() || manifest.path == path)
+        manifest.volume == volume_id && (spec.path.is_none() || manifest.path == path)
     });
     if manifests.is_empty() {
         return Err(not_found(format!("the target has no backup of this volume's {path}")));
@@ -276,25 +286,25 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> R
     let location = spec.location()?;
     let mut ids = Vec::new();
     for (position, manifest) in manifests.iter().enumerate() {
-        let drilled =
+        let drill_report =
             job.run("the drill", |progress| restore::drill(&target, manifest, &scratch, progress))?;
         BackupLog::of(&job.volume.dir).note_drill(&BackupRecord::of_drill(
             &manifests[..=position],
             &location,
-            &drilled,
+            &drill_report,
         ));
 
         ids.push(printable(&manifest.id));
-        outcome.bytes += drilled.bytes;
+        outcome.bytes += drill_report.bytes;
         outcome.detail = ids.join(", ");
         require_no_problems(
-            &drilled.damaged,
+            &drill_report.damaged,
             ErrorCode::Damaged,
             ["path is", "paths are"],
             "damaged",
         )?;
         require_no_problems(
-            &drilled.failed,
+            &drill_report.failed,
             ErrorCode::Failed,
             ["path", "paths"],
             "could not be restored",
