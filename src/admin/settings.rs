@@ -2,7 +2,8 @@
 //!
 //! Some settings take effect only after the user confirms them on this machine with
 //! `cairn config confirm`: those that other nodes have sent, and those that a recovery has
-//! disabled.
+//! disabled. They include the *protections*: schedules, hooks and API tokens, which run programs,
+//! send data and grant access.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,7 @@ fn applies_immediately(key: &str) -> bool {
 
 impl Operation for GetSettings {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<VolumeSettings> {
-        current(volume)
+        current_settings(volume)
     }
 }
 
@@ -55,13 +56,18 @@ impl Operation for SetSettings {
             }
         }
 
-        let change = match policy.as_str() {
+        let policy_change = match policy.as_str() {
             "" => None,
             text => Some(rules::set_volume(volume, text, progress)?),
         };
-        let contents = change.as_ref().map(|change| change.contents);
-        let warning = change.and_then(|change| change.warning);
-        Ok(ChangedSettings { settings: current(volume)?, contents, at_next_mount, warning })
+        let contents = policy_change.as_ref().map(|change| change.contents);
+        let warning = policy_change.and_then(|change| change.warning);
+        Ok(ChangedSettings {
+            settings: current_settings(volume)?,
+            contents,
+            at_next_mount,
+            warning,
+        })
     }
 }
 
@@ -86,9 +92,12 @@ fn confirm_or_discard_received(
     request: &ConfirmSettings,
     confirmed: &mut ConfirmedSettings,
 ) -> Result<()> {
-    let set = |key: &str, text| change(volume, &[(key.to_owned(), text)].into()).map(drop);
+    let set_value = |key: &str, text| {
+        let values = BTreeMap::from([(key.to_owned(), text)]);
+        change(volume, &values).map(drop)
+    };
     let pending =
-        Unconfirmed::settle(&volume.dir, request.discard, request.reviewed.as_deref(), &set)?;
+        Unconfirmed::settle(&volume.dir, request.discard, request.reviewed.as_deref(), &set_value)?;
     let names = pending.protections().names();
     if request.discard {
         confirmed.discarded.extend(names);
@@ -105,7 +114,7 @@ fn confirm_or_discard_received(
     }
     confirmed.enabled.extend(names);
 
-    // The node keeps trying, and the cluster's status has the cause.
+    // A failure is only logged, because the node retries and the cluster status shows the cause.
     if !pending.credentials.is_empty()
         && let Err(error) = adopt_confirmed(volume)
     {
@@ -139,7 +148,7 @@ fn confirm_or_discard_recovered(
 }
 
 /// Returns the volume's policy and its replication and capacity settings.
-fn current(volume: &Volume) -> Result<VolumeSettings> {
+fn current_settings(volume: &Volume) -> Result<VolumeSettings> {
     let policy = volume.policy.read().clone();
     let runtime_settings = volume.runtime_settings.read().clone();
     // The response types have the same keys as the two sections, so they are converted through
@@ -163,12 +172,13 @@ pub(crate) fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Resu
     })?;
     *runtime_settings = config.runtime_settings();
 
-    let mut applied = Ok(());
+    // `set_times` takes a callback that cannot fail, so the result is passed out in a variable.
+    let mut apply_result = Ok(());
     let grace = offline_grace(&runtime_settings.replication);
     volume
         .replicator
-        .set_times(grace, |options| applied = apply_to_machine(&runtime_settings, options));
-    applied.map_err(failed)?;
+        .set_times(grace, |options| apply_result = apply_to_machine(&runtime_settings, options));
+    apply_result.map_err(failed)?;
     Ok(changed)
 }
 

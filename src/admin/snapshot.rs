@@ -1,8 +1,13 @@
 //! `cairn snapshot`: creates, lists, holds, removes and restores snapshots.
 //!
-//! A snapshot that is created by hand is a frozen copy of a directory tree. Scheduled snapshots and
-//! held restore points are restore points, but are listed with them. So each command first checks
-//! which of the two kinds a name refers to. If both have the name, the manual snapshot is meant.
+//! The commands present two mechanisms as one list:
+//!
+//! - A *manual snapshot* is a frozen copy of a directory tree.
+//! - A *restore point* is an earlier state of the whole volume. It is listed as a snapshot if it is
+//!   *pinned*: a schedule created it, or the user has put a *hold* on it to keep it from expiring.
+//!
+//! Each command first checks which kind a name refers to. If both kinds have the name, the manual
+//! snapshot is meant.
 
 use std::ops::ControlFlow;
 
@@ -40,7 +45,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<RestoreSnapshot>(),
 ];
 
-fn describe(name: &Name, note: &SnapshotNote) -> Snapshot {
+fn describe_manual(name: &Name, note: &SnapshotNote) -> Snapshot {
     Snapshot {
         name: printable(&String::from_utf8_lossy(name.as_bytes())),
         created: rfc3339_rounded_up(note.created),
@@ -70,13 +75,14 @@ fn describe_point(point: &RestorePoint) -> Snapshot {
     }
 }
 
-/// Returns the restore point with this name, unless a snapshot has the name too.
+/// Returns the restore point with this name, unless a manual snapshot has the name too.
 fn find_point(volume: &Volume, text: &str) -> Option<RestorePoint> {
     let points = volume.namespace.points.list();
     let point = points.all.iter().find(|point| point.name() == text)?;
     // If the snapshots cannot be listed, the caller's own search reports that.
     let snapshots = volume.namespace.snapshots().ok()?;
-    snapshots.iter().all(|(name, ..)| name.as_bytes() != text.as_bytes()).then(|| point.clone())
+    let is_shadowed = snapshots.iter().any(|(name, ..)| name.as_bytes() == text.as_bytes());
+    if is_shadowed { None } else { Some(point.clone()) }
 }
 
 fn refuse_read_only(volume: &Volume) -> Result<()> {
@@ -104,7 +110,7 @@ impl Operation for HoldSnapshot {
         };
 
         refuse_read_only(volume)?;
-        let _hold = volume.store.hold();
+        let _gc_pause = volume.store.hold();
         volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
         apply_point_changes(volume)?;
         Ok(describe_point(&RestorePoint { held: self.held, ..point }))
@@ -142,9 +148,9 @@ impl Operation for CreateSnapshot {
         let text = self.name.unwrap_or_else(|| now.replace(':', "-"));
         let name = parse_name(&text)?;
         let (root_ino, display_path) = resolve(volume, &self.path)?;
-        let created =
+        let creation =
             volume.vfs.create_snapshot(&name, root_ino, &mut progress_reporter(volume, progress));
-        let note = created.map_err(|error| match error {
+        let note = creation.map_err(|error| match error {
             VfsError::Metadata(MetadataError::Exists) => {
                 usage(format!("snapshot `{text}` already exists; choose another name"))
             }
@@ -157,7 +163,7 @@ impl Operation for CreateSnapshot {
             error => vfs_failure(error, &display_path),
         })?;
         record_event(volume, EventKind::SnapshotCreated, &text, &note.path);
-        Ok(describe(&name, &note))
+        Ok(describe_manual(&name, &note))
     }
 }
 
@@ -165,7 +171,9 @@ impl Operation for ListSnapshots {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshots> {
         let manual = volume.namespace.snapshots().map_err(failed)?;
         let mut snapshots: Vec<_> =
-            manual.iter().map(|(name, _, note)| describe(name, note)).collect();
+            manual.iter().map(|(name, _, note)| describe_manual(name, note)).collect();
+
+        // Insert the pinned restore points by their time of creation.
         let points = volume.namespace.points.list();
         for point in points.all.iter().filter(|point| point.is_pinned()).map(describe_point) {
             let position = snapshots.partition_point(|earlier| earlier.created <= point.created);
@@ -183,19 +191,19 @@ struct ManualSnapshot {
 }
 
 fn find_manual(volume: &Volume, text: &str) -> Result<ManualSnapshot> {
-    let wanted = parse_name(text)?;
+    let requested_name = parse_name(text)?;
     for (name, root, note) in volume.namespace.snapshots().map_err(failed)? {
-        if name == wanted {
+        if name == requested_name {
             return Ok(ManualSnapshot { name, root, note });
         }
     }
     Err(not_found(format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them")))
 }
 
-/// Returns the size of the contents that only `point` keeps.
+/// Returns the size of the file data that only `point` refers to.
 fn exclusive_bytes_of_point(volume: &Volume, point: &RestorePoint) -> Result<u64> {
     let mut bytes = 0;
-    let counted = volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
+    let scan = volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
         // The version must be in this point alone, and no other reference to its content may exist.
         // A pinned point holds one reference itself.
         if version.points == 1
@@ -207,12 +215,12 @@ fn exclusive_bytes_of_point(volume: &Volume, point: &RestorePoint) -> Result<u64
         }
         Ok(())
     });
-    counted.map_err(failed)?;
+    scan.map_err(failed)?;
     Ok(bytes)
 }
 
-/// Returns the size of the contents that only the tree at `top` keeps. This is a lower bound,
-/// because it omits contents that the tree refers to more than once.
+/// Returns the size of the file data that only the tree at `top` refers to. This is a lower bound,
+/// because it omits data that the tree refers to more than once.
 fn exclusive_bytes_of_tree(volume: &Volume, top: Ino) -> Result<u64> {
     let mut bytes = 0;
     each_file(volume, top, &mut |_, root| {
@@ -235,7 +243,7 @@ impl Operation for ShowSnapshot {
 
         let ManualSnapshot { name, root, note } = find_manual(volume, &self.name)?;
         let exclusive_bytes = exclusive_bytes_of_tree(volume, root)?;
-        Ok(SnapshotDetails { snapshot: describe(&name, &note), exclusive_bytes })
+        Ok(SnapshotDetails { snapshot: describe_manual(&name, &note), exclusive_bytes })
     }
 }
 
@@ -244,7 +252,8 @@ impl Operation for RemoveSnapshot {
         let text = self.name.as_str();
         if let Some(point) = find_point(volume, text) {
             refuse_read_only(volume)?;
-            if volume.namespace.points.remove(&[point.number]).map_err(failed)? == 0 {
+            let removed_count = volume.namespace.points.remove(&[point.number]).map_err(failed)?;
+            if removed_count == 0 {
                 let release =
                     Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir);
                 return Err(usage(format!("snapshot `{text}` is held"))
@@ -276,6 +285,7 @@ impl Operation for RestoreSnapshot {
                 RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
             return require_all_files(restored);
         }
+
         let Context { volume, mountpoint, progress, .. } = context;
         let text = self.name.as_str();
         let root_ino = find_manual(volume, text)?.root;
@@ -309,7 +319,7 @@ impl Operation for RestoreSnapshot {
     }
 }
 
-/// Fails if a restore has left out files.
+/// Converts the report of a restore to its response, or to an error if files were left out.
 fn require_all_files(restored: RestoredPath) -> Result<RestoredTree> {
     if restored.lost_files > 0 {
         let path = &restored.path;

@@ -18,7 +18,7 @@ use crate::types::path_in_url;
 const FORMS: [&str; 3] = ["/files/folder", "/files/rename", "/files/delete"];
 
 /// Returns the path and query that a request is an alias of, or `None` if it is not an alias.
-fn canonical(request: &Request) -> Option<String> {
+fn canonical_address(request: &Request) -> Option<String> {
     let path = request.uri().path();
     let mut query = request.uri().query().unwrap_or_default().to_owned();
     let is_post = request.method() == Method::POST;
@@ -51,7 +51,7 @@ fn canonical(request: &Request) -> Option<String> {
 
 /// Replaces the address of a request to an alias with that of the route it stands for.
 pub(super) async fn rewrite(mut request: Request) -> Result<Request, Problem> {
-    if let Some(address) = canonical(&request) {
+    if let Some(address) = canonical_address(&request) {
         let uri = Builder::from(request.uri().clone()).path_and_query(address).build();
         *request.uri_mut() = uri.map_err(|error| usage(format!("invalid address: {error}")))?;
     }

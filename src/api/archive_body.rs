@@ -109,35 +109,35 @@ pub(crate) async fn download<R: IntoMessage>(
     let message = request(writer.as_raw_fd()).into_message()?;
     let handler = provider.handler();
     let pid = i32::try_from(std::process::id()).map_err(|error| failed(&error))?;
-    let writing = tokio::task::spawn_blocking(move || {
+    let request_task = tokio::task::spawn_blocking(move || {
         // Keep the write end open until the request has reopened it.
         let writer = writer;
-        let written = handler.call(&message, pid, &mut |_| {});
+        let result = handler.call(&message, pid, &mut |_| {});
         drop(writer);
-        written
+        result
     });
 
     let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(BUFFERED_CHUNKS);
     tokio::task::spawn_blocking(move || forward_chunks(reader, &sender));
 
     let is_attachment = true;
-    let file = disposition_text(is_attachment, file_name);
+    let disposition = disposition_text(is_attachment, file_name);
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(media_type)),
-        (CONTENT_DISPOSITION, HeaderValue::from_str(&file).map_err(|error| failed(&error))?),
+        (CONTENT_DISPOSITION, HeaderValue::from_str(&disposition).map_err(|error| failed(&error))?),
     ];
 
     let first_chunk = match tokio::time::timeout(FIRST_CHUNK_WAIT, receiver.recv()).await {
         Ok(Some(chunk)) => Some(chunk),
         // The pipe closed without data, so a failure can still become an error response.
         Ok(None) => {
-            writing.await.map_err(|join_error| failed(&join_error))??;
+            request_task.await.map_err(|join_error| failed(&join_error))??;
             return Ok((headers, Body::empty()).into_response());
         }
         Err(_timed_out) => None,
     };
 
-    let request = Some(RunningRequest { task: writing, permit });
+    let request = Some(RunningRequest { task: request_task, permit });
     let later_chunks = unfold(Download { chunks: receiver, request }, Download::next_chunk);
     let body =
         futures_util::StreamExt::chain(futures_util::stream::iter(first_chunk), later_chunks);

@@ -36,12 +36,13 @@ impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
         let caller = parts.extensions.get::<Caller>().cloned();
-        let anonymous = || Problem::new(ProblemCode::Unauthenticated, "authentication required");
+        let unauthenticated =
+            || Problem::new(ProblemCode::Unauthenticated, "authentication required");
         let key = parts
             .headers
             .get(IDEMPOTENCY_KEY)
             .map(|key| String::from_utf8_lossy(key.as_bytes()).into_owned());
-        Ok(Self { caller: caller.ok_or_else(anonymous)?, key, fingerprint: None })
+        Ok(Self { caller: caller.ok_or_else(unauthenticated)?, key, fingerprint: None })
     }
 }
 
@@ -59,8 +60,8 @@ impl ChangeRequest {
         self.caller.need(role)
     }
 
-    /// Recognizes a retry by its `body`. An operation that is derived from the volume's current
-    /// state differs once the first attempt has changed that state.
+    /// Makes `body`, instead of the operation, identify a retry. Use this if the operation is
+    /// derived from the volume's current state, because it then differs after the first attempt.
     pub fn identified_by(self, body: &impl std::fmt::Debug) -> Self {
         Self { fingerprint: Some(format!("{body:?}")), ..self }
     }
@@ -91,7 +92,7 @@ impl ChangeRequest {
         self.submit_with(provider, role, description, request, Ok::<Value, _>).await
     }
 
-    /// Like [`ChangeRequest::submit`], but a 200 response has what `respond` makes of the result.
+    /// Like [`ChangeRequest::submit`], but `respond` converts the result for a 200 response.
     pub async fn submit_with<R: DeserializeOwned, T: Serialize>(
         self,
         provider: &Arc<Provider>,

@@ -1,4 +1,7 @@
 //! `cairn events` queries the event log. `cairn hooks test` sends a test alarm.
+//!
+//! Events about replication identify a file by the root CID of its data, its *content*. So a path
+//! in a filter is translated to CIDs, and the CIDs in the results are translated back to paths.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -58,20 +61,25 @@ pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<Hash
 
 /// Fails unless `id` is a backend of the volume, or the log remembers it as one.
 fn check_backend(volume: &Volume, id: &str) -> Result<()> {
-    let current = volume.registry.specs().into_iter().map(|spec| spec.id.to_string());
-    let ids: Vec<String> = std::iter::once("local".to_owned()).chain(current).collect();
+    let backend_ids = volume.registry.specs().into_iter().map(|spec| spec.id.to_string());
+    let ids: Vec<String> = std::iter::once("local".to_owned()).chain(backend_ids).collect();
     if ids.iter().any(|known| known == id) {
         return Ok(());
     }
 
     // A backend that has been removed is still a valid filter, as long as events mention it.
     let kinds = vec![EventKind::BackendRemoved.as_str().to_owned()];
-    let removals = EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
-    let removals = volume.log.query(&removals).map_err(failed)?.events;
-    let mentions = EventQuery { backend: Some(id.to_owned()), limit: 1, ..EventQuery::default() };
-    if removals.iter().any(|removal| removal.event.subject == id)
-        || !volume.log.query(&mentions).map_err(failed)?.events.is_empty()
-    {
+    let removals_query =
+        EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
+    let removals = volume.log.query(&removals_query).map_err(failed)?.events;
+    if removals.iter().any(|removal| removal.event.subject == id) {
+        return Ok(());
+    }
+
+    let mentions_query =
+        EventQuery { backend: Some(id.to_owned()), limit: 1, ..EventQuery::default() };
+    let mentions = volume.log.query(&mentions_query).map_err(failed)?.events;
+    if !mentions.is_empty() {
         return Ok(());
     }
 

@@ -1,7 +1,8 @@
 //! Finds the events about a file or directory.
 //!
-//! Events about copies store CIDs, not paths. A path is therefore resolved to the CIDs of its
-//! current contents, and the results of several queries are merged.
+//! Events about copies store CIDs, not paths. A path is therefore resolved to its *contents*: the
+//! root CIDs of the files that are now at or below it. The log is queried for the path and for
+//! those CIDs, and the results are merged.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -28,20 +29,17 @@ pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, M
         };
         contents.extend(inode.content);
 
-        let mut after = 0;
+        let mut cookie = 0;
         while inode.kind == FileKind::Directory && inodes_left > 0 {
-            let page = match volume.namespace.read_directory(
-                ino,
-                after,
-                inodes_left.min(ENTRIES_PER_PAGE),
-            ) {
+            let limit = inodes_left.min(ENTRIES_PER_PAGE);
+            let page = match volume.namespace.read_directory(ino, cookie, limit) {
                 Err(MetadataError::NotFound) => break,
                 page => page?,
             };
             inodes_left = inodes_left.saturating_sub(page.entries.len());
             pending.extend(page.entries.iter().map(|(_, entry)| entry.ino));
             match page.entries.last() {
-                Some((_, entry)) if !page.last => after = entry.cookie,
+                Some((_, entry)) if !page.last => cookie = entry.cookie,
                 _ => break,
             }
         }
@@ -82,10 +80,16 @@ fn merge(pages: Vec<EventPage>, is_forward: bool, limit: usize) -> EventPage {
     // left for the next request, because another page could still find events before them.
     let mut next = pages.iter().map(|page| page.next).min().unwrap_or(0);
     let mut more = pages.iter().any(|page| page.more);
-    let numbered =
-        pages.into_iter().flat_map(|page| page.events).map(|event| (event.number, event));
-    let unique: BTreeMap<u64, NumberedEvent> = numbered.filter(|(n, _)| *n <= next).collect();
-    let mut events: Vec<NumberedEvent> = unique.into_values().collect();
+
+    // An event can be in several pages. The map removes such duplicates and sorts the events.
+    let mut by_number = BTreeMap::new();
+    for event in pages.into_iter().flat_map(|page| page.events) {
+        if event.number <= next {
+            by_number.insert(event.number, event);
+        }
+    }
+
+    let mut events: Vec<NumberedEvent> = by_number.into_values().collect();
     if events.len() > limit {
         more = true;
         if is_forward {

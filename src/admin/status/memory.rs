@@ -1,4 +1,6 @@
 //! Reports the current use of each part of the memory budget.
+//!
+//! A volume divides its budget into named parts, one for each cache or buffer.
 
 use crate::protocol::operations::status::report::{Memory, MemoryPart};
 use crate::telemetry::resident_bytes;
@@ -10,8 +12,8 @@ fn used_bytes(volume: &Volume, part: &str) -> Option<u64> {
     // budget as of their capacity.
     let prorate = |bytes: u64, capacity: u64, count: u64| bytes * count / capacity.max(1);
     let memory = &volume.memory;
-    let (rows, directories) = volume.vfs.cached();
-    let (blocks, verified) = volume.store.cached();
+    let (cached_rows, cached_directories) = volume.vfs.cached();
+    let (block_cache_bytes, verified_entries) = volume.store.cached();
     match part {
         "dirty" => {
             let (_, in_memory) = volume.vfs.dirty_bytes();
@@ -19,12 +21,14 @@ fn used_bytes(volume: &Volume, part: &str) -> Option<u64> {
         }
         // Three quarters of this part are for metadata rows, and one quarter for directories.
         "rows" => Some(
-            prorate(memory.rows / 4 * 3, memory.cached_rows() as u64, rows)
-                + prorate(memory.rows / 4, memory.cached_directories() as u64, directories),
+            prorate(memory.rows / 4 * 3, memory.cached_rows() as u64, cached_rows)
+                + prorate(memory.rows / 4, memory.cached_directories() as u64, cached_directories),
         ),
         "requests" => Some(volume.vfs.held_bytes()),
-        "node_cache" => Some(blocks),
-        "verified" => Some(prorate(memory.verified, memory.verified_entries() as u64, verified)),
+        "node_cache" => Some(block_cache_bytes),
+        "verified" => {
+            Some(prorate(memory.verified, memory.verified_entries() as u64, verified_entries))
+        }
         "engine_writes" => Some(volume.namespace.engine().write_buffer_bytes()),
         _ => None,
     }

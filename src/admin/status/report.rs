@@ -1,8 +1,11 @@
 //! Builds the report of `cairn status`.
 //!
-//! The report is assembled from counters and from the last known state of each backend. Only naming
-//! the files in alarms needs a scan, which is bounded. [`Diagnosis`] supplies the verdict, which
-//! problems of the volume's directory can make worse.
+//! The report is assembled from counters and from the last known state of each backend. The only
+//! scan is a bounded one, which finds the paths of the files in alarms.
+//!
+//! [`Assessor`] supplies the *safety* section, which says how well the files are protected. From
+//! that, [`Diagnosis`] derives the *verdict*: the volume's state, a summary and the next step. This
+//! file then makes the verdict worse if the volume's directory has problems of its own.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -47,7 +50,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register
 
 /// Maximum number of held restore points in the status. `cairn snapshot ls` lists all of them.
 const MAX_HOLDS: usize = 100;
-/// A backend that has just come back is usually checked within this time.
+/// How long the status waits for the check of a backend that has just become reachable again. Such
+/// a check usually ends within this time.
 const RECONCILE_WAIT: Duration = Duration::from_millis(200);
 
 impl Operation for GetStatus {
@@ -111,9 +115,9 @@ fn name_volume_in_commands(status: &mut VolumeStatus, dir: &Path) {
     }
 }
 
-/// Returns a note on a backend that is to get every file, lacks some, and has no *whole
-/// state* yet: a restore point for which it has all the data.
-fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
+/// Returns a note on the first backend that should hold every file, but still lacks some and has no
+/// *whole state*. A whole state is a restore point for which the backend has all the data.
+fn missing_whole_state_note(volume: &Volume, safety: &Safety) -> Option<String> {
     if volume.restore_points.interval().is_none() || safety.following.is_some() {
         return None;
     }
@@ -122,17 +126,18 @@ fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
     let policy = volume.policy_in_effect();
     let points = volume.namespace.points.list();
 
-    let is_awaited =
+    let awaits_whole_state =
         |id: BackendId| locations.gets_every_file(&id, &policy) && points.whole_on(&id).is_empty();
     let mut lagging = safety.backends.iter().filter(|backend| backend.files < backend.total_files);
-    let backend = lagging.find(|backend| backend.id.parse().is_ok_and(is_awaited))?;
+    let backend = lagging.find(|backend| backend.id.parse().is_ok_and(awaits_whole_state))?;
     Some(format!("backend \"{}\" has no whole state until it has caught up", backend.id))
 }
 
-fn holds(volume: &Volume) -> Vec<Hold> {
+/// Returns the restore points that a hold keeps from expiring, newest first.
+fn held_restore_points(volume: &Volume) -> Vec<Hold> {
     let points = volume.namespace.points.list();
     let now_s = points.clock.seconds();
-    let held = points.all.iter().rev().filter(|point| point.is_held(now_s));
+    let held_points = points.all.iter().rev().filter(|point| point.is_held(now_s));
     let describe = |point: &RestorePoint| Hold {
         name: point.name(),
         time: rfc3339_rounded_up(point.created),
@@ -140,7 +145,7 @@ fn holds(volume: &Volume) -> Vec<Hold> {
         remaining_s: (!point.held).then(|| point.kept_until_s.saturating_sub(now_s)),
         incomplete: point.is_incomplete,
     };
-    held.take(MAX_HOLDS).map(describe).collect()
+    held_points.take(MAX_HOLDS).map(describe).collect()
 }
 
 /// Adds the warnings, notes, locks and holds that the assessment does not cover.
@@ -153,8 +158,8 @@ fn complete_safety(volume: &Volume, safety: &mut Safety) {
     safety.locks.sort();
     safety.notes.extend(shares::status_note(volume));
     safety.notes.extend(super::shared_disks::unknown_independence(volume));
-    safety.notes.extend(without_whole_state(volume, safety));
-    safety.holds = holds(volume);
+    safety.notes.extend(missing_whole_state_note(volume, safety));
+    safety.holds = held_restore_points(volume);
 
     // Status must still answer when rows are damaged.
     if let Err(error) = crate::volume::safety::add_backlog(volume, safety) {
@@ -176,9 +181,9 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
     let cache = cache_use(volume);
     let over_budget = cache.as_ref().and_then(|cache| cache.above_budget.clone());
     let ByteSize(local_alarm_bytes) = runtime_settings.capacity.local_alarm_bytes;
-    let mut backends = vec![local_store(volume, &stats, local_alarm_bytes, cache)];
+    let mut backends = vec![describe_local_store(volume, &stats, local_alarm_bytes, cache)];
     let statuses = volume.registry.statuses();
-    backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
+    backends.extend(statuses.iter().map(|status| describe_backend(volume, &stats, status)));
 
     let mut verdict = Diagnosis::new(volume, &stats, &statuses)
         .mounted_at(mountpoint)
@@ -187,15 +192,16 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
     add_transitions(volume, &mut verdict, &mut safety);
 
     let mut alarms = volume.events.alarms();
-    let is_readable = safety.conditions.iter().all(|condition| !condition.kind.needs_operator());
-    safety.awaits_disk = verdict.awaits_disk && is_readable && alarms.is_empty();
+    let all_files_readable =
+        safety.conditions.iter().all(|condition| !condition.kind.needs_operator());
+    safety.awaits_disk = verdict.awaits_disk && all_files_readable && alarms.is_empty();
     refresh_outage_details(&mut alarms, &statuses, &assessor);
     let next_step = next_step_with_alarms(verdict.next_step, &alarms);
     file_names::name_in_alarms(&volume.paths, &mut alarms);
 
-    let checkpoint = checkpoint(volume);
+    let checkpoint = describe_checkpoint(volume);
     let domain_count = count_failure_domains(volume, &statuses);
-    let capacity = capacity(volume, runtime_settings.capacity.alarm_bytes);
+    let capacity = describe_capacity(volume, runtime_settings.capacity.alarm_bytes);
     let policy = volume.policy_in_effect();
     let paused = volume.registry.backend_table().read().is_paused();
     let backups = BackupLog::of(&volume.dir);
@@ -246,8 +252,9 @@ fn add_inode_shortage(volume: &Volume, verdict: &mut Verdict) {
         Some("Delete some files on that disk; `df -i` counts its inodes.".to_owned());
 }
 
-/// Replaces the verdict during an adoption or after a leave. Files in the plain folder are not
-/// protected, and the usual remedies would be refused.
+/// Replaces the verdict while `cairn adopt` moves the files of a plain folder into the volume, or
+/// after `cairn leave` has moved them out. Files in the plain folder are not protected, and the
+/// usual remedies would be refused.
 fn add_transitions(volume: &Volume, verdict: &mut Verdict, safety: &mut Safety) {
     for transition in [Transition::Adopting, Transition::Left] {
         match transition.folder(&volume.dir) {
@@ -311,7 +318,7 @@ fn pin_counts(stats: &Stats) -> PinCounts {
     }
 }
 
-fn checkpoint(volume: &Volume) -> Checkpoint {
+fn describe_checkpoint(volume: &Volume) -> Checkpoint {
     let status = volume.checkpointer.status();
     Checkpoint {
         sequence: status.sequence,
@@ -324,7 +331,7 @@ fn checkpoint(volume: &Volume) -> Checkpoint {
 }
 
 /// Returns the volume's size and the costs of its backends.
-fn capacity(volume: &Volume, ByteSize(alarm_bytes): ByteSize) -> Capacity {
+fn describe_capacity(volume: &Volume, ByteSize(alarm_bytes): ByteSize) -> Capacity {
     volume.registry.settle_spending();
     let backend_table = volume.registry.backend_table().read();
     let (costs, ceiling) = backend_table.costs();
@@ -356,14 +363,15 @@ fn count_failure_domains(volume: &Volume, statuses: &[BackendStatus]) -> u64 {
 /// Capitalizes a clause and ends it with a period.
 fn as_sentence(clause: &str) -> String {
     let mut letters = clause.chars();
-    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).chain(['.']).collect()
+    let Some(first) = letters.next() else { return ".".to_owned() };
+    format!("{}{}.", first.to_uppercase(), letters.as_str())
 }
 
 fn replica_count(stats: &Stats, id: &BackendId) -> u64 {
     stats.backends.get(id).map_or(0, |(copies, _)| *copies)
 }
 
-fn local_store(
+fn describe_local_store(
     volume: &Volume,
     stats: &Stats,
     alarm_bytes: u64,
@@ -390,7 +398,7 @@ fn local_store(
     }
 }
 
-fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
+fn describe_backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
     let millis = |time: Duration| time.as_millis() as u64;
     let details = BackendDetails {
         draining: status.draining,
@@ -445,16 +453,17 @@ fn describe_alarm(alarm: &replication::Alarm) -> Alarm {
 /// Formats a latency histogram, keyed by each bucket's upper bound in milliseconds. Buckets are not
 /// cumulative, and empty ones are omitted.
 fn histogram(counts: &[u64]) -> BTreeMap<String, u64> {
-    let last = counts.len().saturating_sub(1);
+    let last_index = counts.len().saturating_sub(1);
     let mut buckets = BTreeMap::new();
     for (index, count) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
-        let bound = if index == last { "longer".to_owned() } else { (1u64 << index).to_string() };
+        let bound =
+            if index == last_index { "longer".to_owned() } else { (1u64 << index).to_string() };
         buckets.insert(bound, *count);
     }
     buckets
 }
 
-/// Returns the local store's cache usage, or `None` if it is a replica.
+/// Returns the local store's cache usage, or `None` if the store is not a cache.
 fn cache_use(volume: &Volume) -> Option<CacheUse> {
     let budget = volume.store.budget()?;
     let state = volume.evictor.state();

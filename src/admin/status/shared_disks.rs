@@ -1,7 +1,9 @@
 //! Finds files whose copies count as separate, but are on one physical disk or only in memory.
 //!
-//! Copies count as separate if they are in different *failure domains*. Two domains can still share
-//! a disk. That happens on a volume with too few disks; see [`crate::volume::backend::disks`].
+//! A *location* is a backend or the local store. Copies count as separate if their locations are in
+//! different *failure domains*, which are assumed to fail independently. Two domains can still
+//! share a disk. That happens on a volume with too few disks; see
+//! [`crate::volume::backend::disks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,13 +27,13 @@ struct Storage<'p> {
     domain: &'p str,
     disks: BTreeSet<String>,
     /// The type of its filesystem, if that hides the disks.
-    opaque: Option<String>,
+    opaque_filesystem: Option<String>,
 }
 
 /// Counts the files whose copies are on fewer independent disks than their failure domains suggest,
 /// up to `target`. Returns `None` if there are none.
 pub(super) fn find(volume: &Volume, locations: &Locations, target: usize) -> Option<SharedDisks> {
-    let storages = storages(volume, locations);
+    let storages = storage_by_location(volume, locations);
     let Dependence { backend, cause } = find_dependence(&storages)?;
     let lacks_independent_copies = |holders: &Holders| {
         let storages_of_copies: Vec<_> =
@@ -48,14 +50,16 @@ pub(super) fn find(volume: &Volume, locations: &Locations, target: usize) -> Opt
 /// filesystem hides which disks it uses.
 pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
     let locations = volume.registry.locations();
-    let mut storages = storages(volume, &locations);
+    let mut storages = storage_by_location(volume, &locations);
+    // Keep the locations that are on a disk, and whose domain is the default for a filesystem.
     storages
         .retain(|_, storage| storage.domain.starts_with("device:") && !storage.disks.is_empty());
 
     for (id, storage) in storages.iter().filter(|(id, _)| !id.is_local()) {
         for (other_id, other) in &storages {
             if other.disks.is_disjoint(&storage.disks)
-                && let Some(filesystem) = storage.opaque.as_ref().or(other.opaque.as_ref())
+                && let Some(filesystem) =
+                    storage.opaque_filesystem.as_ref().or(other.opaque_filesystem.as_ref())
             {
                 let declare = Suggestion::cairn("backend set").arg(id).words("domain=NAME");
                 return Some(format!(
@@ -68,7 +72,11 @@ pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
     None
 }
 
-fn storages<'p>(volume: &Volume, locations: &'p Locations) -> BTreeMap<&'p BackendId, Storage<'p>> {
+/// Returns the storage behind each location that holds copies.
+fn storage_by_location<'p>(
+    volume: &Volume,
+    locations: &'p Locations,
+) -> BTreeMap<&'p BackendId, Storage<'p>> {
     let specs = volume.registry.specs();
     let mut storages = BTreeMap::new();
     for location in locations.all.iter().filter(|location| location.holds_copies()) {
@@ -76,10 +84,11 @@ fn storages<'p>(volume: &Volume, locations: &'p Locations) -> BTreeMap<&'p Backe
         let path = match specs.iter().find(|spec| spec.id == location.id) {
             Some(spec) if location.readable => spec.path(),
             Some(_) => None,
+            // Only the local store has no backend specification.
             None => Some(volume.dir.clone()),
         };
         let Medium { disks, opaque } = medium_of(&location.id, domain, path.as_deref());
-        storages.insert(&location.id, Storage { domain, disks, opaque });
+        storages.insert(&location.id, Storage { domain, disks, opaque_filesystem: opaque });
     }
 
     storages
@@ -115,13 +124,13 @@ fn find_dependence(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<Depen
 
 /// Counts storages that share no disk, preferring those with few disks.
 fn count_independent(storages: &[&Storage<'_>]) -> usize {
-    let mut sets: Vec<_> = storages.iter().map(|storage| &storage.disks).collect();
-    sets.sort_by_key(|disks| disks.len());
-    let mut counted: Vec<&BTreeSet<String>> = Vec::new();
-    for disks in sets {
-        if !disks.is_empty() && counted.iter().all(|other| other.is_disjoint(disks)) {
-            counted.push(disks);
+    let mut disk_sets: Vec<_> = storages.iter().map(|storage| &storage.disks).collect();
+    disk_sets.sort_by_key(|disks| disks.len());
+    let mut independent_sets: Vec<&BTreeSet<String>> = Vec::new();
+    for disks in disk_sets {
+        if !disks.is_empty() && independent_sets.iter().all(|other| other.is_disjoint(disks)) {
+            independent_sets.push(disks);
         }
     }
-    counted.len()
+    independent_sets.len()
 }

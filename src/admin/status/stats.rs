@@ -1,4 +1,6 @@
 //! `cairn stats`: exports the counters and gauges.
+//!
+//! Gauges that describe the volume's current state are refreshed here, just before the export.
 
 use std::time::Duration;
 
@@ -16,34 +18,35 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStats>()];
 
 impl Operation for GetStats {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<MetricsText> {
-        Ok(MetricsText { text: stats(volume) })
+        Ok(MetricsText { text: render_metrics(volume) })
     }
 }
 
 /// Updates, for each backend, the number of files that it lacks, and the time of the newest state
 /// for which it has all the data.
-fn update_coverage(volume: &Volume) {
+fn update_coverage_gauges(volume: &Volume) {
     let backends = Assessor::new(volume).assess().backends;
     metrics().clear_backend_coverage();
 
     for backend in &backends {
         let time = backend.whole.as_ref().and_then(|whole| whole.time.parse().ok());
         let time_s = time.map_or(0, jiff::Timestamp::as_second);
-        let lacking = backend.total_files.saturating_sub(backend.files);
-        metrics().backend_coverage(&backend.id, time_s, gauge_value(lacking));
+        let missing_files = backend.total_files.saturating_sub(backend.files);
+        metrics().backend_coverage(&backend.id, time_s, gauge_value(missing_files));
     }
 }
 
 /// Refreshes the gauges and returns all metrics as text. Makes no backend requests.
-fn stats(volume: &Volume) -> String {
+fn render_metrics(volume: &Volume) -> String {
     update_process_gauges(volume);
     update_store_gauges(volume);
     update_replication_gauges(volume);
-    update_coverage(volume);
+    update_coverage_gauges(volume);
     update_checkpoint_gauges(volume);
     metrics().encode()
 }
 
+/// Converts a count to the signed type of a gauge, saturating at its maximum.
 fn gauge_value(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -4,6 +4,10 @@
 //! The state follows from the most serious finding, and so do the summary and the next step, so
 //! they cannot contradict each other. None of them names a file, because tokens that are bound to a
 //! user can read them.
+//!
+//! The counters count *pins*, not files. A pin is a file's data together with the copies that its
+//! policy requires, and files with equal data share one pin. Copies count as separate only if they
+//! are in different *failure domains*, such as different disks or machines.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,9 +24,10 @@ use crate::volume::backend::unplugged;
 use crate::volume::mountpoint::hidden::HiddenFiles;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
-/// The queued files that are examined for the cause of a blocked queue.
+/// Number of queued files that are examined to find the cause of a blocked queue.
 const QUEUE_SAMPLE: usize = 64;
-const FOLLOWING: &str =
+/// The summary of a healthy follower: a mount that only reads the changes of another, the writer.
+const FOLLOWER_SUMMARY: &str =
     "This mount follows the writer, whose status covers the copies of the files.";
 
 /// The volume's state with its explanation.
@@ -49,11 +54,11 @@ impl Finding {
     }
 
     /// Puts the sentence `effect` in front of the problem, which then explains it.
-    fn causing(self, effect: &str) -> Self {
+    fn with_effect(self, effect: &str) -> Self {
         Self { problem: format!("{effect} {}", self.problem), ..self }
     }
 
-    fn verdict(self, state: VolumeState) -> Verdict {
+    fn into_verdict(self, state: VolumeState) -> Verdict {
         let Self { problem, remedy, awaits_disk } = self;
         Verdict { state, summary: problem, next_step: Some(remedy), awaits_disk }
     }
@@ -121,18 +126,19 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// Returns the command that changes the number of copies of the policy in effect.
-    fn set_copies(&self, min: u8, target: u8) -> Suggestion {
+    fn set_copies_command(&self, min: u8, target: u8) -> Suggestion {
         let max = self.policy.max.max(target);
         let command = Suggestion::cairn("policy set");
-        let command =
-            if self.volume.namespace.inode(Ino::ROOT).is_ok_and(|root| !root.policy.is_empty()) {
-                // A rule on the root would override a change of the volume's own policy.
-                command.arg(Policy { min, target, max, ..self.policy.clone() }).words("/")
-            } else if max > self.policy.max {
-                command.arg(format!("min={min},target={target},max={max}"))
-            } else {
-                command.arg(format!("min={min},target={target}"))
-            };
+        let root_has_rule =
+            self.volume.namespace.inode(Ino::ROOT).is_ok_and(|root| !root.policy.is_empty());
+        let command = if root_has_rule {
+            // A rule on the root would override a change of the volume's own policy.
+            command.arg(Policy { min, target, max, ..self.policy.clone() }).words("/")
+        } else if max > self.policy.max {
+            command.arg(format!("min={min},target={target},max={max}"))
+        } else {
+            command.arg(format!("min={min},target={target}"))
+        };
         command.on(&self.volume.dir)
     }
 
@@ -144,72 +150,80 @@ impl<'a> Diagnosis<'a> {
             if is_writer { self.stats.pins_by_state } else { [0; 4] };
 
         // The findings, from the most serious to the least.
-        if let Some(verdict) = self.first_condition(safety, ConditionKind::needs_operator) {
+        if let Some(verdict) = self.condition_verdict(safety, ConditionKind::needs_operator) {
             return verdict;
         }
         if below_min > 0 {
             let finding = self.shortage(safety, below_min, "minimum", self.policy.min);
-            return finding.verdict(VolumeState::AtRisk);
+            return finding.into_verdict(VolumeState::AtRisk);
         }
         if let Some(verdict) =
-            self.first_condition(safety, |kind| kind.state() == VolumeState::AtRisk)
+            self.condition_verdict(safety, |kind| kind.state() == VolumeState::AtRisk)
         {
             return verdict;
         }
         if below_target > 0 {
             let finding = self.shortage(safety, below_target, "target", self.policy.target);
-            return finding.verdict(VolumeState::Degraded);
+            return finding.into_verdict(VolumeState::Degraded);
         }
         if let Some(finding) = self.outage().or_else(|| self.backend_problem()) {
-            return finding.verdict(VolumeState::Degraded);
+            return finding.into_verdict(VolumeState::Degraded);
         }
-        if let Some(verdict) = self.first_condition(safety, |_| true) {
+        if let Some(verdict) = self.condition_verdict(safety, |_| true) {
             return verdict;
         }
 
-        let minor = self
+        let minor_finding = self
             .suspect_copies()
-            .or_else(|| self.failures())
+            .or_else(|| self.failed_replication())
             .or_else(|| self.shared_disks())
             .or_else(|| cache_over_budget.map(|reason| self.blocked_eviction(reason)))
             .or_else(|| self.hidden_files());
-        if let Some(finding) = minor {
-            return finding.verdict(VolumeState::Degraded);
+        if let Some(finding) = minor_finding {
+            return finding.into_verdict(VolumeState::Degraded);
         }
 
-        let mut sentences =
-            vec![if is_writer { self.healthy().sentence() } else { FOLLOWING.to_owned() }];
+        let mut sentences = vec![if is_writer {
+            self.healthy_summary().sentence()
+        } else {
+            FOLLOWER_SUMMARY.to_owned()
+        }];
         sentences.extend(safety.unplugged.iter().map(|disk| disk.detail.clone()));
         let summary = sentences.join(" ");
         Verdict { state: VolumeState::Ok, summary, next_step: None, awaits_disk: false }
     }
 
     /// Returns the verdict for the first condition of the safety assessment whose kind `matches`.
-    fn first_condition(
+    fn condition_verdict(
         &self,
         safety: &Safety,
         matches: fn(ConditionKind) -> bool,
     ) -> Option<Verdict> {
         let condition = safety.conditions.iter().find(|condition| matches(condition.kind))?;
-        let explained = match local_only_while_unplugged(safety) {
+        // The condition still decides the state, even if another one explains it better.
+        let condition_to_explain = match local_only_while_unplugged(safety) {
             Some(local_only) if condition.kind == ConditionKind::CheckpointNotReplicated => {
                 local_only
             }
             _ => condition,
         };
-        Some(self.explain(explained).verdict(condition.kind.state()))
+        Some(self.explain(condition_to_explain).into_verdict(condition.kind.state()))
     }
 
-    /// Describes `pins` pins that lack the `needed` copies of the policy's `limit`, and the cause.
+    /// Reports that `pins` pins have fewer than `needed` copies, and explains why. `limit` names
+    /// that number in the text: the policy's "minimum" or its "target".
     fn shortage(&self, safety: &Safety, pins: u64, limit: &str, needed: u8) -> Finding {
         let cause = self.shortage_cause(&self.policy, needed.into());
         let effect = match local_only_while_unplugged(safety) {
             Some(condition) => condition.detail.clone(),
-            None => format!("{} fewer copies than the policy's {limit}.", self.files_have(pins)),
+            None => {
+                format!("{} fewer copies than the policy's {limit}.", self.files_have_phrase(pins))
+            }
         };
-        cause.causing(&effect)
+        cause.with_effect(&effect)
     }
 
+    /// Reports that the cache cannot shrink to its budget, for the given `reason`.
     fn blocked_eviction(&self, reason: &str) -> Finding {
         let remedy = format!(
             "Run {} so that cached data can be evicted, or mount with a larger --cache-size.",
@@ -221,7 +235,7 @@ impl<'a> Diagnosis<'a> {
     /// Returns the start of a sentence about the files of `pins` pins. Files with equal content
     /// share a pin, so the number is sometimes only a lower bound. If all pins are meant, the empty
     /// files are included.
-    fn files_have(&self, pins: u64) -> String {
+    fn files_have_phrase(&self, pins: u64) -> String {
         let files = self.volume.namespace.holdings.coverage().files(|_| true);
         let count = |number| counted(number, "file has", "files have");
         if pins == self.stats.pins {
@@ -240,37 +254,37 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| self.too_few_domains(policy, needed))
             .or_else(|| self.paused_queue())
             .or_else(|| self.backend_problem())
-            .or_else(|| self.unplugged())
-            .or_else(|| self.failures())
-            .or_else(|| self.read_only());
+            .or_else(|| self.unplugged_disk())
+            .or_else(|| self.failed_replication())
+            .or_else(|| self.read_only_mount());
+        if let Some(finding) = known_cause {
+            return finding;
+        }
 
         let [below_min, below_target, ..] = self.stats.pins_by_state;
-        known_cause.unwrap_or_else(|| {
-            if self.stats.queued > 0 && self.volume.is_served() {
-                let remedy = format!("Run {} to wait for them.", self.command("heal --wait"));
-                Finding::new("Copies are being made.", remedy)
-            } else if self.stats.queued > 0 {
-                let remedy = format!("Mount the volume, or run {}.", self.command("heal --wait"));
-                Finding::new("Copies are queued, but the volume is not mounted.", remedy)
-            } else if below_min == 0 && below_target == 0 {
-                Finding::new("A backend is still storing the latest metadata.", self.wait_advice())
-            } else {
-                let remedy = format!(
-                    "Find the files with {}, then run {} for the reason.",
-                    self.command("pin ls"),
-                    self.command("policy explain PATH")
-                );
-                Finding::new("No backend is left that their policy allows.", remedy)
-            }
-        })
+        if self.stats.queued > 0 && self.volume.is_served() {
+            let remedy = format!("Run {} to wait for them.", self.command("heal --wait"));
+            Finding::new("Copies are being made.", remedy)
+        } else if self.stats.queued > 0 {
+            let remedy = format!("Mount the volume, or run {}.", self.command("heal --wait"));
+            Finding::new("Copies are queued, but the volume is not mounted.", remedy)
+        } else if below_min == 0 && below_target == 0 {
+            Finding::new("A backend is still storing the latest metadata.", self.wait_advice())
+        } else {
+            let remedy = format!(
+                "Find the files with {}, then run {} for the reason.",
+                self.command("pin ls"),
+                self.command("policy explain PATH")
+            );
+            Finding::new("No backend is left that their policy allows.", remedy)
+        }
     }
 
     /// Returns the problem and the remedy for a condition of the safety assessment. If a more
     /// specific cause is known, such as an outage, its remedy is used.
     fn explain(&self, condition: &Condition) -> Finding {
         let with_remedy = |remedy: String| Finding::new(&*condition.detail, remedy);
-        let cause =
-            |finding: Option<Finding>| finding.map(|finding| finding.causing(&condition.detail));
+        let with_cause = |cause: Finding| cause.with_effect(&condition.detail);
         match condition.kind {
             ConditionKind::MetadataDamaged => with_remedy(format!(
                 "Unmount the volume, and run {}.",
@@ -285,14 +299,15 @@ impl<'a> Diagnosis<'a> {
                 self.command("conflict show"),
                 self.command("conflict resolve --keep SIDE")
             )),
-            ConditionKind::UnreadableFiles => cause(self.outage().or_else(|| self.unplugged()))
-                .unwrap_or_else(|| {
-                    with_remedy(format!(
-                        "List the files with {}, then add a backend that held them or restore them \
+            ConditionKind::UnreadableFiles => match self.outage().or_else(|| self.unplugged_disk())
+            {
+                Some(cause) => with_cause(cause),
+                None => with_remedy(format!(
+                    "List the files with {}, then add a backend that held them or restore them \
                      from their source.",
-                        self.command("pin ls --state below_min")
-                    ))
-                }),
+                    self.command("pin ls --state below_min")
+                )),
+            },
             ConditionKind::Behind if self.volume.vfs.is_frozen() => {
                 with_remedy(format!("See {}.", self.command("cluster status")))
             }
@@ -314,11 +329,13 @@ impl<'a> Diagnosis<'a> {
             ),
             ConditionKind::LocalOnlyFiles if self.has_no_other_disk() => {
                 let remedy = format!("{}.", self.add_backend_advice());
-                let finding = self.same_disk().map(|cause| Finding::new(cause, &remedy));
-                cause(finding).unwrap_or_else(|| with_remedy(remedy))
+                match self.same_disk_sentence() {
+                    Some(problem) => with_cause(Finding::new(problem, remedy)),
+                    None => with_remedy(remedy),
+                }
             }
             ConditionKind::LocalOnlyFiles if self.policy.target < 2 && self.stats.queued == 0 => {
-                with_remedy(format!("Keep a second copy with {}.", self.set_copies(2, 2)))
+                with_remedy(format!("Keep a second copy with {}.", self.set_copies_command(2, 2)))
             }
             ConditionKind::CheckpointNotReplicated
             | ConditionKind::LocalOnlyFiles
@@ -328,9 +345,12 @@ impl<'a> Diagnosis<'a> {
                     .outage()
                     .or_else(|| self.paused_queue())
                     .or_else(|| self.backend_problem())
-                    .or_else(|| self.unplugged())
-                    .or_else(|| self.read_only());
-                cause(known_cause).unwrap_or_else(|| with_remedy(self.wait_advice()))
+                    .or_else(|| self.unplugged_disk())
+                    .or_else(|| self.read_only_mount());
+                match known_cause {
+                    Some(cause) => with_cause(cause),
+                    None => with_remedy(self.wait_advice()),
+                }
             }
         }
     }
@@ -351,9 +371,10 @@ impl<'a> Diagnosis<'a> {
         );
 
         let effect = format!("{files} fewer independent copies than the policy's target.");
-        Some(Finding::new(shared.cause, remedy).causing(&effect))
+        Some(Finding::new(shared.cause, remedy).with_effect(&effect))
     }
 
+    /// Reports files in the mountpoint that the mount hides, unless the user has accepted that.
     fn hidden_files(&self) -> Option<Finding> {
         let hidden = HiddenFiles::of(&self.volume.dir).filter(|hidden| !hidden.accepted)?;
         Some(Finding::new(hidden.problem(), hidden.remedy(&self.volume.dir)))
@@ -361,7 +382,7 @@ impl<'a> Diagnosis<'a> {
 
     /// Describes a removable disk that is unplugged. That is no problem in itself, but can be the
     /// cause of one.
-    fn unplugged(&self) -> Option<Finding> {
+    fn unplugged_disk(&self) -> Option<Finding> {
         let disks = unplugged::disks(&self.volume.registry, &self.volume.namespace);
         let disk = disks.into_iter().next()?;
         Some(Finding { awaits_disk: true, ..Finding::new(disk.detail, disk.remedy) })
@@ -372,14 +393,14 @@ impl<'a> Diagnosis<'a> {
         let is_down = |backend: &&BackendStatus| {
             backend.state == BackendState::Down && !self.volume.registry.is_unplugged(&backend.id)
         };
-        let down = || self.backends.iter().filter(is_down);
+        let down_backends = || self.backends.iter().filter(is_down);
         // Describe a backend that holds copies in preference to an empty one.
-        let backend = down().max_by_key(|backend| {
+        let backend = down_backends().max_by_key(|backend| {
             self.stats.backends.get(&backend.id).map_or(0, |(copies, _)| *copies)
         })?;
         let mut problem =
             Assessor::new(self.volume).describe_outage(|context| context.sentence(backend));
-        let others = down().count() as u64 - 1;
+        let others = down_backends().count() as u64 - 1;
         if others > 0 {
             let others = counted(others, "other backend is", "other backends are");
             problem = format!("{problem} {others} unreachable too.");
@@ -421,12 +442,12 @@ impl<'a> Diagnosis<'a> {
         let namespace = &self.volume.namespace;
         for (root, _) in namespace.queue_page(None, QUEUE_SAMPLE)? {
             let Some(record) = namespace.content(&root)? else { continue };
-            for backend in self
-                .locations
-                .all
-                .iter()
-                .filter(|backend| !backend.id.is_local() && backend.takes(0))
-            {
+            for backend in &self.locations.all {
+                let is_writable_backend = !backend.id.is_local() && backend.takes(0);
+                if !is_writable_backend {
+                    continue;
+                }
+
                 let id = &backend.id;
                 if !backend.takes(record.stored_bytes())
                     && record.good_copies().all(|copy| copy.backend != *id)
@@ -442,7 +463,7 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// Reports that the volume is open read-only, and so uploads nothing.
-    fn read_only(&self) -> Option<Finding> {
+    fn read_only_mount(&self) -> Option<Finding> {
         let Volume { registry, follower, .. } = self.volume;
         let is_standalone = follower.is_none() && registry.peers().is_none();
         let is_read_only = self.volume.is_served() && registry.access() == BackendAccess::Read;
@@ -485,8 +506,8 @@ impl<'a> Diagnosis<'a> {
         }
 
         // A backend that rejects writes may only need new credentials.
-        let rejects = |backend: &&BackendStatus| backend.state == BackendState::ReadOnly;
-        if let Some(backend) = self.backends.iter().find(rejects) {
+        let rejects_writes = |backend: &&BackendStatus| backend.state == BackendState::ReadOnly;
+        if let Some(backend) = self.backends.iter().find(rejects_writes) {
             let id = &backend.id;
             let remedy = if backend.read_only {
                 let allow = Suggestion::cairn("backend read-only").arg(id).words("--off");
@@ -501,21 +522,21 @@ impl<'a> Diagnosis<'a> {
         let mut problem = format!(
             "No backend is left for more copies: the volume has {domains} and needs {needed}."
         );
-        if let Some(same_disk) = self.same_disk() {
+        if let Some(same_disk) = self.same_disk_sentence() {
             problem = format!("{problem} {same_disk}");
         }
 
-        let add = self.add_backend_advice();
+        let add_backend = self.add_backend_advice();
         let copies = u8::try_from(available).unwrap_or(u8::MAX);
-        let accept = self.set_copies(policy.min.min(copies), copies);
+        let lower_policy = self.set_copies_command(policy.min.min(copies), copies);
         let remedy = match copies {
-            2.. => format!("{add}, or accept {copies} copies with {accept}."),
+            2.. => format!("{add_backend}, or accept {copies} copies with {lower_policy}."),
             // A single copy is suggested only if it survives the loss of this disk.
             1 if self.locations.is_local_cache() && !self.has_no_other_disk() => format!(
-                "{add}. The cache is not a copy, and grows until the policy is met; to keep \
-                 only the backend's copy, run {accept}."
+                "{add_backend}. The cache is not a copy, and grows until the policy is met; to \
+                 keep only the backend's copy, run {lower_policy}."
             ),
-            _ => format!("{add}."),
+            _ => format!("{add_backend}."),
         };
         Some(Finding::new(problem, remedy))
     }
@@ -527,17 +548,17 @@ impl<'a> Diagnosis<'a> {
         backends.count() == same_disk_backends(&self.locations).count()
     }
 
-    fn same_disk(&self) -> Option<String> {
+    fn same_disk_sentence(&self) -> Option<String> {
         let id = &same_disk_backends(&self.locations).next()?.id;
         Some(format!("Backend \"{id}\" is on the same disk as the volume."))
     }
 
     /// Reports the files whose replication has failed or is blocked.
-    fn failures(&self) -> Option<Finding> {
+    fn failed_replication(&self) -> Option<Finding> {
         if self.stats.failed == 0 {
             return None;
         }
-        // `queue ls` reports a queue that cannot be read.
+        // An error in reading the queue is ignored here, because `queue ls` reports it.
         if let Ok(Some(finding)) = self.too_little_space() {
             return Some(finding);
         }
@@ -553,26 +574,31 @@ impl<'a> Diagnosis<'a> {
         ))
     }
 
-    /// Reports files with suspect replicas. Replicas stop counting as soon as a backend is
-    /// distrusted, but pins are replanned slightly later.
+    /// Reports files with suspect replicas. Replicas stop counting as soon as their backend is
+    /// distrusted, but the counters of pins by state reflect that only slightly later.
     fn suspect_copies(&self) -> Option<Finding> {
         let target = usize::from(self.policy.target);
         let files = self.volume.namespace.holdings.coverage().files(|holders| {
             let trusted = holders.copies.iter().filter(|copy| copy.trusted).count();
             trusted < target.min(holders.copies.len())
         });
-        let count = counted(files, "file has", "files have");
-        let problem = format!("{count} copies that must be verified again.");
-        (files > 0).then(|| Finding::new(problem, format!("Run {}.", self.command("heal --wait"))))
+        if files == 0 {
+            return None;
+        }
+
+        let files_have = counted(files, "file has", "files have");
+        let problem = format!("{files_have} copies that must be verified again.");
+        Some(Finding::new(problem, format!("Run {}.", self.command("heal --wait"))))
     }
 
     /// Collects the counts that describe a volume without findings.
-    fn healthy(&self) -> HealthySummary {
+    fn healthy_summary(&self) -> HealthySummary {
         let mut domains = DomainSet::default();
         for (number, location) in self.locations.all.iter().enumerate() {
             let verified = self.stats.trusted.get(&location.id).map_or(0, |(count, _)| *count);
-            let counts = location.holds_copies() && !location.given_up && !location.draining;
-            if counts && verified == self.stats.pins {
+            let counts_as_copy =
+                location.holds_copies() && !location.given_up && !location.draining;
+            if counts_as_copy && verified == self.stats.pins {
                 domains.insert(self.locations.domain(number, self.policy.distinct));
             }
         }
@@ -581,8 +607,8 @@ impl<'a> Diagnosis<'a> {
             files: self.stats.files,
             unverified: self.stats.unverified,
             target: self.policy.target.into(),
-            everywhere: domains.len(),
-            writing: self.volume.vfs.uncommitted().bytes,
+            complete_domains: domains.len(),
+            uncommitted_bytes: self.volume.vfs.uncommitted().bytes,
         }
     }
 
@@ -651,9 +677,9 @@ struct HealthySummary {
     /// Target replica count of the volume's policy.
     target: usize,
     /// Failure domains that hold a verified replica of every pin.
-    everywhere: usize,
+    complete_domains: usize,
     /// Bytes written but not yet committed.
-    writing: u64,
+    uncommitted_bytes: u64,
 }
 
 impl HealthySummary {
@@ -666,10 +692,10 @@ impl HealthySummary {
             1 => "The only file has".to_owned(),
             files => format!("All {} files have", grouped(files)),
         };
-        let sentence = if self.everywhere >= self.target.max(1) {
+        let sentence = if self.complete_domains >= self.target.max(1) {
             format!(
                 "{subject} {}",
-                counted(self.everywhere as u64, "verified copy", "verified copies")
+                counted(self.complete_domains as u64, "verified copy", "verified copies")
             )
         } else if self.unverified > 0 {
             let unverified = counted(self.unverified, "has", "have");
@@ -677,10 +703,13 @@ impl HealthySummary {
         } else {
             format!("{subject} the copies that the policy requires, and all are verified")
         };
-        if self.writing == 0 {
+        if self.uncommitted_bytes == 0 {
             return sentence + ".";
         }
-        format!("{sentence}. {} were just written and are not counted yet.", ByteSize(self.writing))
+        format!(
+            "{sentence}. {} were just written and are not counted yet.",
+            ByteSize(self.uncommitted_bytes)
+        )
     }
 }
 
@@ -690,8 +719,12 @@ mod tests {
 
     #[test]
     fn healthy_summary_counts_verified_copies() {
-        let healthy =
-            HealthySummary { files: 41_203, target: 3, everywhere: 3, ..HealthySummary::default() };
+        let healthy = HealthySummary {
+            files: 41_203,
+            target: 3,
+            complete_domains: 3,
+            ..HealthySummary::default()
+        };
         let sentence = |change: &dyn Fn(&mut HealthySummary)| {
             let mut facts = healthy;
             change(&mut facts);
@@ -700,18 +733,18 @@ mod tests {
         assert_eq!(sentence(&|_| ()), "All 41,203 files have 3 verified copies.");
         assert_eq!(sentence(&|f| f.files = 0), "There are no files yet.");
 
-        let single = |f: &mut HealthySummary| (f.files, f.everywhere, f.target) = (1, 1, 1);
+        let single = |f: &mut HealthySummary| (f.files, f.complete_domains, f.target) = (1, 1, 1);
         assert_eq!(sentence(&single), "The only file has 1 verified copy.");
         assert_eq!(
-            sentence(&|f| f.everywhere = 1),
+            sentence(&|f| f.complete_domains = 1),
             "All 41,203 files have the copies that the policy requires, and all are verified."
         );
         assert_eq!(
-            sentence(&|f| (f.everywhere, f.unverified) = (2, 7)),
+            sentence(&|f| (f.complete_domains, f.unverified) = (2, 7)),
             "All 41,203 files have the copies that the policy requires; 7 have unverified copies."
         );
         assert!(
-            sentence(&|f| f.writing = 4096)
+            sentence(&|f| f.uncommitted_bytes = 4096)
                 .ends_with("copies. 4.0 KiB were just written and are not counted yet.")
         );
     }

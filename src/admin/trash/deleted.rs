@@ -1,8 +1,13 @@
-//! Finds the last path and attributes of unreferenced content, in the restore points and the local
-//! checkpoints.
+//! Finds the last path and attributes of deleted files.
 //!
-//! The metadata forgets the name of a deleted file, but these older states still have it. The
-//! checkpoints are searched newest first and within fixed limits, so a path may be incomplete.
+//! The trash holds only *contents*: file data, identified by its root CID. The current metadata has
+//! no name for them, but two kinds of older state may:
+//!
+//! - The local *checkpoints* are copies of the metadata rows. A *base* has every row, and a *delta*
+//!   has the rows changed since the previous checkpoint. They are searched newest first and within
+//!   fixed limits, so a path may be incomplete.
+//! - The *restore points* are earlier states of the tree. They are searched for the contents to
+//!   which the checkpoints give no complete path.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -54,13 +59,13 @@ pub(super) fn find_deleted(
     volume: &Volume,
     roots: &HashSet<Cid>,
 ) -> Result<DeletedFiles, MetadataError> {
-    let mut found = in_checkpoints(&volume.dir.join("checkpoints"), roots);
-    let is_unknown = |root: &Cid| {
-        roots.contains(root) && found.files.get(root).is_none_or(|file| !file.is_rooted)
+    let mut deleted = search_checkpoints(&volume.dir.join("checkpoints"), roots);
+    let lacks_full_path = |root: &Cid| {
+        roots.contains(root) && deleted.files.get(root).is_none_or(|file| !file.is_rooted)
     };
-    let earlier = in_restore_points(&volume.namespace, &is_unknown)?;
-    found.files.extend(earlier);
-    Ok(found)
+    let from_points = search_restore_points(&volume.namespace, &lacks_full_path)?;
+    deleted.files.extend(from_points);
+    Ok(deleted)
 }
 
 /// A file as an older state has it.
@@ -96,7 +101,7 @@ struct PartialPath {
 }
 
 /// Finds each wanted content in the newest restore point that has it.
-fn in_restore_points(
+fn search_restore_points(
     namespace: &Namespace,
     is_wanted: &dyn Fn(&Cid) -> bool,
 ) -> Result<HashMap<Cid, DeletedFile>, MetadataError> {
@@ -118,7 +123,7 @@ fn in_restore_points(
         directories.entry(key).or_default().insert(file.ino, file);
     }
 
-    let mut found = HashMap::new();
+    let mut deleted_files = HashMap::new();
     for (DirectoryAtPoint { point, directory }, mut files) in directories {
         let view = match namespace.views.at(point) {
             Err(MetadataError::NotFound) => continue,
@@ -132,76 +137,78 @@ fn in_restore_points(
         view.each_entry(directory, &mut |name, ino| {
             if let Some(FormerFile { root, inode, .. }) = files.remove(&ino) {
                 let names = parents.iter().chain([name]).cloned().collect();
-                found.insert(root, DeletedFile { names, is_rooted: true, inode });
+                deleted_files.insert(root, DeletedFile { names, is_rooted: true, inode });
             }
             if files.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }
 
-    Ok(found)
+    Ok(deleted_files)
 }
 
 /// Finds the last inode and the time of deletion of each of `roots` in the checkpoints in `dir`.
-fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
-    let files = checkpoints_newest_first(dir);
-    let mut wanted = roots.clone();
+fn search_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
+    let checkpoints = checkpoints_newest_first(dir);
+    let mut remaining_roots = roots.clone();
     let mut inodes = Vec::new();
     let mut times = HashMap::new();
-    let mut rows = rows_of(&files, Table::Inodes);
-    while !wanted.is_empty()
+    let mut rows = rows_of(&checkpoints, Table::Inodes);
+    while !remaining_roots.is_empty()
         && let Some(row) = rows.next()
     {
         match row {
             Change::Inode(ino, Some(inode)) => {
                 if let Some(root) = inode.content
-                    && wanted.remove(&root)
+                    && remaining_roots.remove(&root)
                 {
                     inodes.push(FormerFile { root, ino, inode });
                 }
             }
             // Rows come newest first, and overwrite each other here until the file's inode is
             // found. So the time that remains is from the first row after the deletion.
-            Change::Content(root, Some(record)) if record.refs == 0 && wanted.contains(&root) => {
+            Change::Content(root, Some(record))
+                if record.refs == 0 && remaining_roots.contains(&root) =>
+            {
                 times.insert(root, record.accessed_s);
             }
             _ => {}
         }
     }
 
-    DeletedFiles { files: paths_of(&files, inodes), times }
+    DeletedFiles { files: resolve_paths(&checkpoints, inodes), times }
 }
 
-/// Returns the path that each inode has in the newest of `files` that knows it.
-fn paths_of(files: &[PathBuf], inodes: Vec<FormerFile>) -> HashMap<Cid, DeletedFile> {
+/// Returns the path that each inode has in the newest of `checkpoints` that knows it.
+fn resolve_paths(checkpoints: &[PathBuf], inodes: Vec<FormerFile>) -> HashMap<Cid, DeletedFile> {
     if inodes.is_empty() {
         return HashMap::new();
     }
 
-    let is_wanted: HashSet<Ino> = inodes.iter().map(|file| file.ino).collect();
+    let file_inos: HashSet<Ino> = inodes.iter().map(|file| file.ino).collect();
     let mut entries: HashMap<Ino, FormerEntry> = HashMap::new();
-    for row in rows_of(files, Table::Dentries) {
+    for row in rows_of(checkpoints, Table::Dentries) {
         if let Change::Dentry(parent, name, Some(entry)) = row
-            && (is_wanted.contains(&entry.ino)
+            && (file_inos.contains(&entry.ino)
                 || (entry.kind == FileKind::Directory && entries.len() < MAX_DIRECTORIES))
         {
             entries.entry(entry.ino).or_insert(FormerEntry { parent, name });
         }
     }
 
-    let mut found = HashMap::new();
+    let mut deleted_files = HashMap::new();
     for FormerFile { root, ino, inode } in inodes {
         let PartialPath { names, is_rooted } = path_of(&entries, ino);
         if !names.is_empty() {
-            found.insert(root, DeletedFile { names, is_rooted, inode });
+            deleted_files.insert(root, DeletedFile { names, is_rooted, inode });
         }
     }
-    found
+    deleted_files
 }
 
-/// Returns the last known entry of each directory in the checkpoint `files`.
-fn directory_entries(files: &[PathBuf]) -> HashMap<Ino, FormerEntry> {
+/// Returns the last known entry of each directory in `checkpoints`.
+fn directory_entries(checkpoints: &[PathBuf]) -> HashMap<Ino, FormerEntry> {
     let mut directories = HashMap::new();
-    for row in rows_of(files, Table::Dentries) {
+    for row in rows_of(checkpoints, Table::Dentries) {
         if let Change::Dentry(parent, name, Some(entry)) = row
             && entry.kind == FileKind::Directory
             && directories.len() < MAX_DIRECTORIES
@@ -219,13 +226,13 @@ pub(super) fn deleted_along(
     top: &[Name],
     limit: usize,
 ) -> Result<BTreeMap<Vec<Name>, InodeRecord>, MetadataError> {
-    let files = checkpoints_newest_first(&volume.dir.join("checkpoints"));
-    let directories = directory_entries(&files);
+    let checkpoints = checkpoints_newest_first(&volume.dir.join("checkpoints"));
+    let directories = directory_entries(&checkpoints);
 
     // Rows come newest first, so each inode gets its last name, and each path its last inode.
     let mut visited = HashSet::new();
     let mut inodes = BTreeMap::new();
-    for row in rows_of(&files, Table::Dentries) {
+    for row in rows_of(&checkpoints, Table::Dentries) {
         let Change::Dentry(parent, name, Some(entry)) = row else { continue };
         if !visited.insert(entry.ino) {
             continue;
@@ -234,7 +241,8 @@ pub(super) fn deleted_along(
         let PartialPath { mut names, is_rooted } = path_of(&directories, parent);
         names.push(name);
         // Keep the paths that lead to `top`, and those that continue below it.
-        if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
+        let diverges_from_top = names.iter().zip(top).any(|(name, top_name)| name != top_name);
+        if !is_rooted || diverges_from_top {
             continue;
         }
 
@@ -248,16 +256,22 @@ pub(super) fn deleted_along(
     }
 
     let mut paths: HashMap<_, _> = inodes.into_iter().map(|(names, ino)| (ino, names)).collect();
-    let last_state = |row| match row {
-        Change::Inode(ino, Some(inode)) => Some((paths.remove(&ino)?, inode)),
-        _ => None,
-    };
-    let states = rows_of(&files, Table::Inodes).filter_map(last_state);
-    // A checkpoint shows a file as empty until its first commit.
-    Ok(states.filter(|(_, inode)| inode.kind != FileKind::File || inode.size > 0).collect())
+    let mut deleted = BTreeMap::new();
+    for row in rows_of(&checkpoints, Table::Inodes) {
+        let Change::Inode(ino, Some(inode)) = row else { continue };
+        // Removing the path makes the loop ignore the older rows of this inode.
+        let Some(names) = paths.remove(&ino) else { continue };
+
+        // A checkpoint shows a file as empty until its first commit, so skip empty files.
+        if inode.kind != FileKind::File || inode.size > 0 {
+            deleted.insert(names, inode);
+        }
+    }
+    Ok(deleted)
 }
 
-/// Like [`deleted_along`] for a restore point, without the directories above `top`.
+/// Returns the inodes at or below `top` in the restore point `point` that have been deleted since,
+/// with their whole paths. Stops after more than `limit` paths.
 pub(super) fn deleted_since(
     volume: &Volume,
     point: &TreeView<'_>,
@@ -299,23 +313,23 @@ fn path_of(entries: &HashMap<Ino, FormerEntry>, mut ino: Ino) -> PartialPath {
     PartialPath { names, is_rooted: ino == Ino::ROOT }
 }
 
-/// Lists the directories of the bases and the files of the deltas.
+/// Lists the newest checkpoints in `dir`. A base is a directory, and a delta is a single file.
 fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
-    let numbered = |entry: std::fs::DirEntry| {
+    let with_sequence = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let delta = || name.strip_prefix("delta-")?.strip_suffix(".parquet");
         let sequence: u64 = name.strip_prefix("base-").or_else(delta)?.parse().ok()?;
         Some((sequence, entry.path()))
     };
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut files: Vec<(u64, PathBuf)> = entries.filter_map(numbered).collect();
+    let mut files: Vec<(u64, PathBuf)> = entries.filter_map(with_sequence).collect();
     files.sort_unstable();
     files.into_iter().rev().take(MAX_CHECKPOINT_FILES).map(|(_, path)| path).collect()
 }
 
-/// Returns the rows of `files` that may belong to `table`. The checkpointer deletes old files at
-/// any time, so an unreadable one is skipped.
-fn rows_of(files: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
+/// Returns the rows of `checkpoints` that may belong to `table`. The checkpointer deletes old files
+/// at any time, so an unreadable one is skipped.
+fn rows_of(checkpoints: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
     let open = move |path: &PathBuf| {
         let rows = if path.is_dir() {
             read_table(path, table)
@@ -326,7 +340,7 @@ fn rows_of(files: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
             .ok()
     };
 
-    files
+    checkpoints
         .iter()
         .filter_map(open)
         .flat_map(|rows| rows.map_while(Result::ok))

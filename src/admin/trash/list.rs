@@ -1,5 +1,8 @@
 //! `cairn trash ls`: lists the contents that no file refers to any more, but that can still be
 //! restored.
+//!
+//! A *content* is the data of a file, identified by its root CID. The trash has no table of its
+//! own, so a listing scans the content records and selects those without references.
 
 use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -25,7 +28,8 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Reads up to `limit` contents, and stops once it has examined `max_rows`.
+    /// Reads up to `limit` trashed contents that follow the CID `after`. Stops early once it has
+    /// examined `max_rows` records, so a batch can be empty although more follow.
     pub fn read(
         volume: &Volume,
         mut after: Option<Cid>,
@@ -33,7 +37,7 @@ impl Batch {
         max_rows: usize,
     ) -> Result<Self> {
         let mut contents = Vec::new();
-        let mut scanned = 0;
+        let mut scanned_rows = 0;
         let has_more = loop {
             let page =
                 volume.namespace.contents_page(after.as_ref(), ROWS_PER_READ).map_err(failed)?;
@@ -41,7 +45,7 @@ impl Batch {
                 break false;
             }
 
-            scanned += page.len();
+            scanned_rows += page.len();
             for (cid, record) in page {
                 after = Some(cid);
                 if is_in_trash(&record) {
@@ -53,7 +57,7 @@ impl Batch {
                 }
             }
 
-            if contents.len() >= limit || scanned >= max_rows {
+            if contents.len() >= limit || scanned_rows >= max_rows {
                 break true;
             }
         };

@@ -1,9 +1,11 @@
 //! `cairn trash restore`, by CID or by last known path.
 //!
-//! The *trash* consists of the contents that no file refers to any more, and that garbage
-//! collection has not deleted yet. It has no names. The names and attributes of their files are
-//! reconstructed from the restore points and the local checkpoints, as far as those still have
-//! them.
+//! A *content* is the data of a file, identified by its root CID. The *trash* consists of the
+//! contents that no file refers to any more, and that garbage collection has not deleted yet.
+//!
+//! The trash has no names. A restore by path reconstructs names and attributes from older states of
+//! the metadata, the restore points and the local checkpoints, as far as those still have them. It
+//! builds each entry under a hidden staging name, and never replaces an existing entry.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +38,7 @@ use crate::volume::spool::Spool;
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<RestoreTrash>(), register::<RestoreTrashPath>()];
 
-/// Number of contents whose paths are searched at a time.
+/// Number of contents for which one search finds the paths.
 const SEARCH_BATCH: usize = 20_000;
 /// Maximum number of files of one restore, all of which are held in memory.
 const MAX_FILES: usize = 100_000;
@@ -45,11 +47,13 @@ const MAX_POINTS: usize = 8;
 /// Number of skipped files that the report names.
 const MAX_LISTED_FILES: usize = 100;
 
+/// The permission bits of the owner.
 const OWNER_BITS: u32 = 0o700;
 /// The permission bits and the sticky bit, without setuid and setgid.
 const UNPRIVILEGED_BITS: u32 = 0o1777;
 
-/// Describes a new inode that only its owner can access.
+/// Describes a new inode that only its owner can access. It gets the user and group of `owner`, or
+/// else those of this process.
 fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) -> NewNode {
     NewNode {
         kind,
@@ -63,11 +67,15 @@ fn private_node(volume: &Volume, kind: FileKind, owner: Option<&InodeRecord>) ->
     }
 }
 
-fn attributes_of(old: Option<&InodeRecord>) -> SetAttributes {
+/// Returns the mode and modification time to take over from `old`, or none if it is unknown.
+fn restored_attributes(old: Option<&InodeRecord>) -> SetAttributes {
+    let Some(old) = old else { return SetAttributes::default() };
+
+    // An ACL is not restored, and without it the mode could grant more than it did.
+    let mode_mask = if old.has_xattrs { OWNER_BITS } else { UNPRIVILEGED_BITS };
     SetAttributes {
-        // An ACL is not restored, and without it the mode could grant more than it did.
-        mode: old.map(|old| old.mode & if old.has_xattrs { OWNER_BITS } else { UNPRIVILEGED_BITS }),
-        mtime: old.map(|old| old.mtime),
+        mode: Some(old.mode & mode_mask),
+        mtime: Some(old.mtime),
         ..SetAttributes::default()
     }
 }
@@ -81,15 +89,15 @@ fn create_empty(
 ) -> Result<Ino, VfsError> {
     let private = private_node(volume, old.kind, Some(old));
     let node = NewNode { rdev: old.rdev, target: old.target.clone(), ..private };
-    let making = volume.vfs.begin_making(parent, name);
-    let ino = making.graft(parent, name, &node, &attributes_of(Some(old)), &[], None)?;
+    let creator = volume.vfs.begin_making(parent, name);
+    let ino = creator.graft(parent, name, &node, &restored_attributes(Some(old)), &[], None)?;
     if !old.policy.is_empty() {
-        making.set_policy(ino, &old.policy)?;
+        creator.set_policy(ino, &old.policy)?;
     }
     Ok(ino)
 }
 
-fn check_count(files: usize) -> Result<()> {
+fn check_file_limit(files: usize) -> Result<()> {
     if files <= MAX_FILES {
         return Ok(());
     }
@@ -97,7 +105,7 @@ fn check_count(files: usize) -> Result<()> {
         .with_hint("use `cairn restore`, or restore one subdirectory at a time"))
 }
 
-/// Returns the record of content that can be restored.
+/// Returns the record of the content `root`, or `None` if it is unknown or has no good copy.
 fn find_restorable(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>> {
     let record = volume.namespace.content(root).map_err(failed)?;
     Ok(record.filter(|record| record.good_copies().next().is_some()))
@@ -111,12 +119,12 @@ fn require_restorable(volume: &Volume, root: &Cid) -> Result<ContentRecord> {
     })
 }
 
-fn incomplete(root: Cid, path: &str, error: ReplicationError) -> Error {
+fn incomplete_content(root: Cid, path: &str, error: ReplicationError) -> Error {
     damaged(format!("{path}: {root} is no longer complete: {error}")).caused_by(error)
 }
 
-/// Creates a file of content under the policy that it had, with the attributes of `old` if they are
-/// known.
+/// Creates the file `name` in `parent` with the content `root`. The file keeps the policy that the
+/// content had, and gets the attributes of `old` if they are known. `path` is for error messages.
 fn create_file(
     volume: &Volume,
     root: Cid,
@@ -133,19 +141,19 @@ fn create_file(
         profile: if is_own_profile { String::new() } else { record.profile.clone() },
     };
 
-    let attributes = attributes_of(old);
+    let attributes = restored_attributes(old);
     let node = private_node(volume, FileKind::File, old);
-    let making = volume.vfs.begin_making(parent, name);
+    let creator = volume.vfs.begin_making(parent, name);
     let own_rule = old.map_or("", |old| old.policy.as_str());
-    let saved = volume.replicator.policies().of(&record.policies);
-    let created = volume.vfs.rule_to_keep(&saved, parent, own_rule).and_then(|rule| {
-        let ino = making.graft(parent, name, &node, &attributes, &[], None)?;
-        // The rule comes before the content, whose upload starts at once.
+    let saved_policy = volume.replicator.policies().of(&record.policies);
+    let created = volume.vfs.rule_to_keep(&saved_policy, parent, own_rule).and_then(|rule| {
+        let ino = creator.graft(parent, name, &node, &attributes, &[], None)?;
+        // Set the policy before the content, because the content's upload starts at once.
         let rule = rule.as_deref().unwrap_or(own_rule);
         if !rule.is_empty() {
-            making.set_policy(ino, rule)?;
+            creator.set_policy(ino, rule)?;
         }
-        making.fill(ino, &content, &attributes)
+        creator.fill(ino, &content, &attributes)
     });
     created.map_err(|error| vfs_failure(error, path))
 }
@@ -163,8 +171,11 @@ impl Operation for RestoreTrash {
             return Err(usage(format!("{path} already exists; choose a new path")));
         }
 
-        let _hold = volume.store.hold();
-        volume.replicator.fetch_all(&[root]).map_err(|error| incomplete(root, &path, error))?;
+        let _gc_pause = volume.store.hold();
+        volume
+            .replicator
+            .fetch_all(&[root])
+            .map_err(|error| incomplete_content(root, &path, error))?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         create_atomically(volume, mountpoint, &self.path, spool, |_, parent, name| {
             create_file(volume, root, &record, parent, name, None, &path)
@@ -179,8 +190,8 @@ fn content_root(inode: &InodeRecord) -> Option<Cid> {
     if inode.size > 0 { inode.content } else { None }
 }
 
-/// Orders the states of a path by age.
-fn age_key(inode: &InodeRecord) -> impl Ord {
+/// Returns a key that is greater for a newer state of a path.
+fn recency(inode: &InodeRecord) -> impl Ord {
     (inode.ctime.as_nanos(), inode.version)
 }
 
@@ -195,13 +206,13 @@ fn supersedes(
         let needs_content = candidate.kind == FileKind::File && candidate.size > 0;
         return Ok(current.is_none() && !needs_content);
     };
-    let is_newer = current.is_none_or(|current| age_key(current) < age_key(candidate));
+    let is_newer = current.is_none_or(|current| recency(current) < recency(candidate));
     Ok(is_newer && find_restorable(volume, &root)?.is_some())
 }
 
 /// Returns the newest trashed file of each path at or below `top`, by its path below `top`.
 fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, InodeRecord>> {
-    let mut found = BTreeMap::<_, InodeRecord>::new();
+    let mut newest_files = BTreeMap::<_, InodeRecord>::new();
     let mut after = None;
     loop {
         let batch = Batch::read(volume, after, SEARCH_BATCH, usize::MAX)?;
@@ -209,16 +220,19 @@ fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, Inod
             if !file.is_rooted {
                 continue;
             }
-            let Some(below) = file.names.strip_prefix(top) else { continue };
-            if found.get(below).is_none_or(|current| age_key(current) < age_key(&file.inode)) {
-                found.insert(below.to_vec(), file.inode);
+            let Some(relative_path) = file.names.strip_prefix(top) else { continue };
+            if newest_files
+                .get(relative_path)
+                .is_none_or(|current| recency(current) < recency(&file.inode))
+            {
+                newest_files.insert(relative_path.to_vec(), file.inode);
             }
         }
 
-        check_count(found.len())?;
+        check_file_limit(newest_files.len())?;
         after = batch.next;
         if after.is_none() {
-            return Ok(found);
+            return Ok(newest_files);
         }
     }
 }
@@ -232,11 +246,11 @@ struct RecreatedDirectory {
 /// An inode in one of the restore points of a [`PathRestore`].
 struct SavedNode {
     /// The index of the point in [`PathRestore::points`].
-    position: usize,
+    point_index: usize,
     node: TreeNode,
 }
 
-/// One restore by path.
+/// The state of a restore of the tree at `source` to `destination`.
 struct PathRestore<'v> {
     volume: &'v Volume,
     editor: NameEditor,
@@ -247,14 +261,18 @@ struct PathRestore<'v> {
     /// The deleted inodes that the checkpoints know, by their paths.
     deleted: &'v BTreeMap<Vec<Name>, InodeRecord>,
     staging: StagingName,
-    /// The directories that were created as they were, whose times are set last.
+    /// The directories recreated from a restore point. Their attributes are set last, because
+    /// adding entries changes their times.
     directories: Vec<RecreatedDirectory>,
     report: RestoredFiles,
 }
 
 impl<'v> PathRestore<'v> {
     /// Opens the newest restore points that have `path`, at most [`MAX_POINTS`].
-    fn points_with(volume: &'v Volume, path: &[Name]) -> Result<Vec<TreeView<'v>>, MetadataError> {
+    fn open_points_containing(
+        volume: &'v Volume,
+        path: &[Name],
+    ) -> Result<Vec<TreeView<'v>>, MetadataError> {
         let mut views = Vec::new();
         for point in volume.namespace.points.list().all.iter().rev() {
             let view = match volume.namespace.views.at(point.number) {
@@ -276,41 +294,46 @@ impl<'v> PathRestore<'v> {
     /// Returns the former path of the entry that is restored to `names`.
     fn source_of(&self, names: &[Name]) -> Option<Vec<Name>> {
         match names.strip_prefix(self.destination.as_slice()) {
-            Some(below) => Some([self.source.as_slice(), below].concat()),
+            Some(relative_path) => Some([self.source.as_slice(), relative_path].concat()),
             None => self.source.starts_with(names).then(|| names.to_vec()),
         }
     }
 
-    /// Finds the inode that is restored to `names`, in the newest point in which it `fits`.
+    /// Finds the inode that is restored to `names`, in the newest point where `is_match` accepts
+    /// it.
     fn find_saved(
         &self,
         names: &[Name],
-        fits: impl Fn(&InodeRecord) -> bool,
+        is_match: impl Fn(&InodeRecord) -> bool,
     ) -> Result<Option<SavedNode>, MetadataError> {
         let Some(path) = self.source_of(names) else { return Ok(None) };
-        for (position, view) in self.points.iter().enumerate() {
+        for (point_index, view) in self.points.iter().enumerate() {
             let Some(ino) = view.resolve(Ino::ROOT, &path)? else { continue };
             let node = TreeNode::load(view, ino)?;
-            if fits(&node.inode) {
-                return Ok(Some(SavedNode { position, node }));
+            if is_match(&node.inode) {
+                return Ok(Some(SavedNode { point_index, node }));
             }
         }
         Ok(None)
     }
 
-    /// Returns the entry for the last of `names`, and makes `staging` that of its directory.
-    fn entry_in(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath> {
+    /// Describes the entry at `names`, and moves the staging name to its directory `parent`.
+    fn prepare_entry(&mut self, parent: Ino, names: &[Name]) -> Result<EntryPath> {
         if self.staging.directory != parent {
-            std::mem::replace(&mut self.staging, StagingName::new(parent)).close(self.volume)?;
+            let previous = std::mem::replace(&mut self.staging, StagingName::new(parent));
+            previous.close(self.volume)?;
         }
+
         let bytes: Vec<&[u8]> = names.iter().map(Name::as_bytes).collect();
         let (name, parents) = names.split_last().ok_or_else(|| usage("the root exists"))?;
         let what = printable_path(&bytes.join(&b'/'));
         Ok(EntryPath { parents: parents.to_vec(), parent, name: name.clone(), what })
     }
 
-    /// Returns the directory at `names`, creating it if necessary: as it was, or else as a private
-    /// one of `owner`. Returns `None` if a name is in use by something else.
+    /// Returns the directory at `names`, or `None` if a part of that path is not a directory.
+    ///
+    /// Missing directories are created with their attributes from a restore point, or else from a
+    /// checkpoint. If neither has them, they are private to the owner of the inode `owner`.
     fn ensure_directory(&mut self, names: &[Name], owner: &InodeRecord) -> Result<Option<Ino>> {
         let volume = self.volume;
         let mut parent = Ino::ROOT;
@@ -325,20 +348,20 @@ impl<'v> PathRestore<'v> {
                 Err(error) => return Err(failed(error)),
             }
 
-            let entry = self.entry_in(parent, &names[..=depth])?;
-            let saved =
-                self.find_saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
+            let prefix = &names[..=depth];
+            let entry = self.prepare_entry(parent, prefix)?;
+            let saved = self.find_saved(prefix, |inode| inode.kind == FileKind::Directory);
             let saved = saved.map_err(failed)?.map(|saved| saved.node);
-            let deleted = self.source_of(&names[..=depth]).and_then(|path| self.deleted.get(&path));
-            parent = self.staging.create(volume, &self.editor, &entry, |hidden| {
+            let deleted = self.source_of(prefix).and_then(|path| self.deleted.get(&path));
+            parent = self.staging.create(volume, &self.editor, &entry, |staging_name| {
                 let created = if let Some(old) = &saved {
-                    create_directory(volume, parent, hidden, old)
+                    create_directory(volume, parent, staging_name, old)
                 } else if let Some(old) = deleted.filter(|old| old.kind == FileKind::Directory) {
-                    create_empty(volume, parent, hidden, old)
+                    create_empty(volume, parent, staging_name, old)
                 } else {
                     let node = private_node(volume, FileKind::Directory, Some(owner));
-                    let making = volume.vfs.begin_making(parent, hidden);
-                    making.graft(parent, hidden, &node, &SetAttributes::default(), &[], None)
+                    let creator = volume.vfs.begin_making(parent, staging_name);
+                    creator.graft(parent, staging_name, &node, &SetAttributes::default(), &[], None)
                 };
                 created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
@@ -350,10 +373,10 @@ impl<'v> PathRestore<'v> {
         Ok(Some(parent))
     }
 
-    /// Restores the inode `old` at the path `below` the destination, unless that name is in use.
-    fn restore(&mut self, below: &[Name], old: &InodeRecord) -> Result<()> {
+    /// Restores the inode `old` at `relative_path` below the destination, if that name is free.
+    fn restore(&mut self, relative_path: &[Name], old: &InodeRecord) -> Result<()> {
         let volume = self.volume;
-        let names = [self.destination.as_slice(), below].concat();
+        let names = [self.destination.as_slice(), relative_path].concat();
         if old.kind == FileKind::Directory {
             return self.ensure_directory(&names, old).map(drop);
         }
@@ -365,10 +388,10 @@ impl<'v> PathRestore<'v> {
             return Ok(());
         };
 
-        let entry = self.entry_in(parent, &names)?;
+        let entry = self.prepare_entry(parent, &names)?;
         let Some(root) = content_root(old) else {
-            self.staging.create(volume, &self.editor, &entry, |hidden| {
-                let created = create_empty(volume, parent, hidden, old);
+            self.staging.create(volume, &self.editor, &entry, |staging_name| {
+                let created = create_empty(volume, parent, staging_name, old);
                 created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
             self.report.files += 1;
@@ -381,20 +404,36 @@ impl<'v> PathRestore<'v> {
                 self.skip(&entry.what, &error);
                 return Ok(());
             }
-            fetched => fetched.map_err(|error| incomplete(root, &entry.what, error))?,
+            fetched => fetched.map_err(|error| incomplete_content(root, &entry.what, error))?,
         };
 
+        // Prefer a copy from a restore point, which has the attributes that the trash lacks.
         let saved = self.find_saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
-        self.staging.create(volume, &self.editor, &entry, |hidden| {
-            let Some(SavedNode { position, node }) = saved else {
-                return create_file(volume, root, &record, parent, hidden, Some(old), &entry.what);
+        self.staging.create(volume, &self.editor, &entry, |staging_name| {
+            let Some(SavedNode { point_index, node }) = saved else {
+                return create_file(
+                    volume,
+                    root,
+                    &record,
+                    parent,
+                    staging_name,
+                    Some(old),
+                    &entry.what,
+                );
             };
-            let view = &self.points[position];
+            let view = &self.points[point_index];
             let copied = volume.vfs.policy_in(view, node.ino).and_then(|policy| {
                 let top_rule = volume.vfs.rule_to_keep(&policy, parent, &node.inode.policy)?;
                 let mut restoration = Restoration { top_rule, ..Restoration::default() };
-                let making = volume.vfs.begin_making(parent, hidden);
-                making.copy_from(view, node.ino, parent, hidden, &mut restoration, &mut |_| Ok(()))
+                let creator = volume.vfs.begin_making(parent, staging_name);
+                creator.copy_from(
+                    view,
+                    node.ino,
+                    parent,
+                    staging_name,
+                    &mut restoration,
+                    &mut |_| Ok(()),
+                )
             });
             copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))
         })?;
@@ -404,6 +443,7 @@ impl<'v> PathRestore<'v> {
         Ok(())
     }
 
+    /// Records that the file at `path` could not be restored.
     fn skip(&mut self, path: &str, error: &ReplicationError) {
         self.report.skipped_files += 1;
         self.report.first_cause.get_or_insert_with(|| error.to_string());
@@ -412,6 +452,7 @@ impl<'v> PathRestore<'v> {
         }
     }
 
+    /// Sets the attributes of the recreated directories, and returns the report.
     fn finish(self) -> Result<RestoredFiles> {
         for RecreatedDirectory { ino, old } in &self.directories {
             self.volume.vfs.restore_attributes(*ino, old).map_err(failed)?;
@@ -428,24 +469,26 @@ impl Operation for RestoreTrashPath {
     ) -> Result<RestoredFiles> {
         let (top, source) = split_path(&self.path)?;
         let (destination, path) = split_path(self.to.as_ref().unwrap_or(&self.path))?;
-        let _hold = volume.store.hold();
+        let _gc_pause = volume.store.hold();
         volume.vfs.finish_restore_point().map_err(failed)?;
         let mut files = files_below(volume, &top)?;
 
         // The trash yields only one path for each content, and nothing for directories, links and
         // empty files. Add those from the checkpoints and from the newest restore point.
         let deleted = deleted_along(volume, &top, MAX_FILES).map_err(failed)?;
-        let points = PathRestore::points_with(volume, &top).map_err(failed)?;
-        let saved = match points.first() {
+        let points = PathRestore::open_points_containing(volume, &top).map_err(failed)?;
+        let deleted_since_point = match points.first() {
             Some(newest) => deleted_since(volume, newest, &top, MAX_FILES).map_err(failed)?,
             None => Vec::new(),
         };
-        check_count(deleted.len().max(saved.len()))?;
+        check_file_limit(deleted.len().max(deleted_since_point.len()))?;
 
-        for (names, old) in saved.iter().map(|(names, old)| (names, old)).chain(&deleted) {
-            let Some(below) = names.strip_prefix(top.as_slice()) else { continue };
-            if supersedes(volume, old, files.get(below))? {
-                files.insert(below.to_vec(), old.clone());
+        let candidates =
+            deleted_since_point.iter().map(|(names, old)| (names, old)).chain(&deleted);
+        for (names, old) in candidates {
+            let Some(relative_path) = names.strip_prefix(top.as_slice()) else { continue };
+            if supersedes(volume, old, files.get(relative_path))? {
+                files.insert(relative_path.to_vec(), old.clone());
             }
         }
 
@@ -471,10 +514,10 @@ impl Operation for RestoreTrashPath {
 
         let interruption = Interruption::of_client(volume, client);
         let total = Some(files.len() as u64);
-        for (done, (below, old)) in (0..).zip(files) {
+        for (done, (relative_path, old)) in (0..).zip(files) {
             interruption.check("the restore")?;
             progress(ProgressReport { what: "files restored".into(), done, total });
-            restore.restore(&below, &old)?;
+            restore.restore(&relative_path, &old)?;
         }
 
         let report = restore.finish()?;

@@ -37,6 +37,7 @@ const SECRET_BYTES: usize = 32;
 /// Tokens and sessions of a volume.
 pub struct Auth {
     pub(super) tokens: TokenFile,
+    /// The sign-in codes that have not been used yet.
     sign_ins: Mutex<SessionTable>,
     pub(super) sessions: Mutex<SessionTable>,
     pub(super) clock: Arc<dyn Clock>,
@@ -122,10 +123,11 @@ impl Auth {
         Ok(self.tokens.remove(name)?)
     }
 
+    /// Returns the caller for the token with this digest, unless the token is unknown or expired.
     fn caller_for_digest(&self, sha256: &str) -> Result<Option<Caller>> {
         let now = self.clock.now();
-        let valid = self.tokens.find(sha256)?.filter(|token| token.holds(now));
-        Ok(valid.map(|token| {
+        let valid_token = self.tokens.find(sha256)?.filter(|token| token.holds(now));
+        Ok(valid_token.map(|token| {
             let name = format!("{TOKEN_PREFIX}{}", token.name);
             Caller { name, role: token.role, user: token.user }
         }))
@@ -160,7 +162,7 @@ impl Auth {
 
     /// Starts a session, and returns its secret. `token` is the digest of the token that the client
     /// signed in with. The session ends when that token becomes invalid.
-    pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
+    fn start_session(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
         let secret = generate_secret("session")?;
         let now = self.clock.now();
         let expires = self.until(SESSION);
@@ -179,13 +181,13 @@ impl Auth {
     /// Fails if the token file cannot be read.
     pub fn sign_in(&self, secret: &str) -> Result<Option<Secret>, Failure> {
         let sha256 = token_digest(secret);
-        let offered = self.sign_ins.lock().take(&sha256, self.clock.now());
-        if let Some(caller) = offered {
-            return Ok(Some(self.begin(caller, None)?));
+        let code_owner = self.sign_ins.lock().take(&sha256, self.clock.now());
+        if let Some(caller) = code_owner {
+            return Ok(Some(self.start_session(caller, None)?));
         }
 
         let Some(caller) = self.caller_for_digest(&sha256)? else { return Ok(None) };
-        Ok(Some(self.begin(caller, Some(sha256))?))
+        Ok(Some(self.start_session(caller, Some(sha256))?))
     }
 
     /// Returns the caller of `session`, or `None` if the session or its token is no longer valid.

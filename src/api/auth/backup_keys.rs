@@ -28,7 +28,7 @@ impl KeyHolder {
 }
 
 /// The key of the backup target at `location`, which `holder` has supplied.
-struct Unlocked {
+struct UnlockedKey {
     holder: KeyHolder,
     location: String,
     key: TypedKey,
@@ -37,7 +37,7 @@ struct Unlocked {
 
 /// The unlocked keys, the most recently added one first.
 #[derive(Default)]
-pub(crate) struct BackupKeys(Mutex<VecDeque<Unlocked>>);
+pub(crate) struct BackupKeys(Mutex<VecDeque<UnlockedKey>>);
 
 impl BackupKeys {
     /// Returns the key that `holder` has supplied for a target, and postpones its expiry.
@@ -54,7 +54,7 @@ impl BackupKeys {
     pub fn insert(&self, holder: KeyHolder, location: String, key: TypedKey, now: Instant) {
         let mut keys = self.0.lock();
         keys.retain(|entry| entry.holder != holder || entry.location != location);
-        keys.push_front(Unlocked { holder, location, key, last_used: now });
+        keys.push_front(UnlockedKey { holder, location, key, last_used: now });
         keys.truncate(CAPACITY);
     }
 

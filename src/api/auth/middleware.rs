@@ -61,8 +61,9 @@ fn request_authority(headers: &HeaderMap, uri: &Uri) -> Option<Authority> {
 /// rejected to prevent DNS rebinding, in which a foreign site points its own name at this machine
 /// to read the responses.
 fn is_known_host(host: &str, allowed_names: &[String]) -> bool {
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    bare.parse::<IpAddr>().is_ok()
+    // An IPv6 address is enclosed in brackets.
+    let unbracketed = host.trim_start_matches('[').trim_end_matches(']');
+    unbracketed.parse::<IpAddr>().is_ok()
         || host.eq_ignore_ascii_case("localhost")
         || allowed_names.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
@@ -125,7 +126,7 @@ fn cross_origin() -> Problem {
 }
 
 /// Returns whether a read must show every write that was acknowledged before it, even on a
-/// follower.
+/// follower, which is a mount that receives another mount's changes with a delay.
 fn wants_latest(headers: &HeaderMap) -> Result<bool, Problem> {
     let consistency =
         headers.get("cairn-consistency").map(|value| value.as_bytes().to_ascii_lowercase());
@@ -207,9 +208,10 @@ async fn run_mutation(
 ) -> Result<Response, Problem> {
     // Viewers can never mutate, even if a route omits its own role check.
     caller.need(Role::Operator)?;
-    let allowed = check_route(&caller, request.method(), path);
+    let route_check = check_route(&caller, request.method(), path);
     let mut query = request.uri().query().unwrap_or_default().split('&');
-    let suffix = if query.any(|part| part == "dry_run=true") { " (dry run)" } else { "" };
+    let is_dry_run = query.any(|part| part == "dry_run=true");
+    let suffix = if is_dry_run { " (dry run)" } else { "" };
     let caller_name = caller.name.clone();
     let operation = format!("{} {path}{suffix}", request.method());
     request.extensions_mut().insert(caller);
@@ -217,7 +219,7 @@ async fn run_mutation(
     let provider = Arc::clone(provider);
     // Run in a task so that the request is audited even if the client disconnects.
     let task = tokio::spawn(async move {
-        let response = match allowed {
+        let response = match route_check {
             Ok(()) => next.run(request).await,
             Err(problem) => problem.into_response(),
         };

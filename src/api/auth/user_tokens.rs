@@ -35,10 +35,10 @@ const ANY_METHOD_PATHS: [&str; 3] = ["/api/replication/operation", "/api/uploads
 /// Path prefixes that are allowed like [`ANY_METHOD_PATHS`].
 const ANY_METHOD_PREFIXES: [&str; 3] = ["/api/files/", "/api/uploads/", "/files/"];
 
-/// Fails if the caller is bound to a user and the request is not `allowed` for such callers.
-fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
+/// Fails if the caller is bound to a user and the request is not allowed for such callers.
+fn deny_user_token_unless(caller: &Caller, is_allowed: bool) -> Result<(), Problem> {
     let Some(user) = &caller.user else { return Ok(()) };
-    if allowed {
+    if is_allowed {
         return Ok(());
     }
 
@@ -55,11 +55,11 @@ pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Resul
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     let is_allowed = is_listed(&ANY_METHOD_PATHS, &ANY_METHOD_PREFIXES)
         || (is_read && is_listed(&READ_ONLY_PATHS, &READ_ONLY_PREFIXES));
-    check(caller, is_allowed)
+    deny_user_token_unless(caller, is_allowed)
 }
 
 /// Fails if the caller is bound to a user, unless the change is maintenance that names no file and
 /// sends data to no new backend.
 pub(crate) fn check_change(caller: &Caller, message: &Message) -> Result<(), Problem> {
-    check(caller, message.is_open_to_user_tokens())
+    deny_user_token_unless(caller, message.is_open_to_user_tokens())
 }

@@ -33,9 +33,11 @@ fn field_names() -> impl Iterator<Item = &'static str> {
 
 /// Returns the value of `key` in the query of a backend's URL, or an empty string if it is absent.
 fn url_setting(url: &str, key: &str) -> String {
-    let url = Url::parse(url).ok();
-    let mut pairs = url.iter().flat_map(Url::query_pairs);
-    pairs.find(|(name, _)| name == key).map_or_else(String::new, |(_, value)| value.into_owned())
+    let Ok(url) = Url::parse(url) else { return String::new() };
+    match url.query_pairs().find(|(name, _)| name == key) {
+        Some((_, value)) => value.into_owned(),
+        None => String::new(),
+    }
 }
 
 /// Returns the form's values for the settings in `url`.

@@ -43,13 +43,14 @@ impl TimeAxis {
     fn path(&self, points: &[(i64, f64)], scale: f64) -> String {
         debug_assert!(scale > 0.0, "a scale of zero gives no coordinates");
         let mut path = String::new();
-        let mut last: Option<i64> = None;
+        let mut previous_time: Option<i64> = None;
         for (time, value) in points {
             let fraction = to_f64(time - self.from) / to_f64((self.to - self.from).max(1));
             let x = (fraction * WIDTH).clamp(0.0, WIDTH);
             let y = HEIGHT - value / scale * HEIGHT;
-            let is_contiguous = last.is_some_and(|last| time - last <= 2 * self.step);
-            last = Some(*time);
+            let is_contiguous =
+                previous_time.is_some_and(|previous| time - previous <= 2 * self.step);
+            previous_time = Some(*time);
 
             // `h0` makes an isolated point visible as a dot.
             let written = if is_contiguous {
@@ -81,14 +82,14 @@ impl TimeAxis {
                 svg viewBox="0 -4 1000 208" preserveAspectRatio="none" aria-hidden="true" {
                     path.grid d="M0 0H1000M0 100H1000M0 200H1000" {}
                     @for line in lines {
-                        path class=(class(line.colour)) d=(self.path(line.points, scale)) {}
+                        path class=(line_classes(line.colour)) d=(self.path(line.points, scale)) {}
                     }
                 }
                 p.scale { (unix_moment(self.from)) (unix_moment(self.to)) }
                 ul.legend {
                     @for line in lines {
                         li {
-                            span class={ "dot " (class(line.colour)) } {}
+                            span class={ "dot " (line_classes(line.colour)) } {}
                             (line.name) ": " (format_value(line.newest))
                         }
                     }
@@ -99,9 +100,9 @@ impl TimeAxis {
 }
 
 /// Returns the CSS classes that give a line its colour and dashes.
-fn class(number: usize) -> String {
-    let dashes = if number >= COLOURS { " dashed" } else { "" };
-    format!("line-{}{dashes}", number % COLOURS)
+fn line_classes(colour: usize) -> String {
+    let dashes = if colour >= COLOURS { " dashed" } else { "" };
+    format!("line-{}{dashes}", colour % COLOURS)
 }
 
 /// Returns the least-squares slope per second, or `None` if the points span less than an hour.

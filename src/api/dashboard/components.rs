@@ -135,8 +135,8 @@ pub(super) fn inline_code(text: &str) -> Markup {
 
 /// Capitalizes `text`, unless its first word contains non-letters and may be a name.
 pub(super) fn capital(text: &str) -> String {
-    let first = text.split(' ').next().unwrap_or_default();
-    if !first.chars().all(char::is_alphabetic) {
+    let first_word = text.split(' ').next().unwrap_or_default();
+    if !first_word.chars().all(char::is_alphabetic) {
         return text.to_owned();
     }
     let mut letters = text.chars();
@@ -162,7 +162,8 @@ pub(super) fn file_link(path: &str) -> Markup {
     }
 }
 
-/// Renders the name of a pin: a file that has it, and its CID. Both are links.
+/// Renders the name of a pin, which is a file's data together with the copies that it must have.
+/// The name consists of a link to one file with that data, and a link that shows the CID.
 pub(super) fn pin_name(pin: &Pin) -> Markup {
     let id = pin.cid.as_deref().unwrap_or_default();
     html! {
@@ -180,8 +181,8 @@ pub(super) fn pin_name(pin: &Pin) -> Markup {
 fn domain_name(domain: &str, mounts: &[Mount]) -> String {
     match domain.split_once(':') {
         Some(("device", device)) => {
-            let own = mounts.iter().filter(|mount| mount.device == device);
-            match own.min_by_key(|mount| mount.point.as_os_str().len()) {
+            let device_mounts = mounts.iter().filter(|mount| mount.device == device);
+            match device_mounts.min_by_key(|mount| mount.point.as_os_str().len()) {
                 Some(mount) if mount.point.parent().is_none() => "System disk".to_owned(),
                 Some(mount) => format!("Disk at {}", mount.point.display()),
                 None => "A disk of this machine".to_owned(),
@@ -263,8 +264,8 @@ pub(super) fn head(columns: &[&str]) -> Markup {
     html! {
         thead { tr {
             @for column in columns {
-                @if let Some(number) = column.strip_prefix('#') {
-                    th.number scope="col" { (number) }
+                @if let Some(title) = column.strip_prefix('#') {
+                    th.number scope="col" { (title) }
                 } @else {
                     th scope="col" { (column) }
                 }

@@ -82,23 +82,23 @@ impl Outages {
     pub fn count(&self, pin: &Pin) -> Markup {
         // `pin.pin` and `pin.have` are the recorded state and count, which ignore a recent outage.
         let mut class = pin.pin.map_or("plain", |state| pin_style(state).class);
-        let mut have = pin.have;
+        let mut copy_count = pin.have;
         if pin.copies.iter().any(|copy| self.affects(copy)) {
             let reachable = pin.copies.iter().filter(|copy| is_stored(copy) && !self.affects(copy));
-            have = have.min(reachable.count() as u64);
-            if have == 0 {
+            copy_count = copy_count.min(reachable.count() as u64);
+            if copy_count == 0 {
                 class = "bad";
-            } else if class == "good" && have < pin.target {
+            } else if class == "good" && copy_count < pin.target {
                 class = "warn";
             }
         }
 
         html! {
             span class=(class) {
-                @if have > pin.target {
-                    (have) " (target " (pin.target) ")"
+                @if copy_count > pin.target {
+                    (copy_count) " (target " (pin.target) ")"
                 } @else {
-                    (have) " of " (pin.target)
+                    (copy_count) " of " (pin.target)
                 }
             }
         }

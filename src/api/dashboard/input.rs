@@ -102,7 +102,7 @@ impl<'a> Input<'a> {
                         " " (value)
                     }
                 }
-                (self.notes(fields))
+                (self.error_and_help(fields))
             }
         }
     }
@@ -116,11 +116,12 @@ impl<'a> Input<'a> {
         }
     }
 
+    /// Wraps `control` with its label, its error and its help.
     fn labelled(self, fields: &Fields, control: &Markup) -> Markup {
-        html! { div.field { label for=(self.name) { (self.label) } (control) (self.notes(fields)) } }
+        html! { div.field { label for=(self.name) { (self.label) } (control) (self.error_and_help(fields)) } }
     }
 
-    fn notes(self, fields: &Fields) -> Markup {
+    fn error_and_help(self, fields: &Fields) -> Markup {
         html! {
             @if let Some(error) = fields.error(self.name) {
                 p.error id={ (self.name) "-error" } role="alert" { (sentence(error)) }

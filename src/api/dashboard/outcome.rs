@@ -87,7 +87,8 @@ impl Outcome {
         Notice { class, body }
     }
 
-    fn warn(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
+    /// Appends `warnings`, which may also be an `Option`.
+    fn with_warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
         self.warnings.extend(warnings);
         self
     }
@@ -112,8 +113,8 @@ impl Outcome {
 /// Renders a job as a notice, which refreshes while the job is running.
 pub(super) fn notice(job: &Job) -> Markup {
     let Notice { class, body } = match job.state {
-        JobState::Running => Notice { class: "warn", body: running(job) },
-        JobState::Failed => Notice { class: "bad", body: failure(job) },
+        JobState::Running => Notice { class: "warn", body: running_body(job) },
+        JobState::Failed => Notice { class: "bad", body: failure_body(job) },
         JobState::Done => match describe(job) {
             Some(outcome) => outcome.into_notice(),
             None => Outcome::from(format!("Finished: {}.", job.what)).into_notice(),
@@ -126,7 +127,7 @@ pub(super) fn notice(job: &Job) -> Markup {
     }
 }
 
-fn running(job: &Job) -> Markup {
+fn running_body(job: &Job) -> Markup {
     html! {
         p { strong { "In progress: " (job.what) "." } }
         p {
@@ -138,14 +139,15 @@ fn running(job: &Job) -> Markup {
     }
 }
 
-fn failure(job: &Job) -> Markup {
+fn failure_body(job: &Job) -> Markup {
     html! {
         p { strong { "Could not " (job.what) "." } }
         @if let Some(problem) = &job.problem { p.lines { (sentence(problem)) } }
     }
 }
 
-/// Decodes the job's response as the type that `describe` takes.
+/// Decodes the job's response and passes it to `describe`. Returns `None` if the job has no
+/// response of the type that `describe` takes.
 fn outcome_of<R: DeserializeOwned, O: Into<Outcome>>(
     job: &Job,
     describe: impl FnOnce(&R) -> O,
@@ -158,113 +160,113 @@ fn outcome_of<R: DeserializeOwned, O: Into<Outcome>>(
 /// or if its response cannot be decoded.
 fn describe(job: &Job) -> Option<Outcome> {
     match Action::from_label(&job.what)? {
-        Action::CreateFolder => outcome_of(job, created_folder),
-        Action::Rename => outcome_of(job, renamed),
-        Action::PromoteNode => outcome_of(job, promoted_node),
-        Action::RemoveNode => outcome_of(job, removed_node),
-        Action::Delete => outcome_of(job, deleted),
-        Action::Replicate => outcome_of(job, replicated),
-        Action::Verify => outcome_of(job, verified),
-        Action::Retry => outcome_of(job, retried),
-        Action::Postpone => outcome_of(job, postponed),
-        Action::Unpin => outcome_of(job, unpinned),
+        Action::CreateFolder => outcome_of(job, describe_create_folder),
+        Action::Rename => outcome_of(job, describe_rename),
+        Action::PromoteNode => outcome_of(job, describe_promote_node),
+        Action::RemoveNode => outcome_of(job, describe_remove_node),
+        Action::Delete => outcome_of(job, describe_delete),
+        Action::Replicate => outcome_of(job, describe_replicate),
+        Action::Verify => outcome_of(job, describe_verify),
+        Action::Retry => outcome_of(job, describe_retry),
+        Action::Postpone => outcome_of(job, describe_postpone),
+        Action::Unpin => outcome_of(job, describe_unpin),
         Action::CountFiles => outcome_of(job, reports::map),
         Action::Pause => outcome_of(job, |pauses| format!("Paused {}.", pause_scope(pauses))),
         Action::Resume => outcome_of(job, |pauses| format!("Resumed {}.", pause_scope(pauses))),
-        Action::Heal => outcome_of(job, healed),
-        Action::Checkpoint => outcome_of(job, checkpointed),
-        Action::TestBackend => outcome_of(job, tested_backend),
-        Action::AddBackend => outcome_of(job, added_backend),
-        Action::SetBackend => outcome_of(job, changed_backend),
-        Action::RecoverBackend => outcome_of(job, recovered_backend),
-        Action::EjectBackend => outcome_of(job, ejected),
-        Action::SetReadOnly => outcome_of(job, changed_read_only),
-        Action::Drain => outcome_of(job, drained),
-        Action::RemoveBackend => outcome_of(job, removed_backend),
-        Action::SimulateLoss => outcome_of(job, simulated_loss),
-        Action::Rebalance => outcome_of(job, rebalanced),
-        Action::SetPolicy | Action::PreviewPolicy => outcome_of(job, policy_set),
-        Action::DefinePolicy => outcome_of(job, defined_policy),
-        Action::RemovePolicy => outcome_of(job, removed_policy),
-        Action::SetSettings => outcome_of(job, changed_settings),
-        Action::CreateSnapshot => outcome_of(job, created_snapshot),
-        Action::RestoreSnapshot => outcome_of(job, restored_snapshot),
-        Action::RemoveSnapshot => outcome_of(job, removed_snapshot),
-        Action::HoldSnapshot => outcome_of(job, held_snapshot),
-        Action::RestoreVersion => outcome_of(job, restored_version),
-        Action::RestoreTrash => outcome_of(job, restored_file),
-        Action::RestoreTrashPath => outcome_of(job, restored_from_trash),
-        Action::SetSchedule => outcome_of(job, saved_schedule),
-        Action::RunSchedule => outcome_of(job, ran_schedule),
-        Action::RemoveSchedule => outcome_of(job, removed_schedule),
-        Action::CreateBackup => outcome_of(job, backed_up),
-        Action::VerifyBackups => outcome_of(job, verified_backups),
-        Action::DrillBackup => outcome_of(job, drilled),
-        Action::HoldBackup => outcome_of(job, held_backup),
-        Action::RestoreBackup => outcome_of(job, restored_backup),
+        Action::Heal => outcome_of(job, describe_heal),
+        Action::Checkpoint => outcome_of(job, describe_checkpoint),
+        Action::TestBackend => outcome_of(job, describe_test_backend),
+        Action::AddBackend => outcome_of(job, describe_add_backend),
+        Action::SetBackend => outcome_of(job, describe_set_backend),
+        Action::RecoverBackend => outcome_of(job, describe_recover_backend),
+        Action::EjectBackend => outcome_of(job, describe_eject_backend),
+        Action::SetReadOnly => outcome_of(job, describe_set_read_only),
+        Action::Drain => outcome_of(job, describe_drain),
+        Action::RemoveBackend => outcome_of(job, describe_remove_backend),
+        Action::SimulateLoss => outcome_of(job, describe_simulate_loss),
+        Action::Rebalance => outcome_of(job, describe_rebalance),
+        Action::SetPolicy | Action::PreviewPolicy => outcome_of(job, describe_set_policy),
+        Action::DefinePolicy => outcome_of(job, describe_define_policy),
+        Action::RemovePolicy => outcome_of(job, describe_remove_policy),
+        Action::SetSettings => outcome_of(job, describe_set_settings),
+        Action::CreateSnapshot => outcome_of(job, describe_create_snapshot),
+        Action::RestoreSnapshot => outcome_of(job, describe_restore_snapshot),
+        Action::RemoveSnapshot => outcome_of(job, describe_remove_snapshot),
+        Action::HoldSnapshot => outcome_of(job, describe_hold_snapshot),
+        Action::RestoreVersion => outcome_of(job, describe_restore_version),
+        Action::RestoreTrash => outcome_of(job, describe_restore_trash),
+        Action::RestoreTrashPath => outcome_of(job, describe_restore_trash_path),
+        Action::SetSchedule => outcome_of(job, describe_set_schedule),
+        Action::RunSchedule => outcome_of(job, describe_run_schedule),
+        Action::RemoveSchedule => outcome_of(job, describe_remove_schedule),
+        Action::CreateBackup => outcome_of(job, describe_create_backup),
+        Action::VerifyBackups => outcome_of(job, describe_verify_backups),
+        Action::DrillBackup => outcome_of(job, describe_drill_backup),
+        Action::HoldBackup => outcome_of(job, describe_hold_backup),
+        Action::RestoreBackup => outcome_of(job, describe_restore_backup),
     }
 }
 
-fn promoted_node(response: &Promoted) -> String {
+fn describe_promote_node(response: &Promoted) -> String {
     format!("Node {} is the leader, in epoch {}.", response.leader, response.epoch)
 }
 
-fn removed_node(response: &Left) -> String {
+fn describe_remove_node(response: &Left) -> String {
     format!("Node {} has left the cluster.", response.node)
 }
 
-fn created_snapshot(response: &Snapshot) -> String {
+fn describe_create_snapshot(response: &Snapshot) -> String {
     format!("Created the snapshot {} with {}.", response.name, files(response.files))
 }
 
-fn restored_snapshot(response: &RestoredTree) -> String {
-    restored(response.files, response.bytes, &response.path)
+fn describe_restore_snapshot(response: &RestoredTree) -> String {
+    restored_sentence(response.files, response.bytes, &response.path)
 }
 
-fn removed_snapshot(response: &RemovedSnapshot) -> String {
+fn describe_remove_snapshot(response: &RemovedSnapshot) -> String {
     format!("Deleted the snapshot {}.", response.removed)
 }
 
-fn held_snapshot(response: &Snapshot) -> String {
+fn describe_hold_snapshot(response: &Snapshot) -> String {
     format!("{} is {}.", response.name, if response.held { "held" } else { "released" })
 }
 
-fn saved_schedule(response: &ScheduleStatus) -> String {
+fn describe_set_schedule(response: &ScheduleStatus) -> String {
     format!("Saved the schedule {}.", response.schedule.name)
 }
 
-fn ran_schedule(response: &ScheduleRun) -> String {
+fn describe_run_schedule(response: &ScheduleRun) -> String {
     match response.result {
         RunResult::Skipped => format!("Nothing has changed since {}.", response.detail),
         _ => format!("The run has finished: {} ({}).", response.detail, bytes(response.bytes)),
     }
 }
 
-fn removed_schedule(response: &RemovedSchedule) -> String {
+fn describe_remove_schedule(response: &RemovedSchedule) -> String {
     format!("Deleted the schedule {}.", response.removed)
 }
 
-fn restored(count: u64, size: u64, path: &str) -> String {
+fn restored_sentence(count: u64, size: u64, path: &str) -> String {
     format!("Restored {} ({}) to /{}.", files(count), bytes(size), path.trim_start_matches('/'))
 }
 
-fn restored_file(response: &RestoredFile) -> String {
-    restored(1, response.size, &response.path)
+fn describe_restore_trash(response: &RestoredFile) -> String {
+    restored_sentence(1, response.size, &response.path)
 }
 
-fn restored_from_trash(response: &RestoredFiles) -> Outcome {
+fn describe_restore_trash_path(response: &RestoredFiles) -> Outcome {
     let skipped =
         |omission: String| format!("{}: {}.", capital(&omission), response.skipped.join(", "));
-    Outcome::from(restored(response.files, response.bytes, &response.path))
-        .warn(response.omission().map(skipped))
+    Outcome::from(restored_sentence(response.files, response.bytes, &response.path))
+        .with_warnings(response.omission().map(skipped))
 }
 
-fn restored_version(response: &RestoredPath) -> Outcome {
+fn describe_restore_version(response: &RestoredPath) -> Outcome {
     let has_overwritten = response.replaced + response.removed > 0;
     let undo = if has_overwritten { response.undo.as_ref() } else { None };
     let text = html! {
         p.whole {
-            (restored(response.files, response.bytes, &response.path))
+            (restored_sentence(response.files, response.bytes, &response.path))
             @if response.removed > 0 {
                 " Deleted " (counted(response.removed, "newer entry", "newer entries")) "."
             }
@@ -275,17 +277,19 @@ fn restored_version(response: &RestoredPath) -> Outcome {
         }
     };
 
-    let blocked = format!(
-        "{} not restored, because a folder has the name.",
-        counted(response.blocked, "file was", "files were")
-    );
-    let lost = format!("{}: {}.", capital(&response.omission()), response.lost.join(", "));
-    Outcome::from(text)
-        .warn((response.blocked > 0).then_some(blocked))
-        .warn((response.lost_files > 0).then_some(lost))
+    let mut outcome = Outcome::from(text);
+    if response.blocked > 0 {
+        let subject = counted(response.blocked, "file was", "files were");
+        outcome.warnings.push(format!("{subject} not restored, because a folder has the name."));
+    }
+    if response.lost_files > 0 {
+        let omission = capital(&response.omission());
+        outcome.warnings.push(format!("{omission}: {}.", response.lost.join(", ")));
+    }
+    outcome
 }
 
-fn backed_up(response: &Created) -> Outcome {
+fn describe_create_backup(response: &Created) -> Outcome {
     let files = files(response.files);
     let written = bytes(response.written_bytes);
     let privacy = if response.encrypted { "encrypted" } else { "not encrypted" };
@@ -293,7 +297,7 @@ fn backed_up(response: &Created) -> Outcome {
         .with_problems("Not backed up:", &response.unreadable)
 }
 
-fn verified_backups(response: &Verified) -> Outcome {
+fn describe_verify_backups(response: &Verified) -> Outcome {
     let intact = response.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
     let total = counted(response.backups.len() as u64, "backup", "backups");
     let text =
@@ -310,7 +314,7 @@ fn verified_backups(response: &Verified) -> Outcome {
     outcome
 }
 
-fn drilled(response: &Restored) -> Outcome {
+fn describe_drill_backup(response: &Restored) -> Outcome {
     Outcome::from(format!(
         "Restored and checked {} ({}).",
         files(response.files),
@@ -320,12 +324,12 @@ fn drilled(response: &Restored) -> Outcome {
     .with_problems("Not restored:", &response.failed)
 }
 
-fn held_backup(response: &ChangedBackup) -> String {
+fn describe_hold_backup(response: &ChangedBackup) -> String {
     format!("{} is {}.", response.id, response.state.as_str())
 }
 
-fn restored_backup(response: &ImportedBackup) -> Outcome {
-    let text = restored(response.files, response.bytes, &response.path);
+fn describe_restore_backup(response: &ImportedBackup) -> Outcome {
+    let text = restored_sentence(response.files, response.bytes, &response.path);
     Outcome::from(text)
         .with_problems("Damaged:", &response.damaged)
         .with_problems("At", &response.warnings)
@@ -343,15 +347,15 @@ fn copies(count: u64) -> String {
     counted(count, "copy", "copies")
 }
 
-fn created_folder(response: &EditedFiles) -> String {
+fn describe_create_folder(response: &EditedFiles) -> String {
     format!("Created the folder {}.", response.path)
 }
 
-fn renamed(response: &EditedFiles) -> String {
+fn describe_rename(response: &EditedFiles) -> String {
     format!("Renamed {} to {}.", response.path, response.to.as_deref().unwrap_or_default())
 }
 
-fn deleted(response: &EditedFiles) -> String {
+fn describe_delete(response: &EditedFiles) -> String {
     // The count includes the deleted path itself.
     match response.entries.saturating_sub(1) {
         0 => format!("Deleted {}.", response.path),
@@ -361,41 +365,48 @@ fn deleted(response: &EditedFiles) -> String {
     }
 }
 
-fn replicated(response: &PinsReplicated) -> Outcome {
+fn describe_replicate(response: &PinsReplicated) -> Outcome {
     let complete = response.complete.unwrap_or_default();
-    let have = counted(complete, "pin has", "pins have");
+    let pins_have = counted(complete, "pin has", "pins have");
     let text = match &response.to {
-        Some(backend) => format!("{have} a copy on {backend}."),
-        None => format!("{have} the target number of copies."),
+        Some(backend) => format!("{pins_have} a copy on {backend}."),
+        None => format!("{pins_have} the target number of copies."),
     };
-    let left = response.contents.saturating_sub(complete);
-    let warning = || format!("{} could not be copied yet; Activity shows why.", pins(left));
-    Outcome::from(text).warn((left > 0).then(warning))
+
+    let mut outcome = Outcome::from(text);
+    let incomplete = response.contents.saturating_sub(complete);
+    if incomplete > 0 {
+        let subject = pins(incomplete);
+        outcome.warnings.push(format!("{subject} could not be copied yet; Activity shows why."));
+    }
+    outcome
 }
 
-fn verified(response: &PinsVerified) -> Outcome {
+fn describe_verify(response: &PinsVerified) -> Outcome {
     let intact = copies(response.verified + response.audited);
-    let repaired =
-        || format!("{} failed verification and had to be repaired.", copies(response.repaired));
-    Outcome::from(format!("Verified {intact} of {}.", pins(response.contents)))
-        .warn((response.repaired > 0).then(repaired))
+    let mut outcome = Outcome::from(format!("Verified {intact} of {}.", pins(response.contents)));
+    if response.repaired > 0 {
+        let subject = copies(response.repaired);
+        outcome.warnings.push(format!("{subject} failed verification and had to be repaired."));
+    }
+    outcome
 }
 
-fn retried(response: &PinsRetried) -> String {
+fn describe_retry(response: &PinsRetried) -> String {
     match response.contents {
         0 => "Nothing was waiting for a retry.".to_owned(),
         count => format!("Retrying {} now.", pins(count)),
     }
 }
 
-fn postponed(response: &PinsCancelled) -> String {
+fn describe_postpone(response: &PinsCancelled) -> String {
     match response.cancelled {
         0 => "Nothing was postponed: no selected pin is waiting for copies.".to_owned(),
         count => format!("Postponed the replication of {} for a day.", pins(count)),
     }
 }
 
-fn unpinned(response: &PinsUnpinned) -> String {
+fn describe_unpin(response: &PinsUnpinned) -> String {
     let subject = match response.unpinned.as_slice() {
         [only] => only.path.clone(),
         several => files(several.len() as u64),
@@ -411,7 +422,7 @@ fn pause_scope(response: &QueuePauses) -> String {
     }
 }
 
-fn healed(response: &HealReport) -> Outcome {
+fn describe_heal(response: &HealReport) -> Outcome {
     let text = if response.healed == 0 && response.left == 0 && response.cannot.is_empty() {
         "No pin needed repair.".to_owned()
     } else {
@@ -426,20 +437,20 @@ fn healed(response: &HealReport) -> Outcome {
         .cannot
         .iter()
         .map(|group| format!("{} cannot be repaired: {}.", pins(group.contents), group.reason));
-    Outcome::from(text).warn(warnings)
+    Outcome::from(text).with_warnings(warnings)
 }
 
-fn checkpointed(response: &CheckpointStatus) -> Outcome {
+fn describe_checkpoint(response: &CheckpointStatus) -> Outcome {
     let locations: Vec<String> = response.places.iter().map(ToString::to_string).collect();
     Outcome::from(format!(
         "Checkpoint {} is stored on {}.",
         response.sequence,
         locations.join(", ")
     ))
-    .warn(response.refused.iter().cloned())
+    .with_warnings(response.refused.iter().cloned())
 }
 
-fn tested_backend(response: &BackendTestReport) -> String {
+fn describe_test_backend(response: &BackendTestReport) -> String {
     let total: f64 = response.steps.iter().map(|step| step.ms).sum();
     let passed = format!(
         "The backend passed all {} steps of the test in {total:.0} ms.",
@@ -448,7 +459,7 @@ fn tested_backend(response: &BackendTestReport) -> String {
     response.warnings.iter().fold(passed, |text, warning| format!("{text} Warning: {warning}."))
 }
 
-fn added_backend(response: &AddedBackend) -> Outcome {
+fn describe_add_backend(response: &AddedBackend) -> Outcome {
     let id = &response.id;
     let text = if response.moved {
         format!("Found the backend {id} at its new address.")
@@ -456,55 +467,63 @@ fn added_backend(response: &AddedBackend) -> Outcome {
         format!("Added the backend {id}. Copies are uploaded in the background.")
     };
 
-    let shared = response.same_place_as.as_ref().map(|other| {
+    let shared_domain_warning = response.same_place_as.as_ref().map(|other| {
         format!(
             "{id} is on the same disk or in the same failure domain as {other}. One failure can \
              destroy both, so their copies count as one."
         )
     });
-    Outcome::from(text).warn(shared).warn(response.warning.clone())
+    Outcome::from(text).with_warnings(shared_domain_warning).with_warnings(response.warning.clone())
 }
 
-fn changed_backend(response: &ChangedBackend) -> Outcome {
+fn describe_set_backend(response: &ChangedBackend) -> Outcome {
     let text = match response.changed.len() {
         0 => format!("The settings of {} are unchanged.", response.id),
         _ => format!("Saved the settings of {}.", response.id),
     };
-    Outcome::from(text).warn(response.warning.clone())
+    Outcome::from(text).with_warnings(response.warning.clone())
 }
 
-fn changed_read_only(response: &ReadOnlyState) -> String {
+fn describe_set_read_only(response: &ReadOnlyState) -> String {
     let mode = if response.read_only { "read-only" } else { "writable" };
     format!("{} is now {mode}.", response.id)
 }
 
-fn simulated_loss(report: &LossReport) -> Outcome {
+fn describe_simulate_loss(report: &LossReport) -> Outcome {
     let is_alarming = report.lost.contents + report.uncertain.contents > 0;
     Outcome { is_alarming, ..Outcome::from(reports::loss(report)) }
 }
 
-fn recovered_backend(response: &RecoveredBackend) -> Outcome {
+fn describe_recover_backend(response: &RecoveredBackend) -> Outcome {
     let id = &response.id;
     if response.state == Some(BackendState::Down) {
-        return Outcome::from(html! {}).warn([format!("{id} is still unreachable.")]);
+        return Outcome::from(html! {}).with_warnings([format!("{id} is still unreachable.")]);
     }
+
     let verified = copies(response.proven);
     let waiting = grouped(response.waiting);
-    Outcome::from(format!("{id} is reachable: {verified} verified, {waiting} still to verify."))
-        .warn((response.bad > 0).then(|| format!("{} failed verification.", copies(response.bad))))
+    let text = format!("{id} is reachable: {verified} verified, {waiting} still to verify.");
+    let mut outcome = Outcome::from(text);
+    if response.bad > 0 {
+        outcome.warnings.push(format!("{} failed verification.", copies(response.bad)));
+    }
+    outcome
 }
 
-fn ejected(response: &EjectedBackend) -> Outcome {
+fn describe_eject_backend(response: &EjectedBackend) -> Outcome {
     let id = &response.id;
     if !response.ejected {
         return format!("{id} is in use again.").into();
     }
-    Outcome::from(format!("Ejected {id}. Its disk can be unmounted.")).warn(
-        (!response.complete).then(|| "it cannot restore every current file by itself.".to_owned()),
-    )
+
+    let mut outcome = Outcome::from(format!("Ejected {id}. Its disk can be unmounted."));
+    if !response.complete {
+        outcome.warnings.push("it cannot restore every current file by itself.".to_owned());
+    }
+    outcome
 }
 
-fn drained(response: &DrainReport) -> String {
+fn describe_drain(response: &DrainReport) -> String {
     let id = &response.id;
     if !response.draining {
         return format!("Stopped draining {id}. It accepts new copies again.");
@@ -513,31 +532,28 @@ fn drained(response: &DrainReport) -> String {
         return format!("{id} is empty and can be removed.");
     }
 
-    let eta = response.eta_s.filter(|seconds| *seconds > 0);
-    let eta = eta.map_or_else(String::new, |eta| format!(", about {}", format_duration(eta)));
+    let eta = match response.eta_s {
+        Some(seconds) if seconds > 0 => format!(", about {}", format_duration(seconds)),
+        _ => String::new(),
+    };
     format!("Started draining {id}: {} left to move{eta}.", copies(response.copies_left))
 }
 
-fn removed_backend(response: &RemovedBackend) -> Outcome {
-    let lost = response.last_copies_given_up;
-    let warning = || {
-        format!(
-            "it held the last verified copy of {}: {}.",
-            pins(lost),
-            response.given_up_paths.join(", ")
-        )
-    };
-
-    let versions = (response.given_up_versions > 0).then(|| {
+fn describe_remove_backend(response: &RemovedBackend) -> Outcome {
+    let mut outcome = Outcome::from(format!("Removed the backend {}.", response.id));
+    if response.last_copies_given_up > 0 {
+        let lost_pins = pins(response.last_copies_given_up);
+        let paths = response.given_up_paths.join(", ");
+        outcome.warnings.push(format!("it held the last verified copy of {lost_pins}: {paths}."));
+    }
+    if response.given_up_versions > 0 {
         let versions = counted(response.given_up_versions, "earlier version", "earlier versions");
-        format!("the restore points have lost {versions}.")
-    });
-    Outcome::from(format!("Removed the backend {}.", response.id))
-        .warn((lost > 0).then(warning))
-        .warn(versions)
+        outcome.warnings.push(format!("the restore points have lost {versions}."));
+    }
+    outcome
 }
 
-fn rebalanced(response: &RebalanceReport) -> Outcome {
+fn describe_rebalance(response: &RebalanceReport) -> Outcome {
     let job = &response.migration.job;
     let text = match job.left + job.moved {
         0 => "No copies need to move.".to_owned(),
@@ -545,39 +561,38 @@ fn rebalanced(response: &RebalanceReport) -> Outcome {
     };
     let skipped = response.room_not_known.iter();
     Outcome::from(text)
-        .warn(skipped.map(|id| format!("{id} was skipped: its free space is unknown.")))
+        .with_warnings(skipped.map(|id| format!("{id} was skipped: its free space is unknown.")))
 }
 
-fn policy_set(response: &PolicyChange) -> Outcome {
+fn describe_set_policy(response: &PolicyChange) -> Outcome {
     match response {
         PolicyChange::Preview(preview) => reports::preview(preview).into(),
-        PolicyChange::Volume(change) => {
-            Outcome::from("Saved the volume policy.".to_owned()).warn(change.warning.clone())
-        }
+        PolicyChange::Volume(change) => Outcome::from("Saved the volume policy.".to_owned())
+            .with_warnings(change.warning.clone()),
         PolicyChange::Path(change) => {
             Outcome::from(format!("Saved the policy of {}.", change.path))
-                .warn(unknown_backends(&change.unknown_backends))
-                .warn(change.warning.clone())
+                .with_warnings(unknown_backend_warnings(&change.unknown_backends))
+                .with_warnings(change.warning.clone())
         }
     }
 }
 
-fn defined_policy(response: &DefinedPolicy) -> Outcome {
+fn describe_define_policy(response: &DefinedPolicy) -> Outcome {
     Outcome::from(format!("Saved the policy {}.", response.name))
-        .warn(unknown_backends(&response.unknown_backends))
+        .with_warnings(unknown_backend_warnings(&response.unknown_backends))
 }
 
-fn removed_policy(response: &RemovedPolicy) -> String {
+fn describe_remove_policy(response: &RemovedPolicy) -> String {
     format!("Removed the policy {}.", response.name)
 }
 
-fn changed_settings(response: &ChangedSettings) -> Outcome {
+fn describe_set_settings(response: &ChangedSettings) -> Outcome {
     let deferred = response.at_next_mount.iter();
     Outcome::from("Saved the settings.".to_owned())
-        .warn(deferred.map(|key| format!("`{key}` takes effect at the next mount.")))
-        .warn(response.warning.clone())
+        .with_warnings(deferred.map(|key| format!("`{key}` takes effect at the next mount.")))
+        .with_warnings(response.warning.clone())
 }
 
-fn unknown_backends(ids: &[String]) -> impl Iterator<Item = String> {
+fn unknown_backend_warnings(ids: &[String]) -> impl Iterator<Item = String> {
     ids.iter().map(|id| format!("the policy names {id}, which is not a backend of this volume."))
 }
