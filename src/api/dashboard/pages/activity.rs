@@ -66,18 +66,18 @@ fn queue_controls(is_paused: bool) -> Markup {
 
 /// Explains an empty queue, which does not imply that all files have their copies.
 fn empty_queue(status: &VolumeStatus) -> Markup {
-    let missing = status.pins.below_min + status.pins.below_target;
-    let state = if status.pins.below_min > 0 { "below_min" } else { "below_target" };
+    let under_replicated = status.pins.below_min + status.pins.below_target;
+    let worst_state = if status.pins.below_min > 0 { "below_min" } else { "below_target" };
     html! {
-        @if missing == 0 && status.state == VolumeState::Ok {
+        @if under_replicated == 0 && status.state == VolumeState::Ok {
             p.empty { "The queue is empty: every file has the copies that its policy requires." }
         } @else {
             div.notice.warn {
                 p {
                     "Nothing is queued, but "
-                    @if missing > 0 {
-                        a href={ "/pins?state=" (state) } {
-                            (counted(missing, "pin lacks", "pins lack")) " copies"
+                    @if under_replicated > 0 {
+                        a href={ "/pins?state=" (worst_state) } {
+                            (counted(under_replicated, "pin lacks", "pins lack")) " copies"
                         }
                         ". "
                     } @else {
@@ -93,6 +93,7 @@ fn empty_queue(status: &VolumeStatus) -> Markup {
     }
 }
 
+/// Renders what is paused, followed by the queued pins.
 fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
     let outages = Outages::of(&status.backends);
     html! {
@@ -117,9 +118,12 @@ fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
 
 fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
     let pin = with_current_path(ListedPin { path: None, details: item.details.clone() });
-    let queued = item.details.queue.as_ref();
-    let reason =
-        queued.map(|queued| if queued.reason.is_empty() { &queued.waits } else { &queued.reason });
+    let reason = match &item.details.queue {
+        Some(entry) if entry.reason.is_empty() => entry.waits.as_str(),
+        Some(entry) => entry.reason.as_str(),
+        None => "",
+    };
+
     html! {
         tr {
             th scope="row" { (pin_name(&pin)) }
@@ -132,7 +136,7 @@ fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
                 }
             }))
             (number("Time left", item.eta_s.map_or_else(|| "unknown".to_owned(), format_duration)))
-            (cell("Reason", reason.map_or("", String::as_str)))
+            (cell("Reason", reason))
         }
     }
 }

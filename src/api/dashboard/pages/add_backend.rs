@@ -29,8 +29,10 @@ use crate::types::path_in_url;
 
 /// The keys of the settings common to all kinds that the form offers.
 const COMMON_KEYS: [&str; 6] = ["id", "domain", "tier", "capacity", "bandwidth", "price_gb_month"];
+/// The name of the form field that holds the backend's address.
+const ADDRESS_FIELD: &str = "place";
 /// The form's own field names, which a registered kind's settings must not shadow.
-const RESERVED_FIELDS: [&str; 4] = ["kind", "scheme", "place", "do"];
+const RESERVED_FIELDS: [&str; 4] = ["kind", "scheme", ADDRESS_FIELD, "do"];
 
 /// The form for one backend kind, or for several kinds with the same title.
 struct KindForm {
@@ -67,7 +69,7 @@ impl KindForm {
         })
     }
 
-    /// Returns the settings of the kind that the form shows without unfolding.
+    /// Returns the settings of the kind that are always visible in the form.
     fn basic_settings(&self) -> impl Iterator<Item = &'static Setting> {
         self.settings().filter(|setting| !setting.is_expert)
     }
@@ -77,7 +79,7 @@ impl KindForm {
         self.kind.settings.iter().filter(|setting| !RESERVED_FIELDS.contains(&setting.key))
     }
 
-    /// Returns the settings that are folded away.
+    /// Returns the settings in the collapsed "Advanced settings" section.
     fn advanced_settings(&self) -> impl Iterator<Item = &'static Setting> {
         common_settings().chain(self.settings().filter(|setting| setting.is_expert))
     }
@@ -88,13 +90,14 @@ impl KindForm {
         let address = match self.address(fields) {
             Ok(address) => address,
             Err(error) => {
-                fields.reject("place", error);
+                fields.reject(ADDRESS_FIELD, error);
                 return None;
             }
         };
-        let url = self.with_settings(&address, fields, "");
+
+        let url = self.with_settings(&address, fields, None);
         let Err(error) = BackendSpec::parse(&url, &[]) else { return Some(url) };
-        let field = self.invalid_setting(&address, fields, &error.reason).unwrap_or("place");
+        let field = self.invalid_setting(&address, fields, &error.reason).unwrap_or(ADDRESS_FIELD);
         fields.reject(field, error.to_string());
         None
     }
@@ -111,7 +114,7 @@ impl KindForm {
         reason: &str,
     ) -> Option<&'static str> {
         let reason_if_toggled = |key: &str| {
-            let url = self.with_settings(address, fields, key);
+            let url = self.with_settings(address, fields, Some(key));
             BackendSpec::parse(&url, &[]).err().map(|error| error.reason)
         };
 
@@ -135,7 +138,7 @@ impl KindForm {
 
     /// Converts the address field to a URL. It may hold a whole URL, and settings after a `?`.
     fn address(&self, fields: &Fields) -> Result<String> {
-        let typed = fields.value("place");
+        let typed = fields.value(ADDRESS_FIELD);
         let find_scheme = |text: &str| {
             let mut schemes = self.schemes.iter().map(|(scheme, _)| *scheme);
             schemes.find(|scheme| scheme.eq_ignore_ascii_case(text))
@@ -165,20 +168,24 @@ impl KindForm {
 
     /// Appends the submitted settings to `address`. The setting `toggled` is left out if it was
     /// submitted, and gets its example value if not.
-    fn with_settings(&self, address: &str, fields: &Fields, toggled: &str) -> String {
+    fn with_settings(&self, address: &str, fields: &Fields, toggled: Option<&str>) -> String {
         let mut query = Serializer::new(String::new());
         for setting in self.basic_settings().chain(self.advanced_settings()) {
-            let example = (setting.key == toggled).then(|| setting.example.to_owned());
-            if let Some(value) = fields.non_empty(setting.key).xor(example) {
-                query.append_pair(setting.key, &value);
-            }
+            let is_toggled = toggled == Some(setting.key);
+            let value = match fields.non_empty(setting.key) {
+                Some(submitted) if !is_toggled => submitted,
+                None if is_toggled => setting.example.to_owned(),
+                _ => continue,
+            };
+            query.append_pair(setting.key, &value);
         }
 
         let query = query.finish();
         if query.is_empty() {
             return address.to_owned();
         }
-        format!("{address}{}{query}", if address.contains('?') { '&' } else { '?' })
+        let separator = if address.contains('?') { '&' } else { '?' };
+        format!("{address}{separator}{query}")
     }
 }
 
@@ -227,7 +234,7 @@ fn flag_help(setting: &Setting) -> Option<String> {
 }
 
 /// Renders the control for one setting: a drop-down list for a flag, and a text field otherwise.
-fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
+fn setting_input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
     if let Some(help) = flag_help(setting) {
         let choices = [("", "Default"), ("1", "Yes"), ("0", "No")];
         return Input::of(setting).help(&help).select(fields, &choices);
@@ -247,7 +254,8 @@ fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
 /// Renders the form with the submitted values and the result of the last action.
 fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Markup {
     let kind = form.kind;
-    let address = Input::new("place", kind.address_label, "Where this backend stores the copies.");
+    let address =
+        Input::new(ADDRESS_FIELD, kind.address_label, "Where this backend stores the copies.");
     let scheme = Input::new("scheme", "Type", "The protocol or storage layout.");
     let shows_advanced = form.advanced_settings().any(|setting| {
         fields.non_empty(setting.key).is_some() || fields.error(setting.key).is_some()
@@ -266,10 +274,10 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
                 (scheme.select(fields, &form.schemes))
             }
             (address.example(kind.address_example).required().text(fields))
-            @for setting in form.basic_settings() { (input(kind, setting, fields)) }
+            @for setting in form.basic_settings() { (setting_input(kind, setting, fields)) }
             details open[shows_advanced] {
                 summary { "Advanced settings" }
-                @for setting in form.advanced_settings() { (input(kind, setting, fields)) }
+                @for setting in form.advanced_settings() { (setting_input(kind, setting, fields)) }
             }
             p.actions { (button("test", "Test")) (primary_button("add", "Add backend")) }
             p.quiet { "The test writes 1 MiB, reads it back and deletes it." }
@@ -296,12 +304,12 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
 
     // A failure that names the directory is shown at the address field. A job keeps only the text
     // of its error, so the text is searched for the address.
-    let address = fields.value("place");
+    let address = fields.value(ADDRESS_FIELD);
     if let Some(problem) = &job.problem
         && address.starts_with('/')
         && problem.contains(address)
     {
-        fields.reject("place", problem.as_str());
+        fields.reject(ADDRESS_FIELD, problem.as_str());
         return Ok(rejected(page(&view, &form, &fields, &html! {})));
     }
 
@@ -317,10 +325,10 @@ mod tests {
     #[test]
     fn form_examples_are_valid_backends() {
         for form in KindForm::all() {
-            let mut fields = vec![("place", form.kind.address_example.to_owned())];
+            let mut fields = vec![(ADDRESS_FIELD, form.kind.address_example.to_owned())];
             // The `ca` setting is valid only with TLS.
-            let by_tls = form.schemes.iter().find(|(scheme, _)| scheme.ends_with("https"));
-            fields.extend(by_tls.map(|(scheme, _)| ("scheme", (*scheme).to_owned())));
+            let tls_scheme = form.schemes.iter().find(|(scheme, _)| scheme.ends_with("https"));
+            fields.extend(tls_scheme.map(|(scheme, _)| ("scheme", (*scheme).to_owned())));
             for setting in form.basic_settings().chain(common_settings()) {
                 let example = setting.example.split(" or ").next().unwrap();
                 fields.push((setting.key, example.to_owned()));
@@ -344,7 +352,7 @@ mod tests {
         assert_eq!(KindForm::find("cairn https").unwrap().name(), "cairn+https");
         assert_eq!(common_settings().count(), COMMON_KEYS.len());
 
-        let fields = [("place", "/x".into()), ("scheme", "car".into())];
+        let fields = [(ADDRESS_FIELD, "/x".into()), ("scheme", "car".into())];
         assert_eq!(
             KindForm::find("file").unwrap().url(&mut Fields::of(fields)).unwrap(),
             "car:///x"
@@ -353,7 +361,7 @@ mod tests {
 
     #[test]
     fn directory_path_is_percent_encoded() {
-        let mut fields = Fields::of([("place", "/mnt/My Disk?#1".into())]);
+        let mut fields = Fields::of([(ADDRESS_FIELD, "/mnt/My Disk?#1".into())]);
         let url = KindForm::find("file").unwrap().url(&mut fields).unwrap();
         assert_eq!(url, "file:///mnt/My%20Disk%3F%231");
     }

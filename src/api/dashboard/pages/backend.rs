@@ -1,7 +1,10 @@
 //! The detail page of a backend and its actions.
 //!
 //! Most actions run at once and return to this page. Draining and removing can cost copies, so each
-//! has a confirmation page that shows its impact first. The local store has no actions.
+//! has a confirmation page that shows its impact first. A drain moves every copy to other backends,
+//! whereas a removal only stops using the backend.
+//!
+//! A [`Location`] is either a backend or the volume's local store, which has no actions.
 
 use maud::{Markup, html};
 
@@ -30,7 +33,7 @@ use crate::protocol::request::IntoMessage;
 use crate::replication::BackendState;
 use crate::types::{grouped, readable_url};
 
-async fn find(view: &View, id: &str) -> Result<Location, Problem> {
+async fn find_backend(view: &View, id: &str) -> Result<Location, Problem> {
     let locations = view.call(ListBackends {}).await?;
     locations.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
@@ -40,7 +43,7 @@ async fn find(view: &View, id: &str) -> Result<Location, Problem> {
 
 /// Serves `GET /backends/ID`.
 pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
-    let backend = find(&view, &id).await?;
+    let backend = find_backend(&view, &id).await?;
     page(&view, &backend, &backend_form::values(&backend.url), &html! {}).await
 }
 
@@ -82,13 +85,20 @@ async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Marku
     Ok(view.page("Backends", &body))
 }
 
+/// Renders a duration in milliseconds, or nothing if it is unknown.
+fn duration_fact(name: &str, ms: Option<u64>) -> Markup {
+    let Some(ms) = ms else { return html! {} };
+    fact(name, format!("{} ms", grouped(ms)))
+}
+
+/// Renders the key figures of `backend`, which is one of `locations`.
 fn facts(backend: &Location, locations: &[Location]) -> Markup {
-    let duration_fact = |name: &str, ms: Option<u64>| {
-        ms.map(|ms| fact(name, format!("{} ms", grouped(ms)))).unwrap_or_default()
-    };
     let details = backend.backend();
     let tier = details.and_then(|details| details.tier.as_ref());
     let domain = failure_domain(backend, locations);
+    let download_ms = details.and_then(|details| details.read_mib_ms);
+    let upload_ms = details.and_then(|details| details.send_mib_ms);
+
     html! {
         dl.facts {
             (fact("Copies", grouped(backend.copies)))
@@ -96,8 +106,8 @@ fn facts(backend: &Location, locations: &[Location]) -> Markup {
             (explained_fact("Failure domain", domain, "Storage that can fail together."))
             @if let Some(tier) = tier { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))
-            (duration_fact("Download time per MiB", details.and_then(|details| details.read_mib_ms)))
-            (duration_fact("Upload time per MiB", details.and_then(|details| details.send_mib_ms)))
+            (duration_fact("Download time per MiB", download_ms))
+            (duration_fact("Upload time per MiB", upload_ms))
             (fact("Monthly cost", price(details.map(|details| &*details.cost_per_month))))
             @if let Some(BackendDetails { month, errors, .. }) = details {
                 @let requests = counted(month.requests, "request", "requests");
@@ -108,6 +118,7 @@ fn facts(backend: &Location, locations: &[Location]) -> Markup {
     }
 }
 
+/// Renders the buttons that the caller's role and the backend's state allow.
 fn actions(view: &View, backend: &Location) -> Markup {
     html! {
         form.actions method="post" action={ "/backends/" (backend.id) } {
@@ -145,7 +156,7 @@ fn actions(view: &View, backend: &Location) -> Markup {
 /// Serves `GET /backends/ID/remove`: a confirmation that shows the impact of the removal.
 pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
     view.caller.need(Role::Admin)?;
-    let backend = find(&view, &id).await?;
+    let backend = find_backend(&view, &id).await?;
     let loss = view.call(SimulateLoss { ids: vec![id.clone()] }).await?;
     let body = html! {
         nav.way aria-label="Backends" {
@@ -175,7 +186,7 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
 
 /// Handles `POST /backends/ID`: runs the selected action on the backend.
 pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields) -> FormResult {
-    let backend = find(&view, &id).await?;
+    let backend = find_backend(&view, &id).await?;
     let back = format!("/backends/{id}");
     let (action, request) = match fields.value("do") {
         "test" => {
@@ -195,7 +206,7 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
         "stop_drain" => {
             (Action::Drain, DrainBackend { id, stop: true, wait: false }.into_message())
         }
-        "set" => return configure(&view, &backend, fields).await,
+        "set" => return save_settings(&view, &backend, fields).await,
         "remove" => {
             let request = RemoveBackend { id, force: fields.value("force") == "1" };
             return view.change(Action::RemoveBackend, request, "/backends").await;
@@ -206,7 +217,7 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
 }
 
 /// Saves the settings form, or shows it again with its errors.
-async fn configure(view: &View, backend: &Location, mut fields: Fields) -> FormResult {
+async fn save_settings(view: &View, backend: &Location, mut fields: Fields) -> FormResult {
     view.caller.need(Action::SetBackend.role())?;
     let values = backend_form::parse_form(&backend.url, &mut fields);
     let mut notice = html! {};

@@ -1,10 +1,15 @@
 //! The page that lists all backends.
+//!
+//! A backend is a disk or a service that stores copies of the volume's files. The table also has a
+//! row for the volume's local store. The user can select rows to simulate their loss or to drain
+//! them, which moves their copies elsewhere. A rebalance moves copies from fuller backends to
+//! emptier ones.
 
 use axum::response::IntoResponse;
 use maud::{Markup, html};
 
 use super::drain;
-use super::overview::{backend_state, cluster_link, moves};
+use super::overview::{backend_state, cluster_link, migration_progress};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -40,9 +45,9 @@ pub(crate) async fn backends(view: View) -> Page {
                 "; the policy needs " (grouped(status.wanted_places)) "."
             }
         }
-        div #moves data-live { (moves(&status.moves)) }
+        div #moves data-live { (migration_progress(&status.moves)) }
         form method="post" action="/backends" {
-            div #places data-live { (table(&status.backends, view.may(Role::Operator))) }
+            div #places data-live { (backend_table(&status.backends, view.may(Role::Operator))) }
             @if view.may(Role::Operator) {
                 p.actions {
                     (button("loss", "Simulate loss of selected"))
@@ -60,7 +65,7 @@ pub(crate) async fn backends(view: View) -> Page {
     Ok(view.page("Backends", &body))
 }
 
-fn table(locations: &[Location], has_checkboxes: bool) -> Markup {
+fn backend_table(locations: &[Location], has_checkboxes: bool) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "#Copies", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))

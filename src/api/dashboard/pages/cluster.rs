@@ -1,8 +1,8 @@
 //! The page that shows the nodes of a cluster, or the lag of a follower.
 //!
-//! The nodes of a cluster elect one *leader*, which writes to the volume. The *epoch* numbers the
-//! leaderships. A *follower* shows another machine's changes, and its *lag* is how far it is
-//! behind.
+//! The nodes of a cluster elect one *leader*, which writes to the volume. The *epoch* increases
+//! with each new leader. A *follower* shows another machine's changes, and its *lag* is how far it
+//! is behind.
 
 use maud::{Markup, html};
 
@@ -29,7 +29,7 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
     }
 
     let content = if let Some(status) = view.call(GetCluster {}).await? {
-        overview(&status, view.may(Role::Admin))
+        cluster_overview(&status, view.may(Role::Admin))
     } else if let Some(following) =
         view.call(GetStatus {}).await?.safety.and_then(|safety| safety.following)
     {
@@ -54,7 +54,8 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
     Ok(view.page("Cluster", &body))
 }
 
-fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
+/// Renders the leader, the table of nodes and any warnings about them.
+fn cluster_overview(status: &ClusterStatus, can_change: bool) -> Markup {
     let columns = ["Node", "Role", "State", "Health", "Can lead", "#Lag", "#Epoch", "#Actions"];
     let column_count = if can_change { columns.len() } else { columns.len() - 1 };
     html! {
@@ -74,7 +75,9 @@ fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
         }
         table.files {
             (head(&columns[..column_count]))
-            tbody { @for node in &status.nodes { (row(node, node.id == status.node, can_change)) } }
+            tbody {
+                @for node in &status.nodes { (node_row(node, node.id == status.node, can_change)) }
+            }
         }
         @for node in &status.nodes {
             @for remark in node.remarks() {
@@ -84,7 +87,7 @@ fn overview(status: &ClusterStatus, can_change: bool) -> Markup {
     }
 }
 
-fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
+fn node_row(node: &ClusterNode, is_this_node: bool, can_change: bool) -> Markup {
     let style = match node.state {
         NodeState::Leader => "good",
         NodeState::Follower => "plain",
@@ -96,7 +99,7 @@ fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
     let lag = if node.state == NodeState::Leader { None } else { node.lag_ms.map(lag_text) };
     html! {
         tr {
-            th scope="row" { (node.id) @if is_own { " " span.quiet { "(this node)" } } }
+            th scope="row" { (node.id) @if is_this_node { " " span.quiet { "(this node)" } } }
             (cell("Role", node.role.as_str()))
             (cell("State", badge(style, node.state.as_str())))
             (cell("Health", html! {

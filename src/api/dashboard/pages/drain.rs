@@ -45,7 +45,8 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
         }
         @if let Some(heal) = &combined {
             p.notice.warn[heal.unplaced_copies > 0] {
-                "Draining them together uploads " (counted(heal.copies, "copy", "copies")) " (" (bytes(heal.bytes)) "). "
+                "Draining them together uploads " (counted(heal.copies, "copy", "copies"))
+                " (" (bytes(heal.bytes)) "). "
                 @if heal.unplaced_copies > 0 {
                     "No other backend can take " (counted(heal.unplaced_copies, "copy", "copies")) ". "
                 }
@@ -54,7 +55,7 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
         }
         @for preview in &previews {
             @if combined.is_some() { h2 { (preview.id) } }
-            (effect(preview))
+            (preview_section(preview))
         }
         form method="post" action="/backends" {
             @for id in ids { input type="hidden" name="id" value=(id); }
@@ -65,9 +66,12 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
 }
 
 /// Renders where the copies of one backend would go, and which of them cannot move yet.
-fn effect(preview: &DrainPreview) -> Markup {
+fn preview_section(preview: &DrainPreview) -> Markup {
     html! {
-        p { (preview.id) " holds " (counted(preview.copies, "copy", "copies")) " (" (bytes(preview.bytes)) ")." }
+        p {
+            (preview.id) " holds " (counted(preview.copies, "copy", "copies"))
+            " (" (bytes(preview.bytes)) ")."
+        }
         @if !preview.destinations.is_empty() {
             table.narrow {
                 (head(&["Destination", "#Copies", "#To upload"]))
@@ -85,8 +89,12 @@ fn effect(preview: &DrainPreview) -> Markup {
         @if preview.blocked_copies > 0 {
             div.notice.warn {
                 p {
-                    strong { (counted(preview.blocked_copies, "copy", "copies")) " (" (bytes(preview.blocked_bytes)) ") cannot move yet. " }
-                    (sentence(&preview.blocked_reason)) " The drain finishes once another backend is available, or you "
+                    strong {
+                        (counted(preview.blocked_copies, "copy", "copies"))
+                        " (" (bytes(preview.blocked_bytes)) ") cannot move yet. "
+                    }
+                    (sentence(&preview.blocked_reason))
+                    " The drain finishes once another backend is available, or you "
                     a href="/backends/add" { "add one" } "."
                 }
                 ul.whole { @for path in &preview.blocked_paths { li { (file_link(path)) } } }

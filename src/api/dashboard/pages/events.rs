@@ -1,7 +1,8 @@
 //! The event log, with its filters.
 //!
-//! Events are shown newest first and paginated by time. The log is queried by subject, so a search
-//! combines exact matches on the subject with a text scan of the most recent events.
+//! Events are shown newest first and paginated by time. An event's *subject* is what it concerns,
+//! such as a path or the CID of a pin (a file's content and its copies). The log has no text
+//! search, so a search combines a query by subject prefix with a scan of the most recent events.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -9,7 +10,7 @@ use std::time::SystemTime;
 use axum::response::IntoResponse;
 use maud::{Markup, html};
 
-use super::pins::{backend_choices, choice};
+use super::pins::{backend_choices, parse_choice};
 use crate::api::dashboard::components::{
     ago, capital, cell, cid, counted, detail, event_style, head, moment,
 };
@@ -29,8 +30,8 @@ use crate::types::{Cid, Timestamp, grouped};
 
 /// Maximum number of events per page.
 const PAGE_SIZE: usize = 100;
-/// The usual number of events per page, which a phone can still scroll through.
-const SHORT_PAGE: usize = 25;
+/// The usual number of events per page, which keeps a page short enough for a phone.
+const PREFERRED_PAGE_SIZE: usize = 25;
 /// Number of recent events whose full text is searched. Older ones are found by their subject.
 const TEXT_SEARCH_WINDOW: usize = 2000;
 
@@ -41,8 +42,8 @@ const SEVERITY: Input = Input::new("severity", "Minimum severity", "Hides less s
 const KIND: Input = Input::new("kind", "Type", "HTTP requests form the audit log.");
 const BACKEND: Input = Input::new("backend", "Backend", "Only events on this backend.");
 const SINCE: Input = Input::new("since", "Since", TIME_HELP);
-/// The filters that are folded away unless one of them is in use.
-const FOLDED_FILTERS: [&str; 3] = ["kind", "backend", "since"];
+/// The filters in the collapsible section, which is open if one of them is in use.
+const COLLAPSED_FILTERS: [&str; 3] = ["kind", "backend", "since"];
 
 const SEVERITIES: &[(&str, &str)] =
     &[("", "Info"), ("notice", "Notice"), ("warning", "Warning"), ("alarm", "Alarm")];
@@ -53,7 +54,8 @@ pub(super) fn kinds_without_requests() -> Vec<String> {
     kinds.map(|kind| kind.as_str().to_owned()).collect()
 }
 
-fn title(kind: &str) -> String {
+/// Returns the display name of an event kind.
+fn kind_title(kind: &str) -> String {
     match kind {
         "http_change" => "HTTP request".to_owned(),
         "round_failed" => "Upload failed".to_owned(),
@@ -72,12 +74,14 @@ struct Matches {
 }
 
 impl Matches {
-    /// Keeps the newest [`SHORT_PAGE`] events, and any others with the same time as the oldest of
-    /// them. The next page is selected by a time, so it could not continue within one instant.
-    fn shortened(mut self) -> Self {
-        let Some(oldest_kept) = self.events.iter().nth_back(SHORT_PAGE - 1) else { return self };
+    /// Keeps the newest [`PREFERRED_PAGE_SIZE`] events, and any others with the same time as the
+    /// oldest of them. Pages are selected by time, so they cannot split events with the same time.
+    fn truncate_to_page(mut self) -> Self {
+        let Some(oldest_shown) = self.events.iter().nth_back(PREFERRED_PAGE_SIZE - 1) else {
+            return self;
+        };
         let older_count =
-            self.events.iter().take_while(|event| event.time != oldest_kept.time).count();
+            self.events.iter().take_while(|event| event.time != oldest_shown.time).count();
         Self {
             events: self.events.split_off(older_count),
             has_more: self.has_more || older_count > 0,
@@ -85,13 +89,13 @@ impl Matches {
     }
 }
 
-async fn list(view: &View, query: EventQuery) -> Result<Matches, Problem> {
+async fn fetch_events(view: &View, query: EventQuery) -> Result<Matches, Problem> {
     let page = view.call(ListEvents::page(query)).await?.into_page()?;
     Ok(Matches { events: page.events, has_more: page.more })
 }
 
 /// Returns the CID of the file at `path`, under which the events of its copies are recorded.
-async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
+async fn find_file_cid(view: &View, path: &str) -> Result<Option<String>, Problem> {
     let request = ListPins {
         state: None,
         backend: None,
@@ -111,13 +115,13 @@ async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
         Err(problem) if matches!(problem.code, ProblemCode::NotFound | ProblemCode::Usage) => None,
         Err(problem) => return Err(problem),
     };
-    let is_that_file = |other: &str| other.trim_matches('/') == path.trim_matches('/');
-    Ok(pin.filter(|pin| pin.path.as_deref().is_some_and(is_that_file)).map(|pin| pin.details.cid))
+    let is_same_path = |other: &str| other.trim_matches('/') == path.trim_matches('/');
+    Ok(pin.filter(|pin| pin.path.as_deref().is_some_and(is_same_path)).map(|pin| pin.details.cid))
 }
 
 /// Finds the events that mention `term`, or that concern the file whose path it is.
 async fn search(view: &View, term: &str, query: EventQuery) -> Result<Matches, Problem> {
-    let file_cid = cid_of(view, term).await?;
+    let file_cid = find_file_cid(view, term).await?;
     let lowercase_term = term.to_lowercase();
     let mentions = |text: &str| {
         text.to_lowercase().contains(&lowercase_term)
@@ -125,20 +129,24 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Matches, P
     };
 
     let recent =
-        list(view, EventQuery { limit: TEXT_SEARCH_WINDOW, ..query.clone() }).await?.events;
+        fetch_events(view, EventQuery { limit: TEXT_SEARCH_WINDOW, ..query.clone() }).await?.events;
     let matching =
         recent.into_iter().filter(|event| mentions(&event.subject) || mentions(&event.detail));
-    let mut by_number: BTreeMap<u64, Event> = matching.map(|event| (event.number, event)).collect();
+    let mut events_by_number: BTreeMap<u64, Event> =
+        matching.map(|event| (event.number, event)).collect();
+
+    // Older events match only by the start of their subject. The map removes the duplicates.
     let mut has_more = false;
     for subject in [Some(term.to_owned()), file_cid].into_iter().flatten() {
-        let by_subject = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
+        let by_subject =
+            fetch_events(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
         has_more |= by_subject.has_more;
-        by_number.extend(by_subject.events.into_iter().map(|event| (event.number, event)));
+        events_by_number.extend(by_subject.events.into_iter().map(|event| (event.number, event)));
     }
 
-    let older_count = by_number.len().saturating_sub(PAGE_SIZE);
+    let older_count = events_by_number.len().saturating_sub(PAGE_SIZE);
     Ok(Matches {
-        events: by_number.into_values().skip(older_count).collect(),
+        events: events_by_number.into_values().skip(older_count).collect(),
         has_more: has_more || older_count > 0,
     })
 }
@@ -148,7 +156,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
     let backends = view.call(ListBackends {}).await?;
     let backends = backend_choices(&backends);
     let titles: BTreeMap<String, &str> =
-        EventKind::ALL.iter().map(|kind| (title(kind.as_str()), kind.as_str())).collect();
+        EventKind::ALL.iter().map(|kind| (kind_title(kind.as_str()), kind.as_str())).collect();
     let mut kinds = vec![("", "All but HTTP requests"), ("all", "All")];
     kinds.extend(titles.iter().map(|(title, kind)| (*kind, title.as_str())));
 
@@ -157,14 +165,14 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
     let matches = match &term {
         _ if !fields.is_valid() => Ok(Matches::default()),
         Some(term) => search(&view, term, query).await,
-        None => list(&view, query).await,
+        None => fetch_events(&view, query).await,
     };
     let matches = match matches {
         Err(problem) if problem.code == ProblemCode::NotFound => {
             fields.reject("backend", problem.detail);
             Matches::default()
         }
-        matches => matches?.shortened(),
+        matches => matches?.truncate_to_page(),
     };
 
     let body = html! {
@@ -183,10 +191,12 @@ fn parse_query(fields: &mut Fields, kinds: &[(&str, &str)]) -> EventQuery {
     let query = EventQuery {
         since: fields.parse("since", |text| parse_time(text, now)),
         until: fields.parse("until", |text| parse_time(text, now)),
-        kinds: match choice(fields, "kind", kinds) {
+        kinds: match parse_choice(fields, "kind", kinds) {
             // A search also covers the audit log, which records renamed and deleted files.
             None if !is_search => kinds_without_requests(),
-            kind => kind.into_iter().filter(|kind| kind != "all").collect(),
+            Some(kind) if kind != "all" => vec![kind],
+            // An empty list selects every kind.
+            _ => Vec::new(),
         },
         severity: fields
             .parse("severity", |text| Severity::from_name(text).ok_or("unknown severity")),
@@ -208,7 +218,7 @@ fn search_form(fields: &Fields, kinds: &[(&str, &str)], backends: &[(&str, &str)
     html! {
         form method="get" action="/events" role="search" {
             div.grid { (SUBJECT.text(fields)) (SEVERITY.select(fields, SEVERITIES)) }
-            details open[!fields.query(&FOLDED_FILTERS).is_empty() || !fields.is_valid()] {
+            details open[!fields.query(&COLLAPSED_FILTERS).is_empty() || !fields.is_valid()] {
                 summary { "Type, backend and time" }
                 div.grid {
                     (KIND.select(fields, kinds))
@@ -229,15 +239,15 @@ fn results(fields: &Fields, matches: &Matches) -> Markup {
     let is_search = fields.non_empty("subject").is_some();
     let filters = fields.query(&["subject", "severity", "kind", "backend", "since"]);
     let first_page = format!("/events?{filters}");
-    let export = fields.query(&["severity", "backend", "since"]);
-    let continues_at = if matches.has_more { matches.events.first() } else { None };
+    let export_filters = fields.query(&["severity", "backend", "since"]);
+    let next_page_start = if matches.has_more { matches.events.first() } else { None };
 
     html! {
         div #events data-live[!is_search] {
             @if matches.events.is_empty() {
                 p.empty { "No events match." }
             } @else {
-                (table(&matches.events))
+                (event_table(&matches.events))
             }
         }
         @if is_search {
@@ -248,11 +258,11 @@ fn results(fields: &Fields, matches: &Matches) -> Markup {
         }
         p.pager {
             @if fields.non_empty("until").is_some() { a href=(first_page) { "Newest" } }
-            @if let Some(oldest) = continues_at {
+            @if let Some(oldest) = next_page_start {
                 a rel="next" href={ (first_page) "&until=" (oldest.time) } { "Older" }
             }
             @if !is_search {
-                a href={ "/api/events?limit=10000&" (export) } download="events.json" {
+                a href={ "/api/events?limit=10000&" (export_filters) } download="events.json" {
                     "Export as JSON"
                 }
             }
@@ -268,16 +278,18 @@ struct Description {
     is_batch: bool,
 }
 
-/// Puts the file or the number of pins that an event concerns in its subject. The log records a CID
-/// as the subject, and the detail begins with that file's path or with a list of pins. Only the
-/// text tells which, because a stored event has no field for either.
+/// Divides an event into the subject and the details to display.
+///
+/// An event about pins has a CID as its subject, which means little to a reader. Its detail may
+/// start with a path (`/a/b: ...`) or, for a batch, with a count (`3 files: ...`), which is then
+/// displayed as the subject. It is parsed from the text because an event has no field for either.
 fn describe(event: &Event) -> Description {
-    // An alarm's detail begins with its type, which the rest says in words.
+    // An alarm's detail starts with its kind, which is redundant beside the description after it.
     let is_alarm = event.kind.starts_with("alarm_");
     let text = if is_alarm { without_alarm_kind(&event.detail) } else { event.detail.as_str() };
-    let (start, rest) = text.split_once(": ").unwrap_or((text, ""));
+    let (prefix, rest) = text.split_once(": ").unwrap_or((text, ""));
     let is_pin = Cid::try_from(event.subject.as_str()).is_ok();
-    let batch_size = match start.split_once(' ') {
+    let batch_size = match prefix.split_once(' ') {
         Some((count, "contents" | "pins" | "files")) if is_pin => parse_count(count).ok(),
         _ => None,
     };
@@ -288,8 +300,8 @@ fn describe(event: &Event) -> Description {
             html! { (counted(count, "pin", "pins")) },
             html! { details { summary { "Files" } (rest) } },
         ),
-        None if is_pin && start.starts_with('/') => {
-            (html! { span.subject { (start) } " " (link) }, detail(rest))
+        None if is_pin && prefix.starts_with('/') => {
+            (html! { span.subject { (prefix) } " " (link) }, detail(rest))
         }
         None if is_pin => (link, detail(text)),
         None => (html! { span.subject { (event.subject) } }, detail(text)),
@@ -304,7 +316,7 @@ fn describe(event: &Event) -> Description {
 }
 
 /// Renders events as a table, newest first.
-fn table(events: &[Event]) -> Markup {
+fn event_table(events: &[Event]) -> Markup {
     html! {
         table.log.compact {
             (head(&["Time", "Severity", "Event", "Subject", "Details"]))
@@ -316,7 +328,7 @@ fn table(events: &[Event]) -> Markup {
                         th scope="row" { (moment(&event.time)) }
                         (cell("Severity", severity))
                         (cell("Event", html! {
-                            (title(&event.kind))
+                            (kind_title(&event.kind))
                             @if event.count > 1 && !description.is_batch {
                                 " (" (counted(event.count, "time", "times")) ")"
                             }
@@ -339,7 +351,7 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
                 @let severity = event_style(event.severity);
                 @let description = describe(event);
                 li {
-                    (severity) " " (title(&event.kind))
+                    (severity) " " (kind_title(&event.kind))
                     @if !event.subject.is_empty() { " · " (description.subject) }
                     " " span.quiet { (ago(&event.time)) }
                     @if !description.details.0.is_empty() { div { (description.details) } }

@@ -19,6 +19,7 @@ use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
+use crate::backends::kind_named;
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
 use crate::protocol::operations::policy::{ExplainPolicy, PolicyExplanation, SetPolicy};
@@ -42,7 +43,7 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
 async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
     let outages = view.outages().await?;
     let info = view.call(GetInfo { path: path.clone() }).await?;
-    let explained = view.call(ExplainPolicy { path: path.clone() }).await?;
+    let explanation = view.call(ExplainPolicy { path: path.clone() }).await?;
     let is_directory = info.kind == "directory";
     let pin = if info.kind == "file" {
         let status = view.call(GetPinStatus { of: vec![What::Path(path.clone())] }).await?;
@@ -84,25 +85,30 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
         @if view.caller.user.is_none() && !is_in_snapshots(url_path.as_bytes()) {
             (versions::section(view, &path, is_directory).await?)
         }
-        (policy_section(view, &url_path, &explained, submitted))
+        (policy_section(view, &url_path, &explanation, submitted))
     };
     Ok(view.page("Files", &body))
 }
 
-/// Renders a gateway link if a reachable backend offers the plain file to the IPFS network.
+/// Returns whether `location` is a public, unencrypted IPFS backend that is not down.
+fn publishes_to_ipfs(location: &Location) -> bool {
+    let is_on_ipfs = kind_named(&location.kind).is_some_and(|kind| kind.is_on_ipfs);
+    let (encryption, is_public) = location.privacy();
+    is_on_ipfs && is_public && encryption.is_none() && location.state != BackendState::Down
+}
+
+/// Renders a gateway link if a reachable backend offers the unencrypted file to the IPFS network.
 async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
     let gateway = &view.provider.site.gateway;
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
     let stored = pin.copies.iter().filter(|copy| is_stored(copy.state));
     let holders: Vec<&str> = stored.filter_map(|copy| copy.backend.as_deref()).collect();
+
     let locations = view.call(ListBackends {}).await?;
-    let is_public = |location: &Location| {
-        crate::backends::kind_named(&location.kind).is_some_and(|kind| kind.is_on_ipfs)
-            && matches!(location.privacy(), (None, true))
-            && location.state != BackendState::Down
-            && holders.contains(&location.id.as_str())
+    let serves_file = |location: &Location| {
+        publishes_to_ipfs(location) && holders.contains(&location.id.as_str())
     };
-    if gateway.is_empty() || !locations.iter().any(is_public) {
+    if gateway.is_empty() || !locations.iter().any(serves_file) {
         return Ok(Markup::default());
     }
 
@@ -115,7 +121,8 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
 
 /// Renders the buttons that the caller's role allows. `name` is empty for the root directory.
 fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Markup {
-    let archive = if name.is_empty() { "volume.car".to_owned() } else { format!("{name}.car") };
+    let archive_name =
+        if name.is_empty() { "volume.car".to_owned() } else { format!("{name}.car") };
     html! {
         form.actions method="post" action="/file" {
             input type="hidden" name="path" value=(url_path);
@@ -126,7 +133,7 @@ fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Marku
                 @if !is_directory {
                     a.button href={ "/api/files/" (url_path) } download=(name) { "Download" }
                 }
-                a.button href={ "/api/files/" (url_path) "?format=car" } download=(archive) {
+                a.button href={ "/api/files/" (url_path) "?format=car" } download=(archive_name) {
                     "Export as CAR"
                 }
                 (button("replicate", "Replicate"))
@@ -144,25 +151,25 @@ fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Marku
 fn policy_section(
     view: &View,
     url_path: &str,
-    explained: &PolicyExplanation,
+    explanation: &PolicyExplanation,
     submitted: Option<&Fields>,
 ) -> Markup {
     // The last rule is the path's own override only if it was set on that very path.
-    let own_rule = explained
+    let own_override = explanation
         .rules
         .last()
-        .filter(|rule| rule.from.trim_matches('/') == explained.path.trim_matches('/'));
-    let current = Fields::of(own_rule.map(|rule| ("text", rule.text.clone())));
+        .filter(|rule| rule.from.trim_matches('/') == explanation.path.trim_matches('/'));
+    let current = Fields::of(own_override.map(|rule| ("text", rule.text.clone())));
     html! {
         h2 { "Policy" }
-        p { code.whole { (explained.policy) } }
-        p.quiet { (sentence(&explained.wait.text)) }
+        p { code.whole { (explanation.policy) } }
+        p.quiet { (sentence(&explanation.wait.text)) }
         details {
             summary { "Source of each setting" }
             table.narrow {
                 (head(&["Setting", "Value", "Source"]))
                 tbody {
-                    @for part in &explained.parts {
+                    @for part in &explanation.parts {
                         tr {
                             th scope="row" { (part.part) }
                             (cell("Value", if part.value.is_empty() { "–" } else { &part.value }))

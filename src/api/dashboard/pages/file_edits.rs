@@ -31,19 +31,19 @@ const FOLDER: Input = Input::new(
     "Enter another existing folder, such as /photos/2026, to move it there.",
 );
 
-fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+fn join_path(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }
 
 /// Returns how a text field shows `bytes`: as UTF-8, without line breaks.
-fn as_text(bytes: &[u8]) -> String {
+fn field_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).replace(['\r', '\n'], "")
 }
 
 /// Returns the bytes of a field that was filled in with `original`. If the user left it unchanged,
 /// this is `original` itself, because a text field cannot hold invalid UTF-8 or line breaks.
-fn edited(fields: &Fields, name: &str, original: &[u8]) -> Vec<u8> {
-    let is_unchanged = fields.raw(name).is_none_or(|text| text == as_text(original));
+fn edited_bytes(fields: &Fields, name: &str, original: &[u8]) -> Vec<u8> {
+    let is_unchanged = fields.raw(name).is_none_or(|text| text == field_text(original));
     if is_unchanged { original.to_vec() } else { fields.value(name).into() }
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn create_folder(
     let problem = match Name::new(fields.value("name")) {
         Err(invalid) => invalid.to_string(),
         Ok(name) => {
-            let path = join(&directory, name.as_bytes());
+            let path = join_path(&directory, name.as_bytes());
             let job =
                 run_edit(&view, Action::CreateFolder, &path, FileEdit::CreateDirectory).await?;
             match job.problem {
@@ -135,8 +135,10 @@ pub(crate) async fn rename_form(view: View, VolumePath(path): VolumePath) -> Pag
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
     let SplitPath { directory, name } = split_path(&path);
-    let fields =
-        Fields::of([("name", as_text(&name)), ("folder", format!("/{}", as_text(&directory)))]);
+    let fields = Fields::of([
+        ("name", field_text(&name)),
+        ("folder", format!("/{}", field_text(&directory))),
+    ]);
     Ok(rename_page(&view, &path, &fields))
 }
 
@@ -144,8 +146,8 @@ pub(crate) async fn rename_form(view: View, VolumePath(path): VolumePath) -> Pag
 /// rename to report, because a rename needs no permission to list its destination.
 async fn is_missing_folder(view: &View, path: &[u8]) -> bool {
     let probe = ListFiles { path: path.to_vec(), name: None, limit: 1, after: None, order: None };
-    let listed = view.call(probe).await.map_err(|problem| problem.code);
-    matches!(listed, Err(ProblemCode::NotFound | ProblemCode::Usage))
+    let result = view.call(probe).await.map_err(|problem| problem.code);
+    matches!(result, Err(ProblemCode::NotFound | ProblemCode::Usage))
 }
 
 /// Handles `POST /files/rename?path=`.
@@ -157,10 +159,11 @@ pub(crate) async fn rename(
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
     let SplitPath { directory: old_directory, name: old_name } = split_path(&path);
-    let name = edited(&fields, "name", &old_name);
-    let folder = edited(&fields, "folder", &[b"/", old_directory.as_slice()].concat());
+    let name = edited_bytes(&fields, "name", &old_name);
+    let folder = edited_bytes(&fields, "folder", &[b"/", old_directory.as_slice()].concat());
+    // Splitting and joining again removes the leading, trailing and repeated slashes.
     let destination = split_path(&folder);
-    let directory = join(&destination.directory, &destination.name);
+    let directory = join_path(&destination.directory, &destination.name);
     if let Err(invalid) = Name::new(name.clone()) {
         fields.reject("name", invalid.to_string());
     }
@@ -174,7 +177,7 @@ pub(crate) async fn rename(
     }
 
     if fields.is_valid() {
-        let edit = FileEdit::Rename { to: join(&directory, &name) };
+        let edit = FileEdit::Rename { to: join_path(&directory, &name) };
         let job = run_edit(&view, Action::Rename, &path, edit).await?;
         let Some(problem) = &job.problem else {
             return Ok(View::redirect(&listing_url(&directory), &[job]));
@@ -199,7 +202,8 @@ pub(crate) async fn delete_form(view: View, VolumePath(path): VolumePath) -> Pag
     let request =
         ListFiles { path: path.clone(), name: None, limit: PREVIEW_ENTRIES, after: None, order };
     let contents = match view.call(request).await {
-        Ok(listing) => Some(listing).filter(|listing| !listing.entries.is_empty()),
+        Ok(listing) if listing.entries.is_empty() => None,
+        Ok(listing) => Some(listing),
         // The entry is not a directory.
         Err(problem) if problem.code == ProblemCode::Usage => None,
         Err(problem) => return Err(problem.into()),
@@ -225,7 +229,7 @@ pub(crate) async fn delete_form(view: View, VolumePath(path): VolumePath) -> Pag
 /// Names the first entries of a folder that is about to be deleted, and counts the rest.
 fn contents_preview(contents: &FileListing) -> Markup {
     let total = contents.total.unwrap_or_default();
-    let unnamed = total.saturating_sub(contents.entries.len() as u64);
+    let unlisted_entries = total.saturating_sub(contents.entries.len() as u64);
     html! {
         p {
             "This folder contains " (counted(total, "entry", "entries"))
@@ -235,7 +239,7 @@ fn contents_preview(contents: &FileListing) -> Markup {
             @for entry in &contents.entries {
                 li { (entry.name) @if entry.kind == "directory" { "/" } }
             }
-            @if unnamed > 0 { li { "and " (grouped(unnamed)) " more" } }
+            @if unlisted_entries > 0 { li { "and " (grouped(unlisted_entries)) " more" } }
         }
     }
 }

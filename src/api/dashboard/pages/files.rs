@@ -19,7 +19,7 @@ use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::VolumePath;
-use crate::api::receive::form;
+use crate::api::receive;
 use crate::metadata::SNAPSHOTS_FOLDER;
 use crate::protocol::handler::Expected;
 use crate::protocol::operations::files::{Entry, FileListing, FileOrder, ListFiles, SortBy};
@@ -28,7 +28,7 @@ use crate::types::path_in_url;
 /// Number of entries per page.
 const PAGE_SIZE: u16 = 100;
 /// Maximum number of requests for one page of a search. Each examines a few thousand entries.
-const SEARCH_ROUNDS: usize = 25;
+const MAX_REQUESTS_PER_PAGE: usize = 25;
 /// Larger directories are not refreshed automatically, because sorting reads all their entries.
 const MAX_LIVE_ENTRIES: u64 = 20_000;
 
@@ -76,7 +76,7 @@ pub(super) fn is_in_snapshots(path: &[u8]) -> bool {
     components(path).first() == Some(&SNAPSHOTS_FOLDER)
 }
 
-/// Returns the address of a directory's listing.
+/// Returns the URL of a directory's listing.
 pub(super) fn listing_url(path: &[u8]) -> String {
     format!("/files?path={}", path_in_url(path))
 }
@@ -117,9 +117,9 @@ pub(super) async fn search(
     };
 
     let mut listing = view.call(request(PAGE_SIZE, after)).await?;
-    for _ in 1..SEARCH_ROUNDS {
-        let remaining =
-            PAGE_SIZE.saturating_sub(u16::try_from(listing.entries.len()).unwrap_or(u16::MAX));
+    for _ in 1..MAX_REQUESTS_PER_PAGE {
+        let entry_count = u16::try_from(listing.entries.len()).unwrap_or(u16::MAX);
+        let remaining = PAGE_SIZE.saturating_sub(entry_count);
         if remaining == 0 || listing.next.is_none() {
             break;
         }
@@ -149,12 +149,13 @@ async fn page(
 ) -> Result<Markup, Problem> {
     let name = params.name.trim();
     let after = params.after.clone();
-    let order = name.is_empty().then(|| params.order());
-    let listing = if order.is_some() {
+    let is_search = !name.is_empty();
+    let order = if is_search { None } else { Some(params.order()) };
+    let listing = if is_search {
+        search(view, path, name, after).await?
+    } else {
         view.call(ListFiles { path: path.to_vec(), name: None, limit: PAGE_SIZE, after, order })
             .await?
-    } else {
-        search(view, path, name, after).await?
     };
 
     let outages = view.outages().await?;
@@ -166,6 +167,7 @@ async fn page(
         .next
         .as_ref()
         .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
+
     let is_live = listing.total.is_some_and(|total| total <= MAX_LIVE_ENTRIES);
     let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
     let layout = TableLayout { order, can_edit };
@@ -197,7 +199,7 @@ async fn page(
             }
         }
         (pager(params.after.as_ref().map(|_| first_page.as_str()), next.as_deref()))
-        @if shows_history && order.is_some() {
+        @if shows_history && !is_search {
             section #deleted data-live[is_live] { (deleted_section(view, path).await) }
         } @else if shows_history {
             p { a href={ "/deleted?name=" (term) } { "Search the deleted files" } }
@@ -235,9 +237,11 @@ pub(crate) async fn upload(
 ) -> FormResult {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
-    let to = path.strip_prefix(b"/").unwrap_or(&path);
+    let directory = path.strip_prefix(b"/").unwrap_or(&path);
     let expected = if replace { Expected::Whatever } else { Expected::Nothing };
-    match form(&view.provider, to, &view.caller.access(), &expected, &headers, body).await {
+    match receive::form(&view.provider, directory, &view.caller.access(), &expected, &headers, body)
+        .await
+    {
         Ok(_) => Ok(View::redirect(&listing_url(&path), &[])),
         Err(problem) if matches!(problem.code, ProblemCode::Busy | ProblemCode::Usage) => {
             let advice = "use \"Upload and replace\" to overwrite it";
@@ -345,9 +349,9 @@ fn sort_links(href: &str, order: FileOrder) -> Markup {
 fn header(href: &str, layout: TableLayout) -> Markup {
     let TableLayout { order, can_edit } = layout;
     let column = |by: SortBy, label: &str| {
-        let sorted = order.filter(|order| order.by == by);
+        let active_order = order.filter(|order| order.by == by);
         let direction =
-            sorted.map(|order| if order.descending { "descending" } else { "ascending" });
+            active_order.map(|order| if order.descending { "descending" } else { "ascending" });
         html! {
             th.number[by != SortBy::Name] scope="col" aria-sort=[direction] {
                 @if let Some(order) = order { (sort_link(href, by, order)) } @else { (label) }

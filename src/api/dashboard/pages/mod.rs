@@ -1,4 +1,7 @@
 //! One file per page of the dashboard.
+//!
+//! A page's `GET` handler renders it, and its `POST` handler, usually named `change`, runs the
+//! action that the pressed button names in the form field `do`.
 
 pub(super) mod activity;
 pub(super) mod add_backend;

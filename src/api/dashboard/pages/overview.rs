@@ -2,6 +2,9 @@
 //!
 //! The page leads with the verdict and the next step, followed by the key figures, the backends and
 //! recent events. The browser refreshes each part that is marked `data-live`.
+//!
+//! Copies are counted per *pin*, which is a file's content together with the copies that it must
+//! have. Identical files share one pin, so the numbers of pins and of files can differ.
 
 use std::time::Duration;
 
@@ -29,8 +32,10 @@ use crate::types::grouped;
 
 /// Number of events shown on the overview.
 const RECENT_EVENTS: usize = 6;
+/// Number of backends that a sentence names before it counts the rest.
+const MAX_LISTED_NAMES: usize = 3;
 /// Time to wait for the cluster's status before assuming that the volume is in a cluster.
-const CLUSTER_WAIT: Duration = Duration::from_secs(1);
+const CLUSTER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
@@ -60,11 +65,11 @@ pub(crate) async fn overview(view: View) -> Page {
         }
         div #pins data-live {
             @if status.pins.total > 0 { (copy_states(&status)) }
-            (moves(&status.moves))
+            (migration_progress(&status.moves))
         }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
-            (backends(&status.backends, safety))
+            (backend_table(&status.backends, safety))
             @if status.backends.len() == 1 {
                 p {
                     "All data is only on this disk. "
@@ -94,8 +99,8 @@ fn summary(view: &View, status: &VolumeStatus) -> Markup {
     };
 
     // The daemon sends the summary as one text. Its first sentence is the verdict.
-    let end = status.summary.find(". ").map_or(status.summary.len(), |stop| stop + 1);
-    let (verdict, causes) = status.summary.split_at(end);
+    let verdict_end = status.summary.find(". ").map_or(status.summary.len(), |period| period + 1);
+    let (verdict, causes) = status.summary.split_at(verdict_end);
     let shows_paths = view.caller.user.is_none();
     html! {
         p.state { (state) }
@@ -141,23 +146,22 @@ fn alarms(active: &[Alarm]) -> Markup {
     }
 }
 
-/// Joins up to three names and counts the rest.
+/// Joins up to [`MAX_LISTED_NAMES`] names and counts the rest.
 fn join_names(backends: &[String]) -> String {
-    let (shown, others) = backends.split_at(backends.len().min(3));
-    let more =
-        if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    shown.join(", ") + &more
+    let (shown, others) = backends.split_at(backends.len().min(MAX_LISTED_NAMES));
+    let names = shown.join(", ");
+    if others.is_empty() { names } else { format!("{names} and {} more", others.len()) }
 }
 
 /// Renders a link to the Cluster page, unless the volume is mounted on its own.
 pub(super) async fn cluster_link(view: &View, status: &VolumeStatus) -> Result<Markup, Problem> {
-    let follows = status.safety.as_ref().is_some_and(|safety| safety.following.is_some());
-    let is_shown = view.caller.user.is_none() && (follows || is_in_cluster(view).await?);
+    let is_follower = status.safety.as_ref().is_some_and(|safety| safety.following.is_some());
+    let is_shown = view.caller.user.is_none() && (is_follower || is_in_cluster(view).await?);
     Ok(html! { @if is_shown { a.button href="/cluster" { "Cluster" } } })
 }
 
 async fn is_in_cluster(view: &View) -> Result<bool, Problem> {
-    match tokio::time::timeout(CLUSTER_WAIT, view.call(GetCluster {})).await {
+    match tokio::time::timeout(CLUSTER_STATUS_TIMEOUT, view.call(GetCluster {})).await {
         Ok(cluster) => Ok(cluster?.is_some()),
         // Only a cluster responds slowly, when it waits for a node that is down.
         Err(_timed_out) => Ok(true),
@@ -246,10 +250,10 @@ fn fully_copied_fact(status: &VolumeStatus) -> Markup {
 /// Renders the bar that divides the pins by their number of copies.
 fn copy_states(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
-    let too_few = if status.awaits_disk() { "warn" } else { "bad" };
+    let below_min_class = if status.awaits_disk() { "warn" } else { "bad" };
     let parts = [
         Share {
-            class: too_few,
+            class: below_min_class,
             label: "with too few copies",
             count: pins.below_min,
             link: "/pins?state=below_min",
@@ -287,7 +291,7 @@ fn copy_states(status: &VolumeStatus) -> Markup {
 }
 
 /// Renders the progress of replica migrations.
-pub(crate) fn moves(jobs: &[Move]) -> Markup {
+pub(crate) fn migration_progress(jobs: &[Move]) -> Markup {
     html! {
         @for job in jobs {
             p {
@@ -299,7 +303,7 @@ pub(crate) fn moves(jobs: &[Move]) -> Markup {
     }
 }
 
-fn backends(locations: &[Location], safety: Option<&Safety>) -> Markup {
+fn backend_table(locations: &[Location], safety: Option<&Safety>) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "Privacy", "Can restore alone", "#Copies", "#Used", "#Read latency"]))

@@ -100,8 +100,9 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
 
     let of: Vec<What> = cids.iter().cloned().map(What::Cid).collect();
     // Accept only a pin page as the place to return to, so that a form cannot redirect elsewhere.
-    let back =
-        Some(fields.value("back")).filter(|back| back.starts_with("/pins")).unwrap_or("/pins");
+    let requested_back = fields.value("back");
+    let back = if requested_back.starts_with("/pins") { requested_back } else { "/pins" };
+
     match (fields.non_empty("to"), fields.value("do")) {
         // A chosen destination backend implies replication, whatever `do` says.
         (to @ Some(_), _) | (to, "replicate") => {
@@ -122,6 +123,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     }
 }
 
+/// Renders links to the first [`PREVIEW_FILES`] of `paths`, and counts the rest.
 fn file_list(paths: &[&str]) -> Markup {
     let unlisted_files = paths.len().saturating_sub(PREVIEW_FILES) as u64;
     html! {

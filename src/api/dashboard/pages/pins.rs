@@ -2,6 +2,10 @@
 //!
 //! A pin is the content of a file, identified by its CID. Identical files share one pin, and so
 //! share their copies.
+//!
+//! The search box takes the start of a CID, a path or part of a name. The daemon filters pins by
+//! CID or path. A name is looked up in the file tree first, and the pin of each match is then
+//! requested by its path.
 
 use std::cmp::Reverse;
 use std::time::SystemTime;
@@ -46,8 +50,8 @@ const OLDER: Input =
     Input::new("older", "Older than", "Time since the data was first stored, such as 30d.");
 const SORT: Input =
     Input::new("sort", "Sort by", "A search by name or path is sorted within each page.");
-/// The fields under "More filters".
-const FOLDED_FILTERS: [&str; 5] = ["backend", "min_size", "max_size", "older", "sort"];
+/// The filters in the collapsible section, which is open if one of them is in use.
+const COLLAPSED_FILTERS: [&str; 5] = ["backend", "min_size", "max_size", "older", "sort"];
 
 /// Value and label of each state filter.
 const STATES: &[(&str, &str)] = &[
@@ -86,7 +90,11 @@ pub(super) fn backend_choices(backends: &[Location]) -> Vec<(&str, &str)> {
 }
 
 /// Returns the value of a drop-down list. A value that is not among `choices` marks the field.
-pub(super) fn choice(fields: &mut Fields, name: &str, choices: &[(&str, &str)]) -> Option<String> {
+pub(super) fn parse_choice(
+    fields: &mut Fields,
+    name: &str,
+    choices: &[(&str, &str)],
+) -> Option<String> {
     fields.parse(name, |text| {
         let is_known = choices.iter().any(|(value, _)| *value == text);
         if is_known {
@@ -99,9 +107,9 @@ pub(super) fn choice(fields: &mut Fields, name: &str, choices: &[(&str, &str)]) 
 
 /// Converts all filters but the search term to a request.
 fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
-    let size = |text: &str| text.parse::<ByteSize>().map(|ByteSize(bytes)| bytes);
-    let min_size = fields.parse("min_size", size);
-    let max_size = fields.parse("max_size", size);
+    let parse_size = |text: &str| text.parse::<ByteSize>().map(|ByteSize(bytes)| bytes);
+    let min_size = fields.parse("min_size", parse_size);
+    let max_size = fields.parse("max_size", parse_size);
     if let Some(min) = min_size
         && let Some(max) = max_size
         && min > max
@@ -109,17 +117,17 @@ fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
         fields.reject("max_size", "the maximum is smaller than the minimum");
     }
 
-    let before = |age| SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
-    let until = fields.parse("older", parse_duration).map(before);
+    let time_ago = |age| SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
+    let until = fields.parse("older", parse_duration).map(time_ago);
     ListPins {
-        state: choice(fields, "state", STATES),
-        backend: choice(fields, "backend", &backend_choices(backends)),
+        state: parse_choice(fields, "state", STATES),
+        backend: parse_choice(fields, "backend", &backend_choices(backends)),
         prefix: None,
         min_size,
         max_size,
         since_s: None,
         until_s: until.map(|time| Timestamp::from_system(time).seconds),
-        sort: choice(fields, "sort", ORDERS),
+        sort: parse_choice(fields, "sort", ORDERS),
         limit: PAGE_SIZE,
         after: fields.non_empty("after"),
     }
@@ -133,8 +141,8 @@ fn is_cid_prefix(text: &str) -> bool {
     is_cid_reference(text) || (is_base32 && has_file_prefix)
 }
 
-/// Names a pin by a current file in preference to that file's versions in snapshots, and counts
-/// only the current files among its known paths.
+/// Prepares a pin for display. Its path becomes one outside the snapshots if it has any, and its
+/// file count becomes the number of its known paths that are outside the snapshots.
 pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
     let is_current = |path: &&String| !files::is_in_snapshots(path.as_bytes());
     let paths = || pin.path.iter().chain(&pin.details.paths);
@@ -145,12 +153,12 @@ pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
 }
 
 /// Repeats `request` until a page is full, because each response covers a bounded number of pins.
-async fn list(view: &View, mut request: ListPins) -> Result<Matches, Problem> {
+async fn fetch_page(view: &View, mut request: ListPins) -> Result<Matches, Problem> {
     let mut pins = Vec::new();
     for _ in 0..MAX_REQUESTS_PER_PAGE {
         let page = view.call(request.clone()).await?;
-        request.limit =
-            request.limit.saturating_sub(u16::try_from(page.pins.len()).unwrap_or(u16::MAX));
+        let pin_count = u16::try_from(page.pins.len()).unwrap_or(u16::MAX);
+        request.limit = request.limit.saturating_sub(pin_count);
         request.after = page.next;
         pins.extend(page.pins.into_iter().map(with_current_path));
         if request.limit == 0 || request.after.is_none() {
@@ -170,9 +178,9 @@ async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Matc
         if entry.kind == "directory" {
             matches.folders.push(format!("/{}", String::from_utf8_lossy(&path)));
         } else if entry.pin.is_some() {
-            let for_path =
+            let file_request =
                 ListPins { prefix: Some(What::Path(path)), after: None, ..request.clone() };
-            match view.call(for_path).await {
+            match view.call(file_request).await {
                 // The file was deleted during the search.
                 Err(problem) if problem.code == ProblemCode::NotFound => {}
                 page => matches.pins.extend(page?.pins.into_iter().map(with_current_path)),
@@ -186,15 +194,15 @@ async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Matc
 /// Returns one page of the pins that match `term`: a CID prefix, a path, or part of a name.
 async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches, Problem> {
     if term.is_empty() || is_cid_prefix(term) {
-        request.prefix = (!term.is_empty()).then(|| What::Cid(term.to_owned()));
-        return list(view, request).await;
+        request.prefix = if term.is_empty() { None } else { Some(What::Cid(term.to_owned())) };
+        return fetch_page(view, request).await;
     }
 
     // A search by path or name returns files in tree order, so each page is sorted here.
     let sort = request.sort.take();
     let mut matches = if term.contains('/') {
         request.prefix = Some(What::Path(term.trim_matches('/').into()));
-        list(view, request).await?
+        fetch_page(view, request).await?
     } else {
         list_by_name(view, term, request).await?
     };
@@ -237,9 +245,9 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     let term = fields.value("find").to_owned();
     let matches = find_or_reject(&view, &mut fields, &term, request).await?;
 
-    let filters = fields.query(&[&FOLDED_FILTERS[..], &["state"]].concat());
-    let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
-    let first_page = address(&term);
+    let filters = fields.query(&[&COLLAPSED_FILTERS[..], &["state"]].concat());
+    let search_url = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
+    let first_page = search_url(&term);
     let is_first_page = fields.non_empty("after").is_none();
     let is_only_page = is_first_page && matches.next.is_none();
     // A search that finds nothing but one folder leads to the pins in it.
@@ -247,7 +255,7 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
         && matches.pins.is_empty()
         && let [folder] = matches.folders.as_slice()
     {
-        return Ok(View::redirect(&address(folder), &[]));
+        return Ok(View::redirect(&search_url(folder), &[]));
     }
 
     let next = matches.next.as_ref().map(|next| format!("{first_page}&after={next}"));
@@ -258,14 +266,14 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
         @if !matches.folders.is_empty() {
             p.whole {
                 "Matching folders:"
-                @for folder in &matches.folders { " " a href=(address(folder)) { (folder) } }
+                @for folder in &matches.folders { " " a href=(search_url(folder)) { (folder) } }
             }
         }
         @if !matches.pins.is_empty() {
             form #bulk method="post" action="/pins" {
                 input type="hidden" name="back" value=(first_page);
                 @if view.may(Role::Operator) { (bulk_actions(&view, &backends)) }
-                (table(&matches.pins, view.may(Role::Operator), &Outages::of(&backends)))
+                (pin_table(&matches.pins, view.may(Role::Operator), &Outages::of(&backends)))
             }
         } @else if fields.is_valid() {
             p.empty {
@@ -288,7 +296,7 @@ fn search_form(fields: &Fields, backends: &[Location]) -> Markup {
     html! {
         form method="get" action="/pins" role="search" {
             div.grid { (FIND.text(fields)) (STATE.select(fields, STATES)) }
-            details open[!fields.query(&FOLDED_FILTERS).is_empty()] {
+            details open[!fields.query(&COLLAPSED_FILTERS).is_empty()] {
                 summary { "Size, age, backend and order" }
                 div.grid {
                     (MIN_SIZE.text(fields))
@@ -326,7 +334,7 @@ fn bulk_actions(view: &View, backends: &[Location]) -> Markup {
     }
 }
 
-fn table(pins: &[Pin], has_checkboxes: bool, outages: &Outages) -> Markup {
+fn pin_table(pins: &[Pin], has_checkboxes: bool, outages: &Outages) -> Markup {
     html! {
         table {
             (head(&["File and CID", "#Size", "#Copies", "Locations"]))

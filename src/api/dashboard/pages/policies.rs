@@ -1,5 +1,8 @@
 //! The page that edits the volume's policy, its replication settings and named policies.
 //!
+//! A policy says how many copies a file must have, where they go, and when a write counts as
+//! durable. A named policy can be assigned to a file or folder to override the volume's.
+//!
 //! The page has one form for each of the three, and all post to [`change`]. The policy form is
 //! converted to the text that `cairn policy` accepts, such as `min=2,target=3`. A form that is
 //! rejected is shown again as it was submitted, while the others show the current values.
@@ -29,7 +32,7 @@ const MAX_COPIES: u8 = 100;
 /// Value and label of a select option.
 type Choice = (&'static str, &'static str);
 
-const LEVELS: &[Choice] = &[
+const DURABILITY_LEVELS: &[Choice] = &[
     ("LOCAL_DURABILITY", "Local disk"),
     ("SINGLE", "One backend"),
     ("QUORUM", "Quorum: more than half"),
@@ -40,7 +43,7 @@ const LEVELS: &[Choice] = &[
 const WAIT_ON_CHOICES: &[Choice] = &[("close", "close and fsync"), ("fsync", "fsync only")];
 const ON_DEGRADED_CHOICES: &[Choice] =
     &[("queue", "Store locally, replicate later"), ("fail", "Fail the write")];
-const DOMAINS: &[Choice] =
+const FAILURE_DOMAINS: &[Choice] =
     &[("device", "Disk"), ("host", "Host"), ("site", "Site"), ("provider", "Provider")];
 const STRATEGIES: &[Choice] = &[
     ("balanced", "Balanced usage"),
@@ -51,12 +54,13 @@ const STRATEGIES: &[Choice] = &[
     ("custom", "Custom weights"),
 ];
 
-const COUNTS: [Input; 3] = [
+const COPY_COUNTS: [Input; 3] = [
     Input::new("min", "Minimum copies", "Fewer copies raise an alarm.").required(),
     Input::new("target", "Target copies", "Cairn creates copies until it has this many.")
         .required(),
     Input::new("max", "Maximum copies", "Copies beyond this number are released.").required(),
 ];
+
 /// A drop-down list of the policy form.
 #[derive(Clone, Copy)]
 struct Select {
@@ -71,7 +75,7 @@ const SELECTS: [Select; 5] = [
             "Write durability",
             "Where data must be stored before a write succeeds.",
         ),
-        choices: LEVELS,
+        choices: DURABILITY_LEVELS,
     },
     Select {
         input: Input::new("wait_on", "Wait on", "The system calls that wait for that durability."),
@@ -91,7 +95,7 @@ const SELECTS: [Select; 5] = [
             "Failure domain",
             "Copies that share one count as a single copy.",
         ),
-        choices: DOMAINS,
+        choices: FAILURE_DOMAINS,
     },
     Select {
         input: Input::new(
@@ -117,7 +121,7 @@ const DEFINITION: Input =
 
 /// Returns the names of the policy's fields that have one value.
 fn single_valued_names() -> impl Iterator<Item = &'static str> {
-    COUNTS.into_iter().chain(SELECTS.map(|select| select.input)).map(|input| input.name)
+    COPY_COUNTS.into_iter().chain(SELECTS.map(|select| select.input)).map(|input| input.name)
 }
 
 /// Returns the names of the fields under "Advanced policy settings".
@@ -147,7 +151,8 @@ struct LowerBound {
 /// Marks each number of copies that is out of range or smaller than the one before it.
 fn check_counts(fields: &mut Fields) {
     let mut bound: Option<LowerBound> = None;
-    for (Input { name, .. }, noun) in COUNTS.into_iter().zip(["minimum", "target", "maximum"]) {
+    for (Input { name, .. }, noun) in COPY_COUNTS.into_iter().zip(["minimum", "target", "maximum"])
+    {
         let count = parse_count(fields.value(name)).ok();
         let Some(count) = count.filter(|count| (1..=u64::from(MAX_COPIES)).contains(count)) else {
             fields.reject(name, format!("enter a whole number from 1 to {MAX_COPIES}"));
@@ -188,7 +193,8 @@ fn policy_text(fields: &mut Fields) -> String {
 struct Submitted {
     policy: Option<Fields>,
     settings: Option<Fields>,
-    named: Fields,
+    named_policy: Fields,
+    /// The result of the submission, which is shown at the top of the page.
     notice: Markup,
 }
 
@@ -214,7 +220,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         section aria-labelledby="own" {
             h2 #own { "Volume policy" }
             @if is_admin {
-                (form(policy, &saved, &backend_ids))
+                (policy_form(policy, &saved, &backend_ids))
             } @else {
                 p { code.whole { (policies.volume) } }
             }
@@ -228,19 +234,19 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         section aria-labelledby="named" {
             h2 #named { "Named policies" }
             p.quiet { "To assign one, open a file or folder under " a href="/files" { "Files" } "." }
-            (named_policies(&policies, is_admin.then_some(&submitted.named)))
+            (named_policies(&policies, is_admin.then_some(&submitted.named_policy)))
         }
     };
     Ok(view.page("Policies", &body))
 }
 
 /// Renders the policy form. Its advanced part is open if it has an error or differs from `saved`.
-fn form(fields: &Fields, saved: &Fields, backends: &[&str]) -> Markup {
+fn policy_form(fields: &Fields, saved: &Fields, backends: &[&str]) -> Markup {
     let is_open = fields.has_error_in(advanced_names())
         || advanced_names().any(|name| fields.values_of(name) != saved.values_of(name));
     html! {
         form method="post" action="/policies" {
-            div.grid { @for input in COUNTS { (input.count(fields, MAX_COPIES)) } }
+            div.grid { @for input in COPY_COUNTS { (input.count(fields, MAX_COPIES)) } }
             details open[is_open] {
                 summary { "Advanced policy settings" }
                 div.grid {
@@ -311,7 +317,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         "preview" => set_policy(&view, Action::PreviewPolicy, fields).await,
         "apply" => set_policy(&view, Action::SetPolicy, fields).await,
         "settings" => set_settings(&view, fields).await,
-        "define" => define(&view, fields).await,
+        "define" => define_policy(&view, fields).await,
         "remove" => {
             let request = RemovePolicy { name: fields.value("name").to_owned() };
             view.change(Action::RemovePolicy, request, "/policies").await
@@ -341,6 +347,7 @@ async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResu
     Ok(if is_accepted { page.into_response() } else { rejected(page) })
 }
 
+/// Saves the maintenance and alarm settings, or shows the form again with its errors.
 async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
     let current = view.call(GetSettings {}).await?;
     let request = settings_form::parse_form(&mut fields, &current);
@@ -357,7 +364,8 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
     Ok(rejected(page(view, submitted).await?))
 }
 
-async fn define(view: &View, mut fields: Fields) -> FormResult {
+/// Saves a named policy, or shows the form again with its error.
+async fn define_policy(view: &View, mut fields: Fields) -> FormResult {
     let name = fields.value("name").to_owned();
     let text = fields.value("text").to_owned();
     if let Err(error) = check_name(&name) {
@@ -367,7 +375,7 @@ async fn define(view: &View, mut fields: Fields) -> FormResult {
         let Some(problem) = job.problem else { return Ok(View::redirect("/policies", &[job])) };
         fields.reject("text", problem);
     }
-    Ok(rejected(page(view, Submitted { named: fields, ..Submitted::default() }).await?))
+    Ok(rejected(page(view, Submitted { named_policy: fields, ..Submitted::default() }).await?))
 }
 
 #[cfg(test)]
@@ -390,10 +398,10 @@ mod tests {
 
         let shown = serde_json::to_value(&policy).unwrap();
         for (name, choices) in [
-            ("level", LEVELS),
+            ("level", DURABILITY_LEVELS),
             ("wait_on", WAIT_ON_CHOICES),
             ("on_degraded", ON_DEGRADED_CHOICES),
-            ("distinct", DOMAINS),
+            ("distinct", FAILURE_DOMAINS),
             ("strategy", STRATEGIES),
         ] {
             assert!(choices.iter().any(|(value, _)| shown[name] == *value), "{name}");

@@ -1,4 +1,7 @@
 //! Renders the `OpenAPI` document as an HTML reference of routes and types.
+//!
+//! The page is generated from the same document that `/api/openapi.json` serves. Routes are grouped
+//! by their first tag. A part that the document lacks is left empty, so rendering cannot fail.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +15,7 @@ use crate::api::dashboard::view::{Layout, Visitor};
 use crate::api::routes::document;
 
 /// Returns the string under `key` in a JSON object, or an empty string if there is none.
-fn text<'v>(value: &'v Value, key: &str) -> &'v str {
+fn string_field<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
@@ -39,28 +42,30 @@ fn type_name(schema: &Value) -> String {
 /// name otherwise.
 fn body_type(content: &Value) -> Option<String> {
     let (media_type, media) = content.as_object()?.iter().next()?;
-    Some(if media_type.ends_with("json") {
-        type_name(&media["schema"])
-    } else {
-        media_type.clone()
-    })
+    if media_type.ends_with("json") {
+        return Some(type_name(&media["schema"]));
+    }
+    Some(media_type.clone())
 }
 
 /// Renders one route, with its parameters, its request body and its 200 response.
-fn operation(method: &str, path: &str, operation: &Value) -> Markup {
+fn route_section(method: &str, path: &str, operation: &Value) -> Markup {
     let parameters = operation["parameters"].as_array().map_or(&[][..], Vec::as_slice);
     html! {
         details {
             summary { code { (method.to_uppercase()) " " (path) } }
             p {
-                (inline_code(text(operation, "summary"))) " "
-                (inline_code(text(operation, "description")))
+                (inline_code(string_field(operation, "summary"))) " "
+                (inline_code(string_field(operation, "description")))
             }
             @if !parameters.is_empty() {
                 dl {
                     @for parameter in parameters {
-                        dt { code { (text(parameter, "name")) } " " span.quiet { (type_name(&parameter["schema"])) } }
-                        dd { (inline_code(text(parameter, "description"))) }
+                        dt {
+                            code { (string_field(parameter, "name")) } " "
+                            span.quiet { (type_name(&parameter["schema"])) }
+                        }
+                        dd { (inline_code(string_field(parameter, "description"))) }
                     }
                 }
             }
@@ -75,15 +80,15 @@ fn operation(method: &str, path: &str, operation: &Value) -> Markup {
 }
 
 /// Renders a named schema with its fields.
-fn named_type(name: &str, schema: &Value) -> Markup {
+fn schema_section(name: &str, schema: &Value) -> Markup {
     html! {
         details {
             summary { code { (name) } }
-            p { (inline_code(text(schema, "description"))) }
+            p { (inline_code(string_field(schema, "description"))) }
             dl {
                 @for (field, property) in schema["properties"].as_object().into_iter().flatten() {
                     dt { code { (field) } " " span.quiet { (type_name(property)) } }
-                    dd { (inline_code(text(property, "description"))) }
+                    dd { (inline_code(string_field(property, "description"))) }
                 }
             }
         }
@@ -93,30 +98,30 @@ fn named_type(name: &str, schema: &Value) -> Markup {
 /// Serves `GET /api`.
 pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
     let document = document();
-    let mut groups: BTreeMap<&str, Vec<Markup>> = BTreeMap::new();
+    let mut routes_by_tag: BTreeMap<&str, Vec<Markup>> = BTreeMap::new();
     for (path, item) in document["paths"].as_object().into_iter().flatten() {
         for (method, definition) in item.as_object().into_iter().flatten() {
             let tag = definition["tags"][0].as_str().unwrap_or("other");
-            groups.entry(tag).or_default().push(operation(method, path, definition));
+            routes_by_tag.entry(tag).or_default().push(route_section(method, path, definition));
         }
     }
 
     let schemas = document["components"]["schemas"].as_object();
     let body = html! {
         h1 { "API reference" }
-        p { (inline_code(text(&document["info"], "description"))) }
+        p { (inline_code(string_field(&document["info"], "description"))) }
         p { a href="/api/openapi.json" { "openapi.json" } " is the machine-readable version." }
         h2 { "Requests" }
-        @for (tag, operations) in &groups {
+        @for (tag, sections) in &routes_by_tag {
             details.reference {
-                summary { (capital(tag)) " " span.quiet { "(" (operations.len()) ")" } }
-                @for rendered in operations { (rendered) }
+                summary { (capital(tag)) " " span.quiet { "(" (sections.len()) ")" } }
+                @for section in sections { (section) }
             }
         }
         h2 { "Types" }
         details.reference {
             summary { "Request and response bodies" }
-            @for (name, schema) in schemas.into_iter().flatten() { (named_type(name, schema)) }
+            @for (name, schema) in schemas.into_iter().flatten() { (schema_section(name, schema)) }
         }
     };
     Layout::new("API", Visitor::Known(&caller)).render(&body)

@@ -1,4 +1,8 @@
-//! Browser sign-in and sign-out. A session starts from a `cairn open` link or a token.
+//! Browser sign-in and sign-out.
+//!
+//! A user signs in with a token, or with the single-use code in a link that `cairn open` prints.
+//! Either is exchanged for a session, which the browser keeps in a cookie. Signing out ends the
+//! session and forgets the backup keys that it has unlocked.
 
 use axum::Form;
 use axum::extract::State;
@@ -37,7 +41,8 @@ fn form(error_text: Option<&str>) -> Markup {
         form method="post" action="/sign-in" {
             label for="token" { "Token" }
             input #token name="token" type="password" autocomplete="current-password" required
-                aria-invalid=[error_text.map(|_| "true")] aria-describedby=[error_text.map(|_| "token-error")];
+                aria-invalid=[error_text.map(|_| "true")]
+                aria-describedby=[error_text.map(|_| "token-error")];
             " "
             button.first type="submit" { "Sign in" }
             @if let Some(error_text) = error_text { p.error #token-error role="alert" { (error_text) } }
@@ -48,8 +53,13 @@ fn form(error_text: Option<&str>) -> Markup {
     Layout::new("Sign in", Visitor::SignedOut).render(&body)
 }
 
+/// Responds with 403 and the sign-in form, which shows `error_text`.
+fn rejection(error_text: &str) -> Response {
+    (StatusCode::FORBIDDEN, form(Some(error_text))).into_response()
+}
+
 /// Returns the `Set-Cookie` value for a session cookie that lasts `max_age_s` seconds.
-fn cookie(provider: &Provider, value: &str, max_age_s: u64) -> Result<HeaderValue, Problem> {
+fn cookie_header(provider: &Provider, value: &str, max_age_s: u64) -> Result<HeaderValue, Problem> {
     let secure = if provider.site.is_secure { "; Secure" } else { "" };
     let name = &provider.site.cookie;
     let text =
@@ -63,7 +73,7 @@ fn cookie(provider: &Provider, value: &str, max_age_s: u64) -> Result<HeaderValu
 fn start_session(provider: &Provider, secret: &str) -> Result<Option<Response>, ErrorPage> {
     let session = provider.auth.sign_in(secret).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
-    let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
+    let cookie = cookie_header(provider, session.expose(), SESSION.as_secs())?;
 
     // Use `Refresh` instead of a redirect. A redirect would keep the link's cross-site initiator,
     // and the browser would omit the `SameSite=Strict` cookie.
@@ -81,10 +91,9 @@ pub(crate) async fn form_page(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<SignInParams>,
 ) -> Result<Response, ErrorPage> {
-    let Some(once) = params.once else { return Ok(form(None).into_response()) };
+    let Some(code) = params.once else { return Ok(form(None).into_response()) };
     let text = "This link has expired or was already used. Run `cairn open` for a new one.";
-    let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
-    Ok(start_session(&provider, &once)?.unwrap_or_else(refused))
+    Ok(start_session(&provider, &code)?.unwrap_or_else(|| rejection(text)))
 }
 
 /// Handles `POST /sign-in`: starts a session from a token.
@@ -93,8 +102,7 @@ pub(crate) async fn begin(
     Form(submitted): Form<SignInForm>,
 ) -> Result<Response, ErrorPage> {
     let text = "This token is invalid or has expired.";
-    let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
-    Ok(start_session(&provider, submitted.token.trim())?.unwrap_or_else(refused))
+    Ok(start_session(&provider, submitted.token.trim())?.unwrap_or_else(|| rejection(text)))
 }
 
 /// Handles `POST /sign-out`: ends the session and clears its cookie.
@@ -106,7 +114,7 @@ pub(crate) async fn end(
         provider.auth.sign_out(session);
         provider.backup_keys.forget(KeyHolder::of(&headers, Some(session)));
     }
-    let expired_cookie = cookie(&provider, "", 0)?;
+    let expired_cookie = cookie_header(&provider, "", 0)?;
     let location = HeaderValue::from_static("/sign-in");
     Ok((StatusCode::SEE_OTHER, [(SET_COOKIE, expired_cookie), (LOCATION, location)])
         .into_response())

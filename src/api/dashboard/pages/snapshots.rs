@@ -1,5 +1,8 @@
 //! The page that lists, creates, restores and deletes snapshots.
 //!
+//! A snapshot is a read-only copy of a folder at one moment. Some of the listed ones are restore
+//! points, on which a *hold* can be placed to protect them from expiry and removal.
+//!
 //! Restoring and deleting each have a confirmation page, which the query selects. Every form posts
 //! to [`change`], which runs the action as a job and shows a failure at the field that caused it.
 
@@ -35,11 +38,11 @@ const DESTINATION: Input =
         .required();
 
 /// Returns the path in the field `name`, without leading and trailing slashes.
-fn path(fields: &Fields, name: &str) -> Vec<u8> {
+fn path_field(fields: &Fields, name: &str) -> Vec<u8> {
     fields.value(name).trim_matches('/').into()
 }
 
-async fn find(view: &View, name: &str) -> Result<Snapshot, Problem> {
+async fn find_snapshot(view: &View, name: &str) -> Result<Snapshot, Problem> {
     let snapshots = view.call(ListSnapshots {}).await?.snapshots;
     snapshots.into_iter().find(|snapshot| snapshot.name == name).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no snapshot `{name}`"))
@@ -49,7 +52,7 @@ async fn find(view: &View, name: &str) -> Result<Snapshot, Problem> {
 /// Serves `GET /snapshots`, or with `restore=NAME` or `delete=NAME` the form for that action.
 pub(crate) async fn snapshots(view: View, query: Fields) -> Page {
     if let Some(name) = query.raw("restore") {
-        let path = find(&view, name).await?.path.into_bytes();
+        let path = find_snapshot(&view, name).await?.path.into_bytes();
         let fields = Fields::of([("to", view.call(SuggestDestination { path }).await?.unused)]);
         return restore_page(&view, name, &fields).await;
     }
@@ -71,7 +74,7 @@ async fn list_page(view: &View, fields: &Fields) -> Page {
             @if snapshots.is_empty() {
                 p.empty { "No snapshots yet." }
             } @else {
-                (table(view, &snapshots))
+                (snapshot_table(view, &snapshots))
             }
         }
         @if view.may(Role::Admin) {
@@ -86,7 +89,7 @@ async fn list_page(view: &View, fields: &Fields) -> Page {
 }
 
 /// Renders the snapshots, newest first.
-fn table(view: &View, snapshots: &[Snapshot]) -> Markup {
+fn snapshot_table(view: &View, snapshots: &[Snapshot]) -> Markup {
     let can_change = view.may(Role::Admin);
     let columns = ["Name", "Created", "Folder", "#Files", "#Size", "#Actions"];
     let column_count = if can_change { columns.len() } else { columns.len() - 1 };
@@ -125,11 +128,13 @@ fn browse_url(snapshot: &Snapshot) -> String {
 
 fn actions(snapshot: &Snapshot) -> Markup {
     let name = &snapshot.name;
-    let encoded = path_in_url(name.as_bytes());
+    let encoded_name = path_in_url(name.as_bytes());
     let hold = if snapshot.held { button("release", "Release") } else { button("hold", "Hold") };
     html! {
-        a href={ "/snapshots?restore=" (encoded) } aria-label={ "Restore " (name) } { "Restore" }
-        a.bad href={ "/snapshots?delete=" (encoded) } aria-label={ "Delete " (name) } { "Delete" }
+        a href={ "/snapshots?restore=" (encoded_name) }
+            aria-label={ "Restore " (name) } { "Restore" }
+        a.bad href={ "/snapshots?delete=" (encoded_name) }
+            aria-label={ "Delete " (name) } { "Delete" }
         @if snapshot.restore_point {
             form method="post" action="/snapshots" {
                 input type="hidden" name="snapshot" value=(name);
@@ -140,7 +145,7 @@ fn actions(snapshot: &Snapshot) -> Markup {
 }
 
 /// Renders the top of a confirmation page, whose heading asks whether to `verb` the snapshot.
-fn introduction(verb: &str, snapshot: &Snapshot) -> Markup {
+fn confirmation_header(verb: &str, snapshot: &Snapshot) -> Markup {
     html! {
         nav.way aria-label="Snapshots" { a href="/snapshots" { "All snapshots" } }
         h1 { (verb) " " (snapshot.name) "?" }
@@ -154,9 +159,9 @@ fn introduction(verb: &str, snapshot: &Snapshot) -> Markup {
 
 async fn restore_page(view: &View, name: &str, fields: &Fields) -> Page {
     view.caller.need(Action::RestoreSnapshot.role())?;
-    let snapshot = find(view, name).await?;
+    let snapshot = find_snapshot(view, name).await?;
     let body = html! {
-        (introduction("Restore", &snapshot))
+        (confirmation_header("Restore", &snapshot))
         form.stack method="post" action="/snapshots" {
             input type="hidden" name="snapshot" value=(name);
             (SOURCE.text(fields))
@@ -172,9 +177,9 @@ async fn restore_page(view: &View, name: &str, fields: &Fields) -> Page {
 
 async fn delete_page(view: &View, name: &str) -> Page {
     view.caller.need(Action::RemoveSnapshot.role())?;
-    let snapshot = find(view, name).await?;
+    let snapshot = find_snapshot(view, name).await?;
     let body = html! {
-        (introduction("Delete", &snapshot))
+        (confirmation_header("Delete", &snapshot))
         p.notice.bad {
             "Files and versions that exist only in this snapshot are lost. "
             "The current files are not affected."
@@ -205,7 +210,8 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
 }
 
 async fn create(view: &View, mut fields: Fields) -> FormResult {
-    let request = CreateSnapshot { name: fields.non_empty("name"), path: path(&fields, "folder") };
+    let request =
+        CreateSnapshot { name: fields.non_empty("name"), path: path_field(&fields, "folder") };
     let job = view.run(Action::CreateSnapshot, request).await?;
     let Some(problem) = job.problem else {
         return Ok(View::redirect("/snapshots", &[job]));
@@ -223,8 +229,8 @@ async fn create(view: &View, mut fields: Fields) -> FormResult {
 async fn restore(view: &View, name: &str, mut fields: Fields) -> FormResult {
     let request = RestoreSnapshot {
         name: name.to_owned(),
-        path: path(&fields, "source"),
-        to: path(&fields, "to"),
+        path: path_field(&fields, "source"),
+        to: path_field(&fields, "to"),
     };
     let job = view.run(Action::RestoreSnapshot, request).await?;
     let Some(problem) = job.problem else {

@@ -25,7 +25,7 @@ use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::types::{Timestamp, grouped};
 
 /// A time range that the user can select.
-struct Span {
+struct TimeRange {
     /// The value of the query parameter.
     key: &'static str,
     label: &'static str,
@@ -33,15 +33,15 @@ struct Span {
 }
 
 const DAY_S: i64 = 86_400;
-const SPANS: &[Span] = &[
-    Span { key: "day", label: "24 hours", seconds: DAY_S },
-    Span { key: "week", label: "7 days", seconds: 7 * DAY_S },
-    Span { key: "month", label: "30 days", seconds: 30 * DAY_S },
-    Span { key: "year", label: "a year", seconds: 365 * DAY_S },
+const TIME_RANGES: &[TimeRange] = &[
+    TimeRange { key: "day", label: "24 hours", seconds: DAY_S },
+    TimeRange { key: "week", label: "7 days", seconds: 7 * DAY_S },
+    TimeRange { key: "month", label: "30 days", seconds: 30 * DAY_S },
+    TimeRange { key: "year", label: "a year", seconds: 365 * DAY_S },
 ];
 /// Minimum total file size for the storage ratio. Below it, preallocated space dominates.
 const MIN_BYTES_FOR_RATIO: f64 = 100_000_000.0;
-/// Forecasts beyond this many seconds are not shown.
+/// Forecasts beyond this horizon of ten years are not shown.
 const FORECAST_HORIZON_S: f64 = 3650.0 * 86_400.0;
 
 /// Query parameter that selects the time range.
@@ -131,11 +131,12 @@ fn format_count(value: f64) -> String {
 
 /// Serves `GET /trends?span=`.
 pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Page {
-    let chosen = SPANS.iter().find(|span| span.key == params.span).unwrap_or(&SPANS[0]);
+    let selected =
+        TIME_RANGES.iter().find(|span| span.key == params.span).unwrap_or(&TIME_RANGES[0]);
     let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
     let request = GetHistory {
         metrics: Vec::new(),
-        from: Some(now - chosen.seconds),
+        from: Some(now - selected.seconds),
         to: Some(now),
         points: HISTORY_POINTS,
     };
@@ -146,8 +147,8 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
     let body = html! {
         h1 { "Trends" }
         nav.tabs aria-label="Time" {
-            @for span in SPANS {
-                @let current = (span.key == chosen.key).then_some("page");
+            @for span in TIME_RANGES {
+                @let current = (span.key == selected.key).then_some("page");
                 a href={ "/trends?span=" (span.key) } aria-current=[current] { (span.label) }
             }
         }
@@ -155,7 +156,7 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
             @if history.series.is_empty() {
                 p.empty { "No data yet. The first samples arrive within a minute." }
             } @else {
-                (forecasts(&history, &status, chosen.label))
+                (forecasts(&history, &status, selected.label))
                 div.charts {
                     @for chart in CHARTS { (render_chart(&history, &status, chart)) }
                     (storage_ratio_chart(&history))
@@ -176,7 +177,7 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
     Ok(view.page("Trends", &body))
 }
 
-/// Handles `POST /trends`: computes the per-directory pin map.
+/// Handles `POST /trends`: counts the files in each folder by their replication state.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     if fields.value("do") != "map" {
         return Err(fields.unknown());
@@ -211,9 +212,9 @@ fn add_current_values(history: &mut History, status: &VolumeStatus) {
 /// the removed ones that the history still has.
 fn backend_colour(history: &History, status: &VolumeStatus, id: &str) -> usize {
     let mut ids: Vec<&str> = status.backends.iter().map(|backend| backend.id.as_str()).collect();
-    for recorded in history.series.iter().filter_map(|series| series.backend.as_deref()) {
-        if !ids.contains(&recorded) {
-            ids.push(recorded);
+    for recorded_id in history.series.iter().filter_map(|series| series.backend.as_deref()) {
+        if !ids.contains(&recorded_id) {
+            ids.push(recorded_id);
         }
     }
     ids.iter().position(|other| *other == id).unwrap_or_default()
@@ -221,9 +222,9 @@ fn backend_colour(history: &History, status: &VolumeStatus, id: &str) -> usize {
 
 /// Returns the time axis. It starts at the first sample, so a short history fills the chart.
 fn time_axis(history: &History) -> TimeAxis {
-    let first =
+    let start_times =
         history.series.iter().filter_map(|series| series.points.first()).map(|(time, _)| *time);
-    let from = first.min().map_or(history.from, |first| first.max(history.from));
+    let from = start_times.min().map_or(history.from, |earliest| earliest.max(history.from));
     TimeAxis { from, to: history.to, step: history.step_s }
 }
 
@@ -241,16 +242,22 @@ fn storage_ratio(history: &History) -> Option<StorageRatio> {
         |metric: &'static str| history.series.iter().filter(move |series| series.metric == metric);
     let files =
         series_of("file_bytes").next().filter(|files| files.newest >= MIN_BYTES_FOR_RATIO)?;
-    let mut stored_at: BTreeMap<i64, f64> = BTreeMap::new();
+    let mut stored_bytes_by_time: BTreeMap<i64, f64> = BTreeMap::new();
     for (time, bytes) in series_of("backend_bytes").flat_map(|series| &series.points) {
-        *stored_at.entry(*time).or_default() += bytes;
+        *stored_bytes_by_time.entry(*time).or_default() += bytes;
     }
 
-    let ratio = |(time, bytes): &(i64, f64)| Some((*time, stored_at.get(time)? / bytes));
-    let points =
-        files.points.iter().filter(|(_, bytes)| *bytes >= MIN_BYTES_FOR_RATIO).filter_map(ratio);
+    let mut points = Vec::new();
+    for &(time, file_bytes) in &files.points {
+        if file_bytes >= MIN_BYTES_FOR_RATIO
+            && let Some(stored_bytes) = stored_bytes_by_time.get(&time)
+        {
+            points.push((time, stored_bytes / file_bytes));
+        }
+    }
+
     let newest = series_of("backend_bytes").map(|series| series.newest).sum::<f64>() / files.newest;
-    Some(StorageRatio { newest, points: points.collect() })
+    Some(StorageRatio { newest, points })
 }
 
 fn storage_ratio_chart(history: &History) -> Markup {
@@ -281,10 +288,11 @@ fn render_chart(history: &History, status: &VolumeStatus, chart: &Chart) -> Mark
     }
 }
 
-/// Returns the seconds until `left` reaches zero at `rate` per second, if that is within
+/// Returns the seconds until `remaining` reaches zero at `rate` per second, if that is within
 /// the forecast horizon.
-fn seconds_until_full(left: f64, rate: f64) -> Option<f64> {
-    (rate > 0.0).then(|| left / rate).filter(|seconds| *seconds < FORECAST_HORIZON_S)
+fn seconds_until_full(remaining: f64, rate: f64) -> Option<f64> {
+    let seconds = remaining / rate;
+    if rate > 0.0 && seconds < FORECAST_HORIZON_S { Some(seconds) } else { None }
 }
 
 /// A capacity limit that will be reached if the current trend continues.
@@ -304,7 +312,7 @@ fn forecast(series: &Series, growth: f64, status: &VolumeStatus) -> Option<Forec
         }
         ("file_bytes", _) => {
             let alarm = status.capacity.alarm_bytes;
-            let seconds_left = seconds_until_full(size_left(alarm, series.newest), growth)?;
+            let seconds_left = seconds_until_full(remaining_bytes(alarm, series.newest), growth)?;
             let event = format!("total file size will reach the {} alarm threshold", bytes(alarm));
             Some(Forecast { seconds_left, event })
         }
@@ -343,7 +351,7 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a forecast is approximate")]
-fn size_left(limit: u64, used: f64) -> f64 {
+fn remaining_bytes(limit: u64, used: f64) -> f64 {
     (limit as f64 - used).max(0.0)
 }
 

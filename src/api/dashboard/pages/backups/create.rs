@@ -2,10 +2,13 @@
 //!
 //! The user chooses a folder and how the backup is encrypted. The first backup in a folder fixes
 //! its encryption, so the form is checked against the folder before the job starts.
+//!
+//! Requests may use only the configured backup folders. The volume's owner (see [`is_owner`]) may
+//! also enter another path, which [`admit_folder`] then adds to the configuration.
 
 use maud::html;
 
-use super::unlock::query_of;
+use super::unlock::target_query;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::primary_button;
 use crate::api::dashboard::fields::Fields;
@@ -34,7 +37,7 @@ const PASSPHRASE: Input = Input::new(
     "Passphrase",
     "Use several words, and write them down. Cairn does not save them, and nothing else opens the backup.",
 );
-const REPEATED: Input =
+const REPEATED_PASSPHRASE: Input =
     Input::new("repeated", "Passphrase again", "Only for the first backup in a folder.");
 const RECIPIENT: Input =
     Input::new("recipient", "Public key", "From `age-keygen`. A restore needs its private key.")
@@ -88,9 +91,10 @@ pub(super) enum Admit {
     AnyFolder,
 }
 
-/// Returns the path that the user has typed, parsed, and a description of the backup target there.
-/// Requests may only use the configured backup folders, so for the volume's owner a path outside
-/// them is first added to them.
+/// Parses the path that the user typed, and describes the backup target there.
+///
+/// A path outside the configured backup folders is forbidden. If the caller is the volume's owner,
+/// it is added to those folders and the request is repeated.
 pub(super) async fn admit_folder(
     view: &View,
     typed: &str,
@@ -111,12 +115,12 @@ pub(super) async fn admit_folder(
 /// Serves `GET /backups/new?folder=`. It proposes the newest backup folder.
 pub(crate) async fn form_page(view: View, query: Fields) -> Page {
     view.caller.need(Action::CreateBackup.role())?;
-    let newest = view.call(ListSchedules {}).await?.folders.pop();
-    let Some(folder) = query.non_empty("folder").or(newest) else {
+    let newest_folder = view.call(ListSchedules {}).await?.folders.pop();
+    let Some(folder) = query.non_empty("folder").or(newest_folder) else {
         return page(&view, &Fields::default()).await;
     };
 
-    // Its disk may be absent now. Submitting the form reports that.
+    // The folder's disk may be unplugged. Submitting the form reports that.
     let description =
         view.call(DescribeTarget { target: TargetName::Path(folder.clone()) }).await.ok();
     let encryption = description
@@ -149,7 +153,7 @@ async fn page(view: &View, fields: &Fields) -> Page {
             (FOLDER.help(&help).text(fields))
             (PATH.text(fields))
             (ENCRYPTION.select(fields, &ENCRYPTION_CHOICES))
-            div.passphrase { (PASSPHRASE.secret(fields)) (REPEATED.secret(fields)) }
+            div.passphrase { (PASSPHRASE.secret(fields)) (REPEATED_PASSPHRASE.secret(fields)) }
             div.recipient { (RECIPIENT.text(fields)) }
             p.actions { (primary_button("create", "Back up")) a.button href="/backups" { "Cancel" } }
         }
@@ -157,7 +161,8 @@ async fn page(view: &View, fields: &Fields) -> Page {
     Ok(view.page("Backups", &body))
 }
 
-/// Returns the public key in a field. Anything else is removed, because it may be a private key.
+/// Returns the text of the field `name`, which should be an age public key. Any other text is
+/// marked as invalid and cleared from the form, because it may be a private key.
 pub(super) fn parse_recipient(fields: &mut Fields, name: &str) -> String {
     let text = fields.value(name).to_owned();
     if TypedKey::Recipient(text.clone()).credentials().check().is_err() {
@@ -226,12 +231,10 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
         target = TargetName::WithKey(Box::new(target), key);
     }
 
-    fields.is_valid().then(|| ExportBackup {
-        target,
-        path,
-        backend: None,
-        options: Options::default(),
-    })
+    if !fields.is_valid() {
+        return None;
+    }
+    Some(ExportBackup { target, path, backend: None, options: Options::default() })
 }
 
 /// Handles `POST /backups/new`.
@@ -240,6 +243,6 @@ pub(crate) async fn create(view: View, mut fields: Fields) -> FormResult {
     let Some(request) = parse_form(&view, &mut fields).await else {
         return Ok(rejected(page(&view, &fields).await?));
     };
-    let back = format!("/backups?{}", query_of(&request.target));
+    let back = format!("/backups?{}", target_query(&request.target));
     view.change(Action::CreateBackup, request, &back).await
 }

@@ -1,13 +1,16 @@
 //! The Backups page: the schedules with their progress and history.
 //!
-//! A schedule takes a snapshot, makes a backup or checks backups at an interval. The page lists the
-//! backup folders, the schedules and their recent runs. All its forms post to [`change`], which
-//! selects the action by the `do` field.
+//! A schedule takes a snapshot, makes a backup or checks backups at an interval. Its *target* is
+//! the location that stores those backups. A *backup folder* is a directory that the configuration
+//! allows requests to use for targets.
+//!
+//! The page lists the backup folders, the schedules and their recent runs. All its forms post to
+//! [`change`], which selects the action by the `do` field.
 
 use maud::{Markup, html};
 
 use super::create::{Admit, admit_folder, is_owner, parse_recipient};
-use super::unlock::{Target, folder_links, url_of};
+use super::unlock::{Target, folder_links, target_url};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -33,10 +36,11 @@ const NAME: Input =
     Input::new("name", "Name", "Letters, digits, - and _.").example("nightly").required();
 const TASK: Input =
     Input::new("task", "Task", "A snapshot stays in the volume; a backup goes to a target.");
-const EVERY: Input = Input::new("every", "Interval", "A missed run is made up at the next mount.")
-    .example("1d")
-    .required();
-const AT: Input =
+const INTERVAL: Input =
+    Input::new("every", "Interval", "A missed run is made up at the next mount.")
+        .example("1d")
+        .required();
+const TIME_OF_DAY: Input =
     Input::new("at", "Time of day", "Optional, in the server's time zone.").example("02:30");
 const TARGET: Input = Input::new(
     "target",
@@ -46,7 +50,7 @@ const TARGET: Input = Input::new(
 const PATH: Input = Input::new("path", "Folder to back up", "Leave empty for the whole volume.");
 const SAMPLE: Input =
     Input::new("sample", "Share to verify", "Leave empty to read everything.").example("5%");
-const KEEP: [Input; 6] = [
+const KEEP_COUNTS: [Input; 6] = [
     Input::new("keep_last", "Keep last", "The newest ones."),
     Input::new("keep_hourly", "Keep hourly", "One for each of this many hours."),
     Input::new("keep_daily", "Keep daily", "One for each of this many days."),
@@ -69,7 +73,7 @@ pub(crate) async fn backups(view: View, query: Fields) -> Page {
     let Some(name) = query.raw("delete") else {
         // A backup that has just been started names its folder.
         let notice = if query.non_empty("folder").is_some() {
-            Target::of(&view, &query).await?.disk_warning()
+            Target::resolve(&view, &query).await?.disk_warning()
         } else {
             html! {}
         };
@@ -108,12 +112,15 @@ async fn page(view: &View, fields: &Fields, notice: &Markup) -> Page {
             @if schedules.is_empty() {
                 p.empty { "No schedules yet." }
             } @else {
-                (table(view, &schedules))
+                (schedule_table(view, &schedules))
             }
             (history(&schedules))
         }
         @if view.may(Role::Admin) {
-            details open[fields.value("do") == "add"] { summary { "Add a schedule" } (form(fields)) }
+            details open[fields.value("do") == "add"] {
+                summary { "Add a schedule" }
+                (schedule_form(fields))
+            }
         }
     };
     Ok(view.page("Backups", &body))
@@ -149,11 +156,11 @@ fn result_badge(run: &ScheduleRun) -> Markup {
     badge(class, run.result.as_str())
 }
 
-fn has_keys(spec: &ScheduleSpec) -> bool {
+fn has_encryption_keys(spec: &ScheduleSpec) -> bool {
     !spec.encrypt_to.is_empty() || spec.identity.is_some() || spec.passphrase_file.is_some()
 }
 
-fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
+fn schedule_table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
     let columns = ["Name", "Task", "Target", "Last run", "Next run", "#Actions"];
     let can_run = view.may(Role::Operator);
     let column_count = if can_run { columns.len() } else { columns.len() - 1 };
@@ -184,8 +191,8 @@ fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
 fn target_link(spec: &ScheduleSpec) -> Markup {
     html! {
         @if let Ok(target) = spec.location() {
-            a.whole href=(url_of(&TargetName::Schedule(spec.name.clone()))) { (target) }
-            " " (encryption_badge(has_keys(spec)))
+            a.whole href=(target_url(&TargetName::Schedule(spec.name.clone()))) { (target) }
+            " " (encryption_badge(has_encryption_keys(spec)))
         } @else {
             a href="/snapshots" { "Snapshots" }
         }
@@ -258,37 +265,44 @@ fn history(schedules: &[ScheduleStatus]) -> Markup {
     }
 }
 
-fn form(fields: &Fields) -> Markup {
+fn schedule_form(fields: &Fields) -> Markup {
     let tasks = [
         ("snapshot", "Snapshot"),
         ("backup", "Backup"),
         ("verify", "Verify backups"),
         ("drill", "Restore drill"),
     ];
+    let retention_names = KEEP_COUNTS.iter().chain([&KEEP_WITHIN]).map(|input| input.name);
+    let has_retention_error = fields.has_error_in(retention_names);
+
     html! {
         form method="post" action="/backups" {
             div.grid {
                 (NAME.text(fields))
                 (TASK.select(fields, &tasks))
-                (EVERY.text(fields))
-                (AT.text(fields))
+                (INTERVAL.text(fields))
+                (TIME_OF_DAY.text(fields))
                 (TARGET.text(fields))
                 (PATH.text(fields))
                 (ENCRYPT_TO.text(fields))
                 (SAMPLE.text(fields))
             }
-            details open[fields.has_error_in(KEEP.iter().chain([&KEEP_WITHIN]).map(|input| input.name))] {
+            details open[has_retention_error] {
                 summary { "Retention (default: keep everything)" }
-                div.grid { @for input in KEEP { (input.text(fields)) } (KEEP_WITHIN.text(fields)) }
+                div.grid {
+                    @for input in KEEP_COUNTS { (input.text(fields)) }
+                    (KEEP_WITHIN.text(fields))
+                }
             }
             p.actions { (primary_button("add", "Add schedule")) }
         }
     }
 }
 
+/// Converts the form to a schedule, and marks the fields that do not parse.
 fn parse_form(fields: &mut Fields) -> ScheduleSpec {
-    let [keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly] =
-        KEEP.map(|input| {
+    let [keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly] = KEEP_COUNTS
+        .map(|input| {
             fields.parse(input.name, |text| text.parse().map_err(|_| "use a whole number"))
         });
 
@@ -349,7 +363,7 @@ async fn open_folder(view: &View, mut fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
     let admitted = admit_folder(view, fields.value("folder"), Admit::ExistingTarget).await;
     match admitted {
-        Ok(folder) => Ok(View::redirect(&url_of(&TargetName::Path(folder.path)), &[])),
+        Ok(folder) => Ok(View::redirect(&target_url(&TargetName::Path(folder.path)), &[])),
         Err(problem) => {
             fields.reject("folder", problem.detail);
             Ok(rejected(page(view, &fields, &html! {}).await?))
@@ -378,6 +392,7 @@ async fn add(view: &View, mut fields: Fields) -> FormResult {
 
 /// Marks the field that `problem` starts with, as in `every: ...`, or else the target.
 fn reject_field(fields: &mut Fields, problem: &str) {
+    // The form never replaces a schedule, so the advice to do so is removed.
     let problem = problem.replace(SetSchedule::OR_REPLACE, "");
     match InvalidKey::split(&problem) {
         Some(("keep", cause)) => fields.reject("keep_last", cause),

@@ -3,10 +3,13 @@
 //! A target is a location that stores backups, independently of the volume and its backends.
 //! The query selects the target and one of three views: the list of backups, a directory in one
 //! backup, or the restore form. An encrypted target shows the unlock form until its key is given.
+//!
+//! A *hold* protects a backup from deletion. A *drill* tests a backup by restoring it into a
+//! temporary directory.
 
 use maud::{Markup, html};
 
-use super::unlock::{Target, folder_links, hidden, query_of, url_of};
+use super::unlock::{Target, folder_links, hidden_target_input, target_query, target_url};
 use crate::api::archive_body;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
@@ -16,7 +19,7 @@ use crate::api::dashboard::components::{
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::pages::files::{components, split_path};
-use crate::api::dashboard::pages::past::restore::{DESTINATION, show_result};
+use crate::api::dashboard::pages::past::restore::{DESTINATION, redirect_after_restore};
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::ProblemCode;
@@ -34,25 +37,29 @@ use crate::types::{grouped, path_in_url, printable_path};
 /// Number of names per page.
 const PAGE_SIZE: usize = 200;
 
-/// Returns the query parameter `name` for `href`, a path that is percent-encoded already. It is
-/// encoded again because the query is decoded once, and [`Fields::path`] decodes the value once
-/// more.
-fn parameter(name: &str, href: &str) -> String {
-    format!("&{name}={}", path_in_url(href.as_bytes()))
+/// Returns `&name=value` for a path that is percent-encoded already.
+///
+/// The path is encoded a second time because it is decoded twice: with the query, and then by
+/// [`Fields::path`].
+fn path_parameter(name: &str, encoded_path: &str) -> String {
+    format!("&{name}={}", path_in_url(encoded_path.as_bytes()))
 }
 
 /// Serves `GET /backups/target`. With `backup=ID` it lists the directory `in`, or shows the form
 /// that restores the path `restore`.
 pub(crate) async fn target(view: View, query: Fields) -> Page {
-    let target = Target::of(&view, &query).await?;
-    match (query.non_empty("backup"), query.raw("restore")) {
-        _ if target.is_locked() => Ok(target.unlock_page(&view, &query)),
-        (None, _) => list_page(&view, &target).await,
-        (Some(id), None) => browse_page(&view, &target.name, &id, &query).await,
-        (Some(id), Some(_)) => {
-            restore_page(&view, &target.name, &id, &query.path("restore"), None).await
-        }
+    let target = Target::resolve(&view, &query).await?;
+    if target.is_locked() {
+        return Ok(target.unlock_page(&view, &query));
     }
+
+    let Some(id) = query.non_empty("backup") else {
+        return list_page(&view, &target).await;
+    };
+    if query.raw("restore").is_some() {
+        return restore_page(&view, &target.name, &id, &query.path("restore"), None).await;
+    }
+    browse_page(&view, &target.name, &id, &query).await
 }
 
 /// Serves `GET /backups/download?backup=&path=`: a file, or with `format=tar` any path.
@@ -62,7 +69,7 @@ pub(crate) async fn download(
     query: Fields,
 ) -> FormResult {
     view.caller.need_all_files()?;
-    let target = Target::of(&view, &query).await?;
+    let target = Target::resolve(&view, &query).await?;
     if target.is_locked() {
         return Ok(rejected(target.unlock_page(&view, &query)));
     }
@@ -79,26 +86,27 @@ pub(crate) async fn download(
     Ok(archive_body::download(&view.provider, &name, "application/octet-stream", request).await?)
 }
 
-async fn list_page(view: &View, opened: &Target) -> Page {
-    let Target { name: target, description } = opened;
+/// Renders the backups in a target. For a folder that contains targets, it links to those instead.
+async fn list_page(view: &View, resolved: &Target) -> Page {
+    let Target { name: target, description } = resolved;
     let backups = match view.call(ListBackups { target: target.clone(), backend: None }).await {
         // The remembered key no longer fits, as when another disk is now mounted at that path.
         Err(problem) if description.needs_key && problem.code == ProblemCode::Usage => {
-            return Ok(opened.unlock_page(view, &Fields::default()));
+            return Ok(resolved.unlock_page(view, &Fields::default()));
         }
-        listed => listed?.backups,
+        result => result?.backups,
     };
 
-    let query = query_of(target);
+    let query = target_query(target);
     let body = html! {
         h1 { "Backups in " (description.location) }
         @if let Some(encryption) = &description.encryption {
             p { (encryption_badge(*encryption != Encryption::None)) }
         }
-        (opened.disk_warning())
+        (resolved.disk_warning())
         @if view.may(Role::Operator) {
             form.actions method="post" action="/backups/target" {
-                (hidden(target))
+                (hidden_target_input(target))
                 @if view.may(Role::Admin) && query.starts_with("folder=") {
                     a.button href={ "/backups/new?" (query) } { "Back up now…" }
                 }
@@ -121,7 +129,7 @@ async fn list_page(view: &View, opened: &Target) -> Page {
 }
 
 fn row(view: &View, target: &TargetName, backup: &ListedBackup) -> Markup {
-    let url = format!("{}&backup={}", url_of(target), path_in_url(backup.id.as_bytes()));
+    let url = format!("{}&backup={}", target_url(target), path_in_url(backup.id.as_bytes()));
     html! {
         tr {
             th scope="row" {
@@ -165,7 +173,7 @@ fn backup_actions(view: &View, target: &TargetName, backup: &ListedBackup) -> Ma
     let hold = if backup.held { button("release", "Release") } else { button("hold", "Hold") };
     html! {
         form method="post" action="/backups/target" {
-            (hidden(target))
+            (hidden_target_input(target))
             input type="hidden" name="backup" value=(backup.id);
             (button("drill", "Test restore"))
             @if view.may(Role::Admin) { " " (hold) }
@@ -178,23 +186,27 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
     let path = query.path("in");
     let after = query.path("after");
     let at = Some(id.to_owned());
-    let is_first = after.is_empty();
+    let is_first_page = after.is_empty();
     let request =
         BrowseBackup { target: target.clone(), at, path: path.clone(), after, limit: PAGE_SIZE };
     let directory = view.call(request).await?;
-    let browse_url = format!("{}&backup={}", url_of(target), path_in_url(id.as_bytes()));
-    let link =
-        |name: &str, path: &[u8]| format!("{browse_url}{}", parameter(name, &path_in_url(path)));
-    let first = (!is_first).then(|| link("in", &path));
-    let next = directory.next.as_ref().map(|next| link("in", &path) + &parameter("after", next));
-    let parent = path.iter().rposition(|byte| *byte == b'/').map_or(&[][..], |end| &path[..end]);
-    let download =
-        format!("/backups/download?{}&backup={}", query_of(target), path_in_url(id.as_bytes()));
+
+    let browse_url = format!("{}&backup={}", target_url(target), path_in_url(id.as_bytes()));
+    let link = |name: &str, path: &[u8]| {
+        format!("{browse_url}{}", path_parameter(name, &path_in_url(path)))
+    };
+    let first_page = (!is_first_page).then(|| link("in", &path));
+    let next_page =
+        directory.next.as_ref().map(|next| link("in", &path) + &path_parameter("after", next));
+    let last_slash = path.iter().rposition(|byte| *byte == b'/');
+    let parent = &path[..last_slash.unwrap_or(0)];
+    let download_url =
+        format!("/backups/download?{}&backup={}", target_query(target), path_in_url(id.as_bytes()));
 
     let can_restore = view.may(Role::Admin);
     let body = html! {
         nav.way aria-label="Backups" {
-            a href=(url_of(target)) { "All backups" }
+            a href=(target_url(target)) { "All backups" }
             @if !path.is_empty() { " / " a href=(link("in", parent)) { "Parent folder" } }
         }
         h1.whole { "/" (printable_path(&path)) }
@@ -205,7 +217,7 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
         @if can_restore {
             p.actions {
                 a.button href=(link("restore", &path)) { "Restore this folder…" }
-                a.button href={ (download) "&format=tar&path=" (path_in_url(&path)) } {
+                a.button href={ (download_url) "&format=tar&path=" (path_in_url(&path)) } {
                     "Download as tar"
                 }
             }
@@ -213,9 +225,9 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
         @if directory.entries.is_empty() {
             p.empty { "This folder is empty." }
         } @else {
-            (entry_table(view, &directory, &browse_url, &download))
+            (entry_table(view, &directory, &browse_url, &download_url))
         }
-        (pager(first.as_deref(), next.as_deref()))
+        (pager(first_page.as_deref(), next_page.as_deref()))
     };
     Ok(view.page("Backups", &body))
 }
@@ -240,7 +252,7 @@ fn entry_table(
                     tr {
                         th scope="row" {
                             @if entry.kind == "directory" {
-                                a href={ (browse_url) (parameter("in", &entry.href)) } { (name) "/" }
+                                a href={ (browse_url) (path_parameter("in", &entry.href)) } { (name) "/" }
                             } @else {
                                 (name)
                             }
@@ -253,7 +265,7 @@ fn entry_table(
                                     a href={ (download_url) "&path=" (entry.href) }
                                         aria-label={ "Download " (name) } { "Download" }
                                 }
-                                a href={ (browse_url) (parameter("restore", &entry.href)) }
+                                a href={ (browse_url) (path_parameter("restore", &entry.href)) }
                                     aria-label={ "Restore " (name) } { "Restore…" }
                             }))
                         }
@@ -264,7 +276,8 @@ fn entry_table(
     }
 }
 
-/// Renders the form. `submitted` holds a destination that was rejected.
+/// Renders the form that restores `path` from the backup `id`. `submitted` holds a destination that
+/// was rejected.
 async fn restore_page(
     view: &View,
     target: &TargetName,
@@ -274,30 +287,33 @@ async fn restore_page(
 ) -> Page {
     view.caller.need(Action::RestoreBackup.role())?;
     let at = Some(id.to_owned());
+    // No entries are needed, only the time of the backup and the folder that it was made from.
     let root_request =
         BrowseBackup { target: target.clone(), at, path: Vec::new(), after: Vec::new(), limit: 0 };
     let backup = view.call(root_request).await?;
-    let original = [backup.source.as_bytes(), b"/", path].concat();
-    let shown = printable_path(&components(&original).join(&b'/'));
-    let destination = view.call(SuggestDestination { path: original }).await?;
+
+    let original_path = [backup.source.as_bytes(), b"/", path].concat();
+    let display_path = printable_path(&components(&original_path).join(&b'/'));
+    let destination = view.call(SuggestDestination { path: original_path }).await?;
     let suggested = Fields::of([("to", destination.unused)]);
     let fields = submitted.unwrap_or(&suggested);
+
     let body = html! {
-        nav.way aria-label="Backups" { a href=(url_of(target)) { "All backups" } }
-        h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
+        nav.way aria-label="Backups" { a href=(target_url(target)) { "All backups" } }
+        h1 { "Restore " @if display_path.is_empty() { "all files" } @else { "/" (display_path) } "?" }
         p {
             "The state of " strong { (moment(&backup.created)) }
             " is copied from the backup into the volume."
             @if destination.is_taken { " The original path is in use, so the copy gets another." }
         }
         form.stack method="post" action="/backups/target" {
-            (hidden(target))
+            (hidden_target_input(target))
             input type="hidden" name="backup" value=(id);
             input type="hidden" name="path" value=(path_in_url(path));
             (DESTINATION.text(fields))
             p.actions {
                 (primary_button("restore", "Restore"))
-                a.button href=(url_of(target)) { "Cancel" }
+                a.button href=(target_url(target)) { "Cancel" }
             }
         }
     };
@@ -306,7 +322,7 @@ async fn restore_page(
 
 /// Handles `POST /backups/target`.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let target = Target::of(&view, &fields).await?;
+    let target = Target::resolve(&view, &fields).await?;
     if fields.value("do") == "unlock" {
         return target.unlock(&view, fields).await;
     }
@@ -318,7 +334,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
 
     let target = target.name;
     let id = fields.value("backup").to_owned();
-    let back = url_of(&target);
+    let back = target_url(&target);
     match fields.value("do") {
         "lock" => {
             view.provider.backup_keys.forget(view.holder);
@@ -360,7 +376,7 @@ async fn restore(view: &View, target: &TargetName, id: &str, mut fields: Fields)
     };
     let job = view.run(Action::RestoreBackup, request).await?;
     let Some(problem) = job.problem else {
-        return Ok(show_result(fields.value("to").as_bytes(), job));
+        return Ok(redirect_after_restore(fields.value("to").as_bytes(), job));
     };
 
     fields.reject("to", format!("cannot restore it: {problem}"));

@@ -1,7 +1,8 @@
-//! Names a backup target in addresses and forms, and asks for its key if no schedule has it.
+//! Identifies a backup target in URLs and forms, and unlocks it if it is encrypted.
 //!
-//! A page identifies its target by a schedule or by a folder. A key that the user types is checked
-//! by listing the backups with it, and is then kept in memory for that session only.
+//! A target is a location that stores backups. A page identifies it by a schedule or by a folder.
+//! If no schedule has its key, the user is asked for one. That key is checked by listing the
+//! backups with it, and is then kept in memory for that session only.
 
 use std::time::Instant;
 
@@ -24,33 +25,33 @@ const KEY_HELP: &str = "It is not saved. The backups stay unlocked for this sess
                     after their last use.";
 
 /// Returns the name and the value of the form field that identifies a target.
-fn field_of(target: &TargetName) -> (&'static str, &str) {
+fn identifying_field(target: &TargetName) -> (&'static str, &str) {
     match target {
         TargetName::Schedule(name) => ("schedule", name),
         TargetName::Path(path) => ("folder", path),
-        TargetName::WithKey(target, _) => field_of(target),
+        TargetName::WithKey(target, _) => identifying_field(target),
     }
 }
 
 /// Returns the query parameter that names a target.
-pub(super) fn query_of(target: &TargetName) -> String {
-    let (key, value) = field_of(target);
+pub(super) fn target_query(target: &TargetName) -> String {
+    let (key, value) = identifying_field(target);
     format!("{key}={}", path_in_url(value.as_bytes()))
 }
 
-/// Returns the address of a target's page.
-pub(super) fn url_of(target: &TargetName) -> String {
-    format!("/backups/target?{}", query_of(target))
+/// Returns the URL of a target's page.
+pub(super) fn target_url(target: &TargetName) -> String {
+    format!("/backups/target?{}", target_query(target))
 }
 
 /// Renders the hidden form field that identifies a target.
-pub(super) fn hidden(target: &TargetName) -> Markup {
-    let (key, value) = field_of(target);
+pub(super) fn hidden_target_input(target: &TargetName) -> Markup {
+    let (key, value) = identifying_field(target);
     html! { input type="hidden" name=(key) value=(value); }
 }
 
 /// Reads the target from a form or a query: a schedule's if one is named, and otherwise a folder.
-pub(super) fn target_in(fields: &Fields) -> TargetName {
+pub(super) fn parse_target(fields: &Fields) -> TargetName {
     match fields.non_empty("schedule") {
         Some(name) => TargetName::Schedule(name),
         None => TargetName::Path(fields.value("folder").to_owned()),
@@ -62,7 +63,7 @@ pub(super) fn folder_links(folders: &[String]) -> Markup {
     html! {
         ul.whole {
             @for folder in folders {
-                li { a href=(url_of(&TargetName::Path(folder.clone()))) { (folder) } }
+                li { a href=(target_url(&TargetName::Path(folder.clone()))) { (folder) } }
             }
         }
     }
@@ -76,9 +77,9 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Looks up the target that `fields` name, with the key that the caller has unlocked it with.
-    pub async fn of(view: &View, fields: &Fields) -> Result<Self, Problem> {
-        let mut name = target_in(fields);
+    /// Looks up the target that `fields` name, and attaches its key if the caller has unlocked it.
+    pub async fn resolve(view: &View, fields: &Fields) -> Result<Self, Problem> {
+        let mut name = parse_target(fields);
         let description = view.call(DescribeTarget { target: name.clone() }).await?;
         let key = view.provider.backup_keys.get(view.holder, &description.location, Instant::now());
         if description.needs_key
@@ -123,7 +124,7 @@ impl Target {
             }
             @if view.may(Role::Admin) {
                 form.stack method="post" action="/backups/target" {
-                    (hidden(&self.name))
+                    (hidden_target_input(&self.name))
                     (Input::new("key", label, KEY_HELP).required().secret(fields))
                     p.actions { (primary_button("unlock", "Unlock")) }
                 }
@@ -139,12 +140,12 @@ impl Target {
         let key = if self.has_passphrase() {
             TypedKey::Passphrase(typed.to_owned())
         } else {
-            // A pasted identity file starts with comments, and has lost its line ends.
+            // A pasted identity file starts with comments, and has lost its line breaks.
             let start = typed.find("AGE-SECRET-KEY-").unwrap_or(0);
             TypedKey::Identity(typed[start..].trim().to_owned())
         };
 
-        let target = TargetName::WithKey(Box::new(target_in(&fields)), key.clone());
+        let target = TargetName::WithKey(Box::new(parse_target(&fields)), key.clone());
         match view.call(ListBackups { target, backend: None }).await {
             Ok(_) => {
                 view.provider.backup_keys.insert(
@@ -153,7 +154,7 @@ impl Target {
                     key,
                     Instant::now(),
                 );
-                Ok(View::redirect(&url_of(&self.name), &[]))
+                Ok(View::redirect(&target_url(&self.name), &[]))
             }
             Err(problem) if problem.code == ProblemCode::Usage => {
                 let noun = if self.has_passphrase() { "passphrase" } else { "key" };

@@ -1,9 +1,13 @@
 //! The file browser for a restore point or a snapshot.
+//!
+//! Both are earlier states of the volume, and the parameter `at` names the one to show. An entry's
+//! [`Effect`] says what restoring it would do, so the listing uses it to mark the entries that have
+//! since been changed or deleted.
 
 use axum::response::IntoResponse;
 use maud::{Markup, html};
 
-use super::entries::{address, name, restore_link, size, time_picker};
+use super::entries::{entry_name, page_url, restore_link, size_cell, time_picker};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{badge, cell, head, moment, number, pager};
 use crate::api::dashboard::fields::Fields;
@@ -14,6 +18,7 @@ use crate::api::extract::VolumePath;
 use crate::protocol::operations::past::{BrowsePast, Effect, PastEntry};
 use crate::types::{FileKind, path_in_url, printable_path};
 
+/// Number of entries per page.
 const PAGE_SIZE: u16 = 100;
 
 /// Serves `GET /past?path=&at=&after=`. The time picker sends the path as the hidden field `in`.
@@ -31,7 +36,7 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
     }
 
     let at = Some(listing.at.name.as_str());
-    let first_page = address("/past", &path, at);
+    let first_page = page_url("/past", &path, at);
     let next = listing
         .next
         .as_ref()
@@ -50,7 +55,7 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
                 }
             }
             @if view.may(Role::Admin) {
-                p.actions { a.button href=(address("/restore", &path, at)) { "Restore this folder…" } }
+                p.actions { a.button href=(page_url("/restore", &path, at)) { "Restore this folder…" } }
             }
             @if listing.entries.is_empty() {
                 p.empty { "The folder was empty." }
@@ -74,10 +79,10 @@ fn heading(path: &[u8], at: Option<&str>) -> Markup {
     let Some((file_name, parents)) = parts.split_last() else { return html! { h1 { "Files" } } };
     html! {
         nav.way aria-label="Folders" {
-            a href=(address("/past", b"", at)) { "All files" }
+            a href=(page_url("/past", b"", at)) { "All files" }
             @for (depth, parent) in parents.iter().enumerate() {
                 @let ancestor = parts[..=depth].join(&b'/');
-                " / " a href=(address("/past", &ancestor, at)) { (printable_path(parent)) }
+                " / " a href=(page_url("/past", &ancestor, at)) { (printable_path(parent)) }
             }
         }
         h1 { (printable_path(file_name)) }
@@ -93,7 +98,7 @@ fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Mar
     html! {
         tr {
             th scope="row" {
-                (name(entry, &label, at)) " "
+                (entry_name(entry, &label, at)) " "
                 @match entry.effect {
                     Some(Effect::Recreated) => (badge("bad", "deleted or moved")),
                     Some(Effect::Replaced | Effect::Blocked | Effect::Protected) => {
@@ -102,7 +107,7 @@ fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Mar
                     _ => {},
                 }
             }
-            (size(entry))
+            (size_cell(entry))
             (cell("Modified", moment(&entry.modified)))
             (number("", html! {
                 @if view.may(Role::Operator) && is_stored_file {

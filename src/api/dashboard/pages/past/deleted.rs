@@ -16,17 +16,19 @@ use crate::protocol::operations::past::ListDeleted;
 use crate::types::{path_in_url, printable_path};
 
 /// Number of paths that the page shows at first.
-const FIRST_LIMIT: u16 = 50;
+const INITIAL_LIMIT: u16 = 50;
 /// "Show more" multiplies the number of paths by this factor, up to [`MAX_LIMIT`].
 const LIMIT_GROWTH: u16 = 4;
 const MAX_LIMIT: u16 = 3200;
 
 /// Serves `GET /deleted?path=&name=&limit=`.
 pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query: Fields) -> Page {
-    let limit = query.value("limit").parse().unwrap_or(FIRST_LIMIT).clamp(1, MAX_LIMIT);
+    let limit = query.value("limit").parse().unwrap_or(INITIAL_LIMIT).clamp(1, MAX_LIMIT);
     let request =
         ListDeleted { directory: directory.clone(), name: query.non_empty("name"), limit };
     let listing = view.call(request).await?;
+    let is_search = query.non_empty("name").is_some();
+
     let body = html! {
         h1 {
             "Deleted files"
@@ -37,14 +39,17 @@ pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query
         div.tools {
             form.search method="get" action="/deleted" role="search" {
                 label.hidden for="name" { "Full or partial name" }
-                input #name type="search" name="name" value=(query.value("name")) placeholder="Search by name";
+                input #name type="search" name="name" value=(query.value("name"))
+                    placeholder="Search by name";
                 button type="submit" { "Search" }
             }
         }
         @if !listing.paths.is_empty() {
             (deleted_table(&view, &listing.paths))
         } @else if listing.is_recording {
-            p.empty { "The restore points have no deleted file" @if query.non_empty("name").is_some() { " of that name" } "." }
+            p.empty {
+                "The restore points have no deleted file" @if is_search { " of that name" } "."
+            }
         }
         @if listing.has_more && limit < MAX_LIMIT {
             p { a href={
@@ -56,7 +61,8 @@ pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query
         }
         @if listing.is_recording {
             p.quiet {
-                "A file that existed only briefly may be in the " a href="/trash" { "trash" } ", and an older one in a "
+                "A file that existed only briefly may be in the "
+                a href="/trash" { "trash" } ", and an older one in a "
                 a href="/snapshots" { "snapshot" } " or a " a href="/backups" { "backup" } "."
             }
         } @else {

@@ -1,7 +1,8 @@
 //! The parts that the file browser shares with the pages of earlier states: the time picker and
 //! the table of deleted paths.
 //!
-//! A *moment* is a restore point or a snapshot. A parameter `at` holds the name of one.
+//! A *moment* is an earlier state of the volume: a restore point, which is usually recorded
+//! automatically, or a snapshot. A parameter `at` holds the name of one.
 
 use maud::{Markup, html};
 
@@ -17,21 +18,21 @@ use crate::protocol::operations::restore_points::Moment;
 use crate::types::{FileKind, path_in_url, printable_path};
 
 /// The number of restore points and snapshots that the time picker offers on each side of the
-/// chosen one. It also offers up to this many that are spread evenly over the whole list.
+/// selected one. It also offers up to this many that are spread evenly over the whole list.
 const NEARBY_MOMENTS: usize = 100;
 /// Number of deleted entries below a folder's listing.
 const DELETED_IN_FOLDER: u16 = 10;
 
 /// Returns the URL of `page` for `path`. `at` selects a restore point or a snapshot; without it,
 /// the page shows the last one that has the path.
-pub(super) fn address(page: &str, path: &[u8], at: Option<&str>) -> String {
+pub(super) fn page_url(page: &str, path: &[u8], at: Option<&str>) -> String {
     let at = at.map(|at| format!("&at={}", path_in_url(at.as_bytes())));
     format!("{page}?path={}{}", path_in_url(path), at.unwrap_or_default())
 }
 
 /// Renders a notice in place of a section that failed to load, so that the current files can still
 /// be browsed.
-fn unavailable(subject: &str, problem: &Problem) -> Markup {
+fn load_failure_notice(subject: &str, problem: &Problem) -> Markup {
     html! { p.notice.warn { (sentence(&format!("cannot list {subject}: {}", problem.detail))) } }
 }
 
@@ -39,64 +40,77 @@ fn unavailable(subject: &str, problem: &Problem) -> Markup {
 pub(crate) async fn time_picker(view: &View, path: &[u8], at: Option<&str>) -> Markup {
     match view.call(ListMoments { path: path.to_vec() }).await {
         Ok(moments) if moments.is_empty() => html! {},
-        Ok(moments) => picker(&moments, path, at),
-        Err(problem) => unavailable("the restore points", &problem),
+        Ok(moments) => picker_form(&moments, path, at),
+        Err(problem) => load_failure_notice("the restore points", &problem),
     }
 }
 
+/// Returns whether `moment` is an automatic restore point, whose generated name is not worth
+/// showing.
+fn is_automatic(moment: &Moment) -> bool {
+    moment.name.rsplit_once('-').is_some_and(|(kind, _)| kind == AUTOMATIC)
+}
+
 /// Renders the time picker for `moments`, which are ordered oldest first.
-fn picker(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
+fn picker_form(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
     // The position after the last moment stands for the present.
-    let chosen =
+    let selected =
         moments.iter().position(|moment| Some(moment.name.as_str()) == at).unwrap_or(moments.len());
+
     let stride = moments.len().div_ceil(NEARBY_MOMENTS);
-    let offered = moments.iter().enumerate().rev().filter(|(position, _)| {
-        position.abs_diff(chosen) <= NEARBY_MOMENTS || position.is_multiple_of(stride)
+    let options = moments.iter().enumerate().rev().filter(|(position, _)| {
+        position.abs_diff(selected) <= NEARBY_MOMENTS || position.is_multiple_of(stride)
     });
-    let later = moments.get(chosen + 1).map_or("now", |moment| moment.name.as_str());
+    let next_moment = moments.get(selected + 1).map_or("now", |moment| moment.name.as_str());
+
     html! {
         form.actions.picker method="get" action="/past" {
             input type="hidden" name="in" value=(path_in_url(path));
             label for="at" { "As of" }
             select #at name="at" {
                 option value="now" { "Now" }
-                @for (position, moment) in offered {
-                    @let is_automatic = moment.name.rsplit_once('-').is_some_and(|(kind, _)| kind == AUTOMATIC);
-                    option value=(moment.name) data-time=(moment.time) selected[position == chosen] {
-                        (moment_text(&moment.time)) @if !is_automatic { " · " (moment.name) }
+                @for (position, moment) in options {
+                    option value=(moment.name) data-time=(moment.time) selected[position == selected] {
+                        (moment_text(&moment.time)) @if !is_automatic(moment) { " · " (moment.name) }
                     }
                 }
             }
             button type="submit" { "Show" }
-            @if let Some(moment) = moments[..chosen].last() {
-                a href=(address("/past", path, Some(&moment.name))) { "← Earlier" }
+            @if let Some(moment) = moments[..selected].last() {
+                a href=(page_url("/past", path, Some(&moment.name))) { "← Earlier" }
             }
-            @if chosen < moments.len() {
-                a href=(address("/past", path, Some(later))) { "Later →" }
+            @if selected < moments.len() {
+                a href=(page_url("/past", path, Some(next_moment))) { "Later →" }
             }
         }
     }
 }
 
 /// Renders an entry's `label`. The label of a folder is a link to its listing.
-pub(super) fn name(entry: &PastEntry, label: &str, at: Option<&str>) -> Markup {
+pub(super) fn entry_name(entry: &PastEntry, label: &str, at: Option<&str>) -> Markup {
     html! {
-        @if entry.kind == FileKind::Directory { a href=(address("/past", &entry.path, at)) { (label) "/" } } @else { (label) }
+        @if entry.kind == FileKind::Directory {
+            a href=(page_url("/past", &entry.path, at)) { (label) "/" }
+        } @else {
+            (label)
+        }
     }
 }
 
 /// Renders the table cell with an entry's size, which is empty unless it is a file.
-pub(super) fn size(entry: &PastEntry) -> Markup {
+pub(super) fn size_cell(entry: &PastEntry) -> Markup {
     number("Size", html! { @if entry.kind == FileKind::File { (bytes(entry.size)) } })
 }
 
 /// Renders the link to the preview of a restore, if that is allowed and could change something.
 pub(super) fn restore_link(view: &View, entry: &PastEntry, at: Option<&str>) -> Markup {
+    let may_have_changed = entry.effect.is_some() || entry.kind == FileKind::Directory;
     html! {
         @if entry.effect == Some(Effect::Lost) {
             (badge("bad", "no longer stored"))
-        } @else if view.may(Role::Admin) && (entry.effect.is_some() || entry.kind == FileKind::Directory) {
-            a href=(address("/restore", &entry.path, at)) aria-label={ "Restore /" (printable_path(&entry.path)) } { "Restore…" }
+        } @else if view.may(Role::Admin) && may_have_changed {
+            a href=(page_url("/restore", &entry.path, at))
+                aria-label={ "Restore /" (printable_path(&entry.path)) } { "Restore…" }
         }
     }
 }
@@ -108,9 +122,10 @@ pub(super) fn deleted_table(view: &View, paths: &[DeletedPath]) -> Markup {
             (head(&["Path", "#Size", "Last seen", "#Actions"]))
             tbody {
                 @for DeletedPath { entry, last_seen } in paths {
+                    @let label = format!("/{}", printable_path(&entry.path));
                     tr {
-                        th scope="row" { (name(entry, &format!("/{}", printable_path(&entry.path)), None)) }
-                        (size(entry))
+                        th scope="row" { (entry_name(entry, &label, None)) }
+                        (size_cell(entry))
                         (cell("Last seen", ago(last_seen)))
                         (number("", restore_link(view, entry, None)))
                     }
@@ -129,8 +144,8 @@ pub(crate) async fn deleted_section(view: &View, path: &[u8]) -> Markup {
         Ok(listing) => html! {
             h2 { "Deleted from this folder" }
             (deleted_table(view, &listing.paths))
-            @if listing.has_more { p { a href=(address("/deleted", path, None)) { "Show more" } } }
+            @if listing.has_more { p { a href=(page_url("/deleted", path, None)) { "Show more" } } }
         },
-        Err(problem) => unavailable("the deleted files", &problem),
+        Err(problem) => load_failure_notice("the deleted files", &problem),
     }
 }

@@ -30,7 +30,7 @@ pub(crate) const DESTINATION: Input = Input::new(
 
 /// Redirects to the folder of a restored path. Until the job is done that folder may not exist, so
 /// an unfinished or failed job leads to the root instead.
-pub(crate) fn show_result(path: &[u8], job: Job) -> Response {
+pub(crate) fn redirect_after_restore(path: &[u8], job: Job) -> Response {
     let folder = if job.state == JobState::Done { split_path(path).directory } else { Vec::new() };
     View::redirect(&listing_url(&folder), &[job])
 }
@@ -41,7 +41,7 @@ pub(crate) async fn preview_page(view: View, VolumePath(path): VolumePath, query
 }
 
 /// Renders a notice that counts the `paths` with one effect, and names the first of them.
-fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
+fn effect_notice(effect: Effect, paths: &AffectedPaths) -> Markup {
     let (class, title) = match effect {
         Effect::Lost => ("bad", "Not restored, because the content is no longer stored"),
         Effect::Protected => ("bad", "Not replaced, because it is immutable or append-only"),
@@ -54,7 +54,7 @@ fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
         Effect::Newer => ("plain", "Newer, and kept"),
     };
 
-    let unlisted = (paths.files + paths.directories).saturating_sub(paths.first.len() as u64);
+    let unlisted_paths = (paths.files + paths.directories).saturating_sub(paths.first.len() as u64);
     html! {
         div class={ "notice " (class) } {
             p {
@@ -67,7 +67,7 @@ fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
             }
             ul.whole {
                 @for path in &paths.first { li { (path) } }
-                @if unlisted > 0 { li.quiet { "and " (grouped(unlisted)) " more" } }
+                @if unlisted_paths > 0 { li.quiet { "and " (grouped(unlisted_paths)) " more" } }
             }
         }
     }
@@ -83,29 +83,30 @@ pub(super) async fn page(
     view.caller.need(Action::RestoreVersion.role())?;
     let preview = view.call(PreviewRestore { path: path.to_vec(), at }).await?;
     let destination = view.call(SuggestDestination { path: path.to_vec() }).await?;
-    let back = if destination.is_taken {
+    let cancel_url = if destination.is_taken {
         listing_url(&split_path(path).directory)
     } else {
         "/deleted".into()
     };
     let suggested = Fields::of([("to", destination.unused)]);
+
     let has_effect = |effect: Effect| preview.effects.contains_key(&effect);
     let has_changes =
         preview.is_partial || preview.effects.keys().any(|effect| *effect != Effect::Lost);
     let printed_path = printable_path(path);
-    let shown = printed_path.trim_matches('/');
-    let source = html! {
+    let display_path = printed_path.trim_matches('/');
+    let source_inputs = html! {
         input type="hidden" name="path" value=(path_in_url(path));
         input type="hidden" name="at" value=(preview.from.name);
     };
 
     let body = html! {
-        h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
+        h1 { "Restore " @if display_path.is_empty() { "all files" } @else { "/" (display_path) } "?" }
         p {
             "This goes back to " strong { (moment(&preview.from.time)) } ", "
             (ago(&preview.from.time)) " (as of " (preview.from.name) ")."
         }
-        @for (effect, paths) in &preview.effects { (describe(*effect, paths)) }
+        @for (effect, paths) in &preview.effects { (effect_notice(*effect, paths)) }
         @if preview.is_partial {
             p.notice.warn {
                 "The folder is too large to compare here, so more may change. "
@@ -115,7 +116,7 @@ pub(super) async fn page(
             p.notice { "Nothing has changed since then." }
         }
         form method="post" action="/versions" {
-            (source)
+            (source_inputs)
             @if has_effect(Effect::Newer) || has_effect(Effect::Blocked) {
                 label.choice {
                     input type="checkbox" name="delete" value="1";
@@ -130,22 +131,22 @@ pub(super) async fn page(
             p.actions {
                 @let label = if destination.is_taken { "Restore in place" } else { "Restore" };
                 @if has_changes { (primary_button("restore", label)) }
-                a.button href=(back) { "Cancel" }
+                a.button href=(cancel_url) { "Cancel" }
             }
         }
-        (copy_form(&source, submitted, &suggested))
+        (copy_form(&source_inputs, submitted, &suggested))
     };
     Ok(view.page("Files", &body))
 }
 
-/// Renders the form that restores a copy; `source` holds its hidden inputs. The form is collapsed
-/// unless it shows a `submitted` destination that was rejected.
-fn copy_form(source: &Markup, submitted: Option<&Fields>, suggested: &Fields) -> Markup {
+/// Renders the form that restores a copy; `source_inputs` identifies what is restored. The form is
+/// collapsed unless it shows a `submitted` destination that was rejected.
+fn copy_form(source_inputs: &Markup, submitted: Option<&Fields>, suggested: &Fields) -> Markup {
     html! {
         details open[submitted.is_some()] {
             summary { "Restore a copy elsewhere" }
             form.stack method="post" action="/versions" {
-                (source)
+                (source_inputs)
                 (DESTINATION.text(submitted.unwrap_or(suggested)))
                 p.actions { (button("copy", "Restore a copy")) }
             }
@@ -174,5 +175,5 @@ pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
         fields.reject("to", format!("cannot restore it: {problem}"));
         return Ok(rejected(page(&view, &path, at, Some(&fields)).await?));
     }
-    Ok(show_result(&to.unwrap_or(path), job))
+    Ok(redirect_after_restore(&to.unwrap_or(path), job))
 }

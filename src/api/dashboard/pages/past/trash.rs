@@ -1,13 +1,13 @@
 //! The trash: the content of deleted and overwritten files that has not been collected yet.
 //!
-//! An entry is identified by its CID, and may know the last path that had it. It can return to that
-//! path if the path is exact and unused, and can always be restored as a copy.
+//! An entry is identified by the CID of its content, and may record the last path of its file. It
+//! can be restored to that path if the path is complete and unused, and always as a copy.
 
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
 
-use super::restore::{DESTINATION, show_result};
+use super::restore::{DESTINATION, redirect_after_restore};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -50,7 +50,7 @@ pub(super) async fn section(
     name: &str,
 ) -> Result<Markup, Problem> {
     let first_page = format!("/trash?name={}", path_in_url(name.as_bytes()));
-    let first = after.as_ref().map(|_| first_page.as_str());
+    let first_page_link = after.as_ref().map(|_| first_page.as_str());
     let Matches { entries, next_cursor } = search(view, after, name).await?;
     let next = next_cursor.map(|after| format!("{first_page}&after={after}"));
     Ok(html! {
@@ -68,7 +68,7 @@ pub(super) async fn section(
                 tbody { @for entry in &entries { (row(view, entry)) } }
             }
         }
-        (pager(first, next.as_deref()))
+        (pager(first_page_link, next.as_deref()))
     })
 }
 
@@ -130,7 +130,7 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
     let path = if is_exact { last_path } else { fields.value("cid") };
     let destination = view.call(SuggestDestination { path: path.into() }).await?;
     let suggested = Fields::of([("to", destination.unused)]);
-    let source = html! {
+    let source_inputs = html! {
         input type="hidden" name="cid" value=(fields.value("cid"));
         input type="hidden" name="was" value=(last_path);
     };
@@ -139,7 +139,7 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
         h1 { "Restore " (last_path) "?" }
         @if is_exact && !destination.is_taken {
             form method="post" action="/trash" {
-                (source)
+                (source_inputs)
                 p {
                     "Its last version returns to that path, with its owner and permissions. "
                     "Nothing is overwritten."
@@ -149,7 +149,7 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
             h2 { "Restore a copy" }
         }
         form.stack method="post" action="/trash" {
-            (source)
+            (source_inputs)
             p { "The chosen version becomes a new file, which only the volume's owner can read." }
             (DESTINATION.text(if fields.is_valid() { &suggested } else { fields }))
             p.actions { (button("copy", "Restore a copy")) a.button href="/trash" { "Cancel" } }
@@ -164,14 +164,14 @@ pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
         ("restore", Some(last_path)) => {
             let request = RestoreTrashPath { path: last_path.into(), to: None };
             let job = view.run(Action::RestoreTrashPath, request).await?;
-            Ok(show_result(last_path.as_bytes(), job))
+            Ok(redirect_after_restore(last_path.as_bytes(), job))
         }
         ("copy", _) => {
             let request =
                 RestoreTrash { cid: fields.value("cid").into(), path: fields.value("to").into() };
             let job = view.run(Action::RestoreTrash, request).await?;
             let Some(problem) = &job.problem else {
-                return Ok(show_result(fields.value("to").as_bytes(), job));
+                return Ok(redirect_after_restore(fields.value("to").as_bytes(), job));
             };
             fields.reject("to", format!("cannot restore it: {problem}"));
             Ok(rejected(restore_page(&view, &fields).await?))

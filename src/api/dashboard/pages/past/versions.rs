@@ -1,4 +1,7 @@
 //! The table of a path's earlier versions, each with the restore point that holds it.
+//!
+//! A restore point is an earlier state of the volume. The table appears on the page of a file, and
+//! on a page of its own, which also works for a path that no longer exists.
 
 use maud::{Markup, html};
 
@@ -17,12 +20,12 @@ use crate::types::path_in_url;
 const PATH: Input =
     Input::new("path", "File or folder", "It need not exist any more.").example("/thesis");
 
-fn url_of(path: &[u8]) -> String {
+fn versions_url(path: &[u8]) -> String {
     format!("/versions?path={}", path_in_url(path))
 }
 
 /// Renders the versions, newest first. The first row is the present state, and has no restore link.
-fn table(view: &View, path: &[u8], listing: &Versions) -> Markup {
+fn version_table(view: &View, path: &[u8], listing: &Versions) -> Markup {
     let can_restore = view.may(Role::Admin);
     let columns = ["As of", "Restore point", "Modified", "#Size", "Content", "#Actions"];
     let column_count = if can_restore { columns.len() } else { columns.len() - 1 };
@@ -32,10 +35,13 @@ fn table(view: &View, path: &[u8], listing: &Versions) -> Markup {
             tbody {
                 @for (position, version) in listing.versions.iter().rev().enumerate() {
                     @let at = &version.at;
+                    @let is_current = position == 0;
                     tr {
-                        th scope="row" { @if position == 0 { "Now" } @else { (moment(&at.time)) } }
-                        (cell("Restore point", if position == 0 { "–" } else { &at.name }))
-                        (cell("Modified", html! { @if let Some(time) = &version.modified { (moment(time)) } @else { "–" } }))
+                        th scope="row" { @if is_current { "Now" } @else { (moment(&at.time)) } }
+                        (cell("Restore point", if is_current { "–" } else { &at.name }))
+                        (cell("Modified", html! {
+                            @if let Some(time) = &version.modified { (moment(time)) } @else { "–" }
+                        }))
                         (number("Size", version.size.map_or_else(|| "–".into(), bytes)))
                         (cell("Content", html! {
                             @match &version.cid {
@@ -47,8 +53,8 @@ fn table(view: &View, path: &[u8], listing: &Versions) -> Markup {
                         }))
                         @if can_restore {
                             (number("", html! {
-                                @if position > 0 && version.restorable {
-                                    a href={ (url_of(path)) "&at=" (path_in_url(at.name.as_bytes())) }
+                                @if !is_current && version.restorable {
+                                    a href={ (versions_url(path)) "&at=" (path_in_url(at.name.as_bytes())) }
                                         aria-label={ "Restore " (at.name) } { "Restore" }
                                 }
                             }))
@@ -70,12 +76,14 @@ pub(crate) async fn section(
     is_directory: bool,
 ) -> Result<Markup, Problem> {
     if is_directory {
-        return Ok(
-            html! { h2 { "Versions" } p { a href=(url_of(path)) { "Earlier states of this folder" } } },
-        );
+        return Ok(html! {
+            h2 { "Versions" }
+            p { a href=(versions_url(path)) { "Earlier states of this folder" } }
+        });
     }
+
     let listing = view.call(ListVersions { path: path.to_vec() }).await?;
-    Ok(html! { h2 { "Versions" } (table(view, path, &listing)) })
+    Ok(html! { h2 { "Versions" } (version_table(view, path, &listing)) })
 }
 
 /// Serves `GET /versions?path=`, or with `at=NAME` the form that restores that version.
@@ -88,7 +96,7 @@ pub(crate) async fn versions(view: View, VolumePath(path): VolumePath, query: Fi
     let listing = view.call(ListVersions { path: path.clone() }).await?;
     let body = html! {
         h1.whole { "Versions of " (listing.path) }
-        (table(&view, &path, &listing))
+        (version_table(&view, &path, &listing))
         form.stack method="get" action="/versions" {
             (PATH.text(&Fields::default()))
             p.actions { button type="submit" { "Show versions" } }
