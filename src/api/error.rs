@@ -92,6 +92,7 @@ pub struct Problem {
     error: Option<Reason>,
 }
 
+/// The `error` object of the IPFS Pinning Service API.
 #[derive(Debug, Clone, Serialize)]
 struct Reason {
     reason: &'static str,

@@ -1,4 +1,8 @@
 //! Notifies all event stream clients of new events through a single daemon subscription.
+//!
+//! A subscription occupies a blocking thread, so the clients share one. That thread publishes only
+//! the number of the newest event. It wakes the clients, and each then reads the events that match
+//! its own filters. The thread starts with the first client and ends after the last has left.
 
 use std::sync::Arc;
 
@@ -12,6 +16,7 @@ use crate::protocol::request::{Message, decode};
 
 /// Publishes the number of the newest event while there are subscribers.
 pub(crate) struct EventWatch {
+    /// Holds the number of the newest event. Its receivers are the subscribers.
     newest: watch::Sender<u64>,
     /// Whether the forwarding thread is running.
     running: Mutex<bool>,
@@ -39,7 +44,7 @@ impl EventWatch {
 
     /// Returns whether any subscriber remains. `running` is cleared under the lock, so a later
     /// subscriber starts a new thread.
-    fn has_subscribers(&self) -> bool {
+    fn should_keep_running(&self) -> bool {
         let mut running = self.running.lock();
         *running = self.newest.receiver_count() > 0;
         *running
@@ -59,7 +64,7 @@ impl EventWatch {
                 Some(Err(failure)) => tracing::debug!(%failure, "ignoring an undecodable event"),
                 None => {}
             }
-            has_subscribers = self.has_subscribers();
+            has_subscribers = self.should_keep_running();
             has_subscribers
         };
 
@@ -100,9 +105,9 @@ mod tests {
 
     /// A handler that emits events continuously and counts its subscriptions.
     #[derive(Default)]
-    struct Busy(AtomicUsize);
+    struct EndlessEvents(AtomicUsize);
 
-    impl Handler for Busy {
+    impl Handler for EndlessEvents {
         fn handle(
             &self,
             _: Command,
@@ -128,16 +133,16 @@ mod tests {
 
     #[tokio::test]
     async fn subscribers_share_one_stream_until_the_last_leaves() {
-        let busy = Arc::new(Busy::default());
-        let handler = Arc::clone(&busy) as Arc<dyn Handler>;
+        let source = Arc::new(EndlessEvents::default());
+        let handler = Arc::clone(&source) as Arc<dyn Handler>;
         let event_watch = Arc::new(EventWatch::default());
         for round in 1..=2 {
-            let mut all: Vec<_> = (0..50).map(|_| event_watch.follow(&handler)).collect();
-            for one in &mut all {
-                one.changed().await.unwrap();
+            let mut receivers: Vec<_> = (0..50).map(|_| event_watch.follow(&handler)).collect();
+            for receiver in &mut receivers {
+                receiver.changed().await.unwrap();
             }
-            assert_eq!(busy.0.load(Ordering::SeqCst), round);
-            drop(all);
+            assert_eq!(source.0.load(Ordering::SeqCst), round);
+            drop(receivers);
             while *event_watch.running.lock() {
                 tokio::task::yield_now().await;
             }

@@ -1,4 +1,7 @@
 //! Request extractors that report invalid input as a [`Problem`].
+//!
+//! `axum`'s own extractors reject a request with plain text. These wrap them, so that a client
+//! receives every error in the same format. The module also parses query parameters that are times.
 
 use std::time::SystemTime;
 
@@ -24,8 +27,8 @@ fn undecodable(part: &str, message: &str) -> Problem {
 
 /// Returns the problem for a body that is too large or was cut off.
 pub(super) fn unreadable_body(error: BytesRejection) -> Problem {
-    let too_large = error.status() == StatusCode::PAYLOAD_TOO_LARGE;
-    let code = if too_large { ProblemCode::TooLarge } else { ProblemCode::Usage };
+    let is_too_large = error.status() == StatusCode::PAYLOAD_TOO_LARGE;
+    let code = if is_too_large { ProblemCode::TooLarge } else { ProblemCode::Usage };
     Problem::new(code, error.body_text())
 }
 
@@ -64,9 +67,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+        // Buffer the body, because its first non-blank byte decides how it is decoded.
         let (parts, body) = request.into_parts();
         let body = Bytes::from_request(Request::from_parts(parts.clone(), body), state).await;
         let body = body.map_err(unreadable_body)?;
+
         let decoded = match body.trim_ascii().first() {
             None => Json::<T>::from_bytes(b"{}"),
             Some(b'{') => {

@@ -3,6 +3,9 @@
 //! A job runs to completion even if its client disconnects. A job that finishes quickly returns its
 //! result directly; otherwise the client receives the job and polls it.
 //!
+//! A client can send an *idempotency key* with a change. A retry with the same key then joins the
+//! existing job instead of starting a second one, for as long as that job is retained.
+//!
 //! Jobs are kept in memory only. After a restart, work continues only where the volume itself
 //! resumes it (replication, drains, migrations). The audit log retains the request.
 
@@ -109,18 +112,19 @@ impl ScopedKey {
     }
 }
 
+/// A retained job, with what is needed to recognize a retry of its request.
 struct JobEntry {
     job: Job,
     key: Option<ScopedKey>,
     /// A retry with the same key must also match this hash.
     request_hash: String,
-    ended: watch::Receiver<JobResult>,
+    result_watch: watch::Receiver<JobResult>,
 }
 
 /// A job that has been started, and the means to wait for it.
 struct JobHandle {
     id: String,
-    ended: watch::Receiver<JobResult>,
+    result_watch: watch::Receiver<JobResult>,
 }
 
 /// The jobs started since the daemon started, oldest first.
@@ -138,7 +142,7 @@ pub(super) enum ChangeOutcome {
     Running(Box<Job>),
 }
 
-fn now() -> String {
+fn now_rfc3339() -> String {
     let now = Timestamp::from_system(std::time::SystemTime::now());
     humantime::format_rfc3339_seconds(now.to_system()).to_string()
 }
@@ -150,7 +154,7 @@ fn running_job(id: String, caller: &Caller, description: &str) -> Job {
         what: description.to_owned(),
         who: caller.name.clone(),
         state: JobState::Running,
-        began: now(),
+        began: now_rfc3339(),
         ended: None,
         progress: None,
         answer: None,
@@ -158,6 +162,7 @@ fn running_job(id: String, caller: &Caller, description: &str) -> Job {
     }
 }
 
+/// Applies `update` to the job `id`, if it is still retained.
 fn update_job(entries: &Mutex<VecDeque<JobEntry>>, id: &str, update: impl FnOnce(&mut Job)) {
     if let Some(entry) = entries.lock().iter_mut().find(|entry| entry.job.id == id) {
         update(&mut entry.job);
@@ -204,7 +209,7 @@ fn execute(
 
     update_job(entries, id, |job| {
         debug_assert!(job.state == JobState::Running, "the job has ended twice");
-        job.ended = Some(now());
+        job.ended = Some(now_rfc3339());
         job.progress = None;
         match &result {
             Ok(value) => {
@@ -228,16 +233,11 @@ impl Jobs {
 
     /// Returns the job with this ID.
     pub fn get(&self, id: &str) -> Result<Job, Problem> {
-        let job = self
-            .entries
-            .lock()
-            .iter()
-            .find(|entry| entry.job.id == id)
-            .map(|entry| entry.job.clone());
-        job.ok_or_else(|| {
-            let text = format!("job `{id}` not found: the ID is unknown or has expired");
-            Problem::new(ProblemCode::NotFound, text).hint("GET /api/jobs lists them")
-        })
+        if let Some(entry) = self.entries.lock().iter().find(|entry| entry.job.id == id) {
+            return Ok(entry.job.clone());
+        }
+        let text = format!("job `{id}` not found: the ID is unknown or has expired");
+        Err(Problem::new(ProblemCode::NotFound, text).hint("GET /api/jobs lists them"))
     }
 
     /// Like [`Jobs::get`], but a token bound to a user sees only its own jobs.
@@ -275,7 +275,10 @@ impl Jobs {
         let mut entries = self.entries.lock();
         if let Some(earlier) = entries.iter().find(|entry| key.is_some() && entry.key == key) {
             if earlier.request_hash == request_hash {
-                return Ok(JobHandle { id: earlier.job.id.clone(), ended: earlier.ended.clone() });
+                return Ok(JobHandle {
+                    id: earlier.job.id.clone(),
+                    result_watch: earlier.result_watch.clone(),
+                });
             }
             let text = "the Idempotency-Key was already used for a different request";
             return Err(
@@ -285,9 +288,9 @@ impl Jobs {
 
         reserve_slot(&mut entries)?;
         let id = uuid::Uuid::now_v7().simple().to_string();
-        let (sender, ended) = watch::channel(None);
+        let (sender, result_watch) = watch::channel(None);
         let job = running_job(id.clone(), caller, description);
-        entries.push_back(JobEntry { job, key, request_hash, ended: ended.clone() });
+        entries.push_back(JobEntry { job, key, request_hash, result_watch: result_watch.clone() });
         debug_assert!(entries.len() <= MAX_RETAINED, "no finished job could be evicted");
         drop(entries);
 
@@ -300,7 +303,7 @@ impl Jobs {
             sender.send_replace(Some(result));
         });
 
-        Ok(JobHandle { id, ended })
+        Ok(JobHandle { id, result_watch })
     }
 
     /// Starts a job for the dashboard, waits up to [`SYNC_WAIT`], and returns the job.
@@ -311,10 +314,10 @@ impl Jobs {
         description: &str,
         message: Message,
     ) -> Result<Job, Problem> {
-        let JobHandle { id, mut ended } =
+        let JobHandle { id, mut result_watch } =
             self.begin(handler, caller, description, message, None)?;
         // The job's state reports the outcome whether or not the wait times out.
-        drop(tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await);
+        drop(tokio::time::timeout(SYNC_WAIT, result_watch.wait_for(Option::is_some)).await);
         self.get(&id)
     }
 
@@ -331,15 +334,17 @@ impl Jobs {
         message: Message,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<ChangeOutcome, Problem> {
-        let JobHandle { id, mut ended } = self.begin(handler, caller, description, message, key)?;
-        let waited = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
-        let Ok(received) = waited.map(|received| received.ok().and_then(|result| result.clone()))
-        else {
-            return Ok(ChangeOutcome::Running(Box::new(self.get(&id)?)));
+        let JobHandle { id, mut result_watch } =
+            self.begin(handler, caller, description, message, key)?;
+        let job_end = result_watch.wait_for(Option::is_some);
+        let result = match tokio::time::timeout(SYNC_WAIT, job_end).await {
+            Ok(Ok(result)) => result.clone(),
+            Ok(Err(_closed)) => None,
+            Err(_elapsed) => return Ok(ChangeOutcome::Running(Box::new(self.get(&id)?))),
         };
 
         // The channel closes without a result only if the job's task was cut short, as by a panic.
-        let Some(result) = received else {
+        let Some(result) = result else {
             let text = "the job was aborted; see daemon.log for the cause";
             return Err(Problem::new(ProblemCode::Failed, text));
         };
@@ -357,14 +362,14 @@ mod tests {
     use crate::protocol::request::IntoMessage;
     use crate::types::error::Failure;
 
-    /// A handler that counts its calls. `Fetch` blocks until `go_on` is triggered.
+    /// A handler that counts its calls. `Fetch` blocks until `unblock` is triggered.
     #[derive(Default)]
-    struct Counts {
+    struct CountingHandler {
         calls: AtomicUsize,
-        go_on: crate::runtime::Shutdown,
+        unblock: crate::runtime::Shutdown,
     }
 
-    impl Handler for Counts {
+    impl Handler for CountingHandler {
         fn handle(
             &self,
             command: Command,
@@ -374,7 +379,7 @@ mod tests {
             let number = self.calls.fetch_add(1, Ordering::SeqCst);
             if command == Command::Fetch {
                 progress(ProgressReport { what: "blocks".into(), done: 3, total: None });
-                assert!(self.go_on.wait(Duration::from_mins(1)));
+                assert!(self.unblock.wait(Duration::from_mins(1)));
             }
             Ok(number.into())
         }
@@ -386,11 +391,11 @@ mod tests {
 
     #[tokio::test]
     async fn idempotency_key_deduplicates_jobs() {
-        let counts: Arc<dyn Handler> = Arc::new(Counts::default());
+        let handler: Arc<dyn Handler> = Arc::new(CountingHandler::default());
         let jobs = Jobs::default();
-        let ask = async |name: &str, command: Command, key: Option<&str>| match jobs
+        let submit = async |name: &str, command: Command, key: Option<&str>| match jobs
             .change(
-                &counts,
+                &handler,
                 &caller(name),
                 "test",
                 command.into_message().unwrap(),
@@ -402,22 +407,22 @@ mod tests {
             Ok(ChangeOutcome::Running(job)) => panic!("{job:?}"),
             Err(problem) => Err(problem.code),
         };
-        assert_eq!(ask("ann", Command::Stats, Some("k")).await, Ok(0));
-        assert_eq!(ask("ann", Command::Stats, Some("k")).await, Ok(0), "the same");
-        assert_eq!(ask("bob", Command::Stats, Some("k")).await, Ok(1), "of another one");
-        assert_eq!(ask("ann", Command::Stats, None).await, Ok(2));
+        assert_eq!(submit("ann", Command::Stats, Some("k")).await, Ok(0));
+        assert_eq!(submit("ann", Command::Stats, Some("k")).await, Ok(0), "the same");
+        assert_eq!(submit("bob", Command::Stats, Some("k")).await, Ok(1), "of another one");
+        assert_eq!(submit("ann", Command::Stats, None).await, Ok(2));
 
-        let other = ask("ann", Command::Status, Some("k")).await;
+        let other = submit("ann", Command::Status, Some("k")).await;
         assert_eq!(other, Err(ProblemCode::Usage));
         assert_eq!(jobs.list().len(), 3);
     }
 
     #[tokio::test]
     async fn slow_request_becomes_job_with_progress() {
-        let counts = Arc::new(Counts::default());
-        let handler = Arc::clone(&counts) as Arc<dyn Handler>;
+        let counting = Arc::new(CountingHandler::default());
+        let handler = Arc::clone(&counting) as Arc<dyn Handler>;
         let jobs = Jobs::default();
-        let JobHandle { id, mut ended } = jobs
+        let JobHandle { id, mut result_watch } = jobs
             .begin(&handler, &caller("ann"), "fetch", Command::Fetch.into_message().unwrap(), None)
             .unwrap();
         while jobs.get(&id).unwrap().progress.is_none() {
@@ -446,8 +451,8 @@ mod tests {
         );
         assert_eq!(one_more.err().unwrap().code, ProblemCode::TooMany);
 
-        counts.go_on.trigger();
-        ended.wait_for(Option::is_some).await.unwrap();
+        counting.unblock.trigger();
+        result_watch.wait_for(Option::is_some).await.unwrap();
         assert_eq!(jobs.get(&id).unwrap().state, JobState::Done);
         jobs.forget(&id).unwrap();
         assert_eq!(jobs.get(&id).unwrap_err().code, ProblemCode::NotFound);

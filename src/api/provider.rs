@@ -33,7 +33,7 @@ const MAX_COMMANDS: usize = 16;
 /// Maximum number of concurrent requests. Further requests are rejected.
 const MAX_REQUESTS: usize = 256;
 /// Maximum number of concurrent event stream clients.
-pub(super) const MAX_FOLLOWERS: usize = 128;
+pub(super) const MAX_EVENT_STREAMS: usize = 128;
 /// Maximum number of concurrent file and archive transfers. Each uses one or two threads.
 const MAX_TRANSFERS: usize = 8;
 /// Time that a request waits for a command. A started command keeps running after the timeout.
@@ -63,7 +63,7 @@ pub struct Site {
 /// access.
 pub struct Files {
     /// Builds the router for a user who is not in `users` yet.
-    make: Box<dyn Fn(Access) -> Router + Send + Sync>,
+    build_router: Box<dyn Fn(Access) -> Router + Send + Sync>,
     /// Serves every file.
     all: Router,
     /// Serves the files that all users may read.
@@ -78,19 +78,22 @@ impl Files {
     pub fn new(make: impl Fn(Access) -> Router + Send + Sync + 'static) -> Self {
         let all = make(Access::All);
         let others = make(Access::Others);
-        Self { make: Box::new(make), all, others, users: Cache::new(MAX_CACHED_USERS) }
+        Self { build_router: Box::new(make), all, others, users: Cache::new(MAX_CACHED_USERS) }
     }
 
     /// Returns the router that serves the files which `access` permits.
-    pub(super) fn of(&self, access: Access) -> Router {
+    pub(super) fn router_for(&self, access: Access) -> Router {
         match &access {
             Access::All => self.all.clone(),
             Access::Others => self.others.clone(),
-            Access::User(name) => self.users.get(name).unwrap_or_else(|| {
-                let router = (self.make)(access.clone());
+            Access::User(name) => {
+                if let Some(cached) = self.users.get(name) {
+                    return cached;
+                }
+                let router = (self.build_router)(access.clone());
                 self.users.insert(name.clone(), router.clone());
                 router
-            }),
+            }
         }
     }
 }
@@ -109,16 +112,16 @@ pub struct Provider {
     commands: Arc<Semaphore>,
     pub(super) jobs: Jobs,
     pub(super) files: Files,
-    /// Permits for event stream clients.
-    pub(super) followers: Arc<Semaphore>,
+    /// Permits for event stream clients; see [`MAX_EVENT_STREAMS`].
+    pub(super) event_streams: Arc<Semaphore>,
     event_watch: Arc<EventWatch>,
     /// Permits for uploads and downloads; see [`MAX_TRANSFERS`].
     transfers: Arc<Semaphore>,
     /// Incomplete resumable uploads.
-    pub(super) partial: UploadStore,
+    pub(super) uploads: UploadStore,
     pub(super) rate_limiter: RateLimiter,
     /// Cache of the serialized status response.
-    pub(super) status: ResponseCache,
+    pub(super) status_cache: ResponseCache,
 }
 
 fn decode_json<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
@@ -151,12 +154,12 @@ impl Provider {
             commands,
             jobs: Jobs::default(),
             files,
-            followers: Arc::new(Semaphore::new(MAX_FOLLOWERS)),
+            event_streams: Arc::new(Semaphore::new(MAX_EVENT_STREAMS)),
             event_watch: Arc::default(),
             transfers: Arc::new(Semaphore::new(MAX_TRANSFERS)),
-            partial: UploadStore::new(partial),
+            uploads: UploadStore::new(partial),
             rate_limiter,
-            status: ResponseCache::default(),
+            status_cache: ResponseCache::default(),
         }
     }
 
@@ -204,6 +207,7 @@ impl Provider {
         let work = async move {
             let permit = permits.acquire_owned().await;
             let task = tokio::task::spawn_blocking(move || {
+                // The thread holds the permit, because a command can outlast the timeout.
                 let _permit = permit;
                 request(handler.as_ref())
             });
@@ -240,7 +244,7 @@ impl Provider {
     }
 
     /// Returns a receiver that is notified of each new event.
-    pub(super) fn follow(&self) -> watch::Receiver<u64> {
+    pub(super) fn watch_events(&self) -> watch::Receiver<u64> {
         self.event_watch.follow(&self.handler)
     }
 

@@ -61,7 +61,8 @@ pub(super) async fn receive<T: Send + 'static, E>(
 ) -> Result<T, Problem> {
     let _permit = provider.transfers()?;
     let (sender, mut receiver) = mpsc::channel::<BodyEvent>(BUFFERED_CHUNKS);
-    let written = tokio::task::spawn_blocking(move || write(&mut receiver));
+    let writer = tokio::task::spawn_blocking(move || write(&mut receiver));
+
     loop {
         let event = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
             Ok(Some(Ok(chunk))) => BodyEvent::Data(chunk),
@@ -78,15 +79,17 @@ pub(super) async fn receive<T: Send + 'static, E>(
 
     // If the body broke off, the writer now sees a closed channel and discards the upload.
     drop(sender);
-    let written = written.await;
-    Ok(written.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??)
+    match writer.await {
+        Ok(result) => result.map_err(Problem::from),
+        Err(join_error) => Err(Problem::new(ProblemCode::Failed, join_error.to_string())),
+    }
 }
 
 /// Returns a part's file name without the directories that some clients prepend (RFC 7578, 4.2), or
 /// `None` if no file was chosen.
-fn name_of(field: &Field<'_>) -> Option<Vec<u8>> {
+fn base_name(field: &Field<'_>) -> Option<Vec<u8>> {
     let name = field.file_name()?.rsplit(['/', '\\']).next()?;
-    Some(name.as_bytes().to_vec()).filter(|name| !name.is_empty())
+    if name.is_empty() { None } else { Some(name.as_bytes().to_vec()) }
 }
 
 /// Returns the string that separates the parts of a multipart form.
@@ -120,14 +123,14 @@ async fn next_file(parts: &mut Multipart<'static>) -> Result<Option<FilePart>, P
         }
 
         // A browser sends an empty file name for an input in which no file was chosen.
-        let Some(name) = name_of(&part) else { continue };
+        let Some(name) = base_name(&part) else { continue };
         let name = Name::new(name).map_err(|error| usage(format!("bad `filename`: {error}")))?;
         return Ok(Some(FilePart { name, part }));
     }
 }
 
 /// Appends the names of the files that were `added` before `problem` ended the upload.
-fn with_added(added: &[Info], mut problem: Problem) -> Problem {
+fn mention_added_files(added: &[Info], mut problem: Problem) -> Problem {
     let names: Vec<&str> = added.iter().map(|info| info.path.as_str()).collect();
     if !names.is_empty() {
         problem.detail = format!("{}; already added: {}", problem.detail, names.join(", "));
@@ -155,7 +158,7 @@ pub(super) async fn form(
         let FilePart { name, part } = match next_file(&mut parts).await {
             Ok(Some(file)) => file,
             Ok(None) => break,
-            Err(problem) => return Err(with_added(&added, problem)),
+            Err(problem) => return Err(mention_added_files(&added, problem)),
         };
 
         let mut path = directory.to_vec();
@@ -167,12 +170,12 @@ pub(super) async fn form(
         let handler = provider.handler();
         let expected = expected.clone();
         let access = access.clone();
-        let written = receive(provider, part, move |chunks| {
+        let transfer = receive(provider, part, move |chunks| {
             write_all(handler.upload(&path, expected, &access)?, chunks)
         });
-        match written.await {
+        match transfer.await {
             Ok(written) => added.push(decode(written.info)?),
-            Err(problem) => return Err(with_added(&added, problem)),
+            Err(problem) => return Err(mention_added_files(&added, problem)),
         }
     }
 

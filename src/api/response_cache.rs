@@ -1,5 +1,9 @@
 //! Coalesces concurrent requests for one response. Every open dashboard page refreshes after an
 //! event, and they can all share a single computation.
+//!
+//! Callers queue on one lock, and its holder either reuses the last response or computes a new one.
+//! The volume's *activity* counters, which advance whenever a client changes something, tell
+//! whether a recent response is still current.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +19,7 @@ use crate::protocol::handler::Seen;
 /// as a backend outage, are not detected faster than this anyway.
 const TTL: Duration = Duration::from_millis(100);
 
+/// The result of one computation, and what decides whether it can be reused.
 struct CachedResponse {
     /// Sequence number of the computation that produced this response.
     number: u64,
@@ -46,7 +51,7 @@ impl ResponseCache {
         activity: &(dyn Fn() -> Option<Seen> + Sync),
         compute: impl AsyncFnOnce() -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
-        let started_before = self.computations.load(Ordering::Acquire);
+        let computations_at_call = self.computations.load(Ordering::Acquire);
         let current_activity = activity();
         let mut last = self.last.lock().await;
         if let Some(cached) = &*last {
@@ -56,7 +61,7 @@ impl ResponseCache {
                 && cached.started.elapsed() < TTL;
             // A computation that started while this call waited for the lock has seen every change
             // that preceded the call.
-            let started_after_call = cached.number > started_before;
+            let started_after_call = cached.number > computations_at_call;
             if started_after_call || is_fresh {
                 return cached.response.clone();
             }
@@ -85,13 +90,13 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_requests_share_a_fresh_response() {
-        let shared = ResponseCache::default();
-        let cached = AtomicU64::new(0);
-        let go = Notify::new();
+        let cache = ResponseCache::default();
+        let computations = AtomicU64::new(0);
+        let may_finish = Notify::new();
         let request = || {
-            shared.get(&|| None, async || {
-                let number = cached.fetch_add(1, Ordering::Relaxed);
-                go.notified().await;
+            cache.get(&|| None, async || {
+                let number = computations.fetch_add(1, Ordering::Relaxed);
+                may_finish.notified().await;
                 Ok(Bytes::from(number.to_string()))
             })
         };
@@ -99,46 +104,46 @@ mod tests {
         let later = async {
             // The first computation has started, so its result may be stale for later callers.
             tokio::task::yield_now().await;
-            go.notify_one();
-            let answers = join_all((0..5).map(|_| request()));
+            may_finish.notify_one();
+            let responses = join_all((0..5).map(|_| request()));
             let again = async {
                 tokio::task::yield_now().await;
-                go.notify_one();
+                may_finish.notify_one();
             };
-            tokio::join!(answers, again).0
+            tokio::join!(responses, again).0
         };
         let (first, later) = tokio::join!(request(), later);
         assert_eq!(first.unwrap(), "0");
-        assert!(later.into_iter().all(|answer| answer.unwrap() == "1"));
+        assert!(later.into_iter().all(|response| response.unwrap() == "1"));
 
         // With no concurrent request, the response is recomputed.
-        go.notify_one();
+        may_finish.notify_one();
         assert_eq!(request().await.unwrap(), "2");
 
         let fails = async || Err(Problem::new(ProblemCode::Failed, "no"));
-        assert!(shared.get(&|| None, fails).await.is_err());
+        assert!(cache.get(&|| None, fails).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
     async fn cached_response_expires_on_ttl_or_change() {
-        let shared = ResponseCache::default();
-        let cached = AtomicU64::new(0);
-        let done = AtomicU64::new(0);
-        let seen = || Some([0, done.load(Ordering::Relaxed), 0]);
+        let cache = ResponseCache::default();
+        let computations = AtomicU64::new(0);
+        let changes = AtomicU64::new(0);
+        let seen = || Some([0, changes.load(Ordering::Relaxed), 0]);
         let request = async || {
             let make = async || {
-                let number = cached.fetch_add(1, Ordering::Relaxed);
+                let number = computations.fetch_add(1, Ordering::Relaxed);
                 if number == 3 {
                     // A change during the computation may be missing from its result.
-                    done.fetch_add(1, Ordering::Relaxed);
+                    changes.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(Bytes::from(number.to_string()))
             };
-            shared.get(&seen, make).await.unwrap()
+            cache.get(&seen, make).await.unwrap()
         };
         assert_eq!((request().await, request().await), ("0".into(), "0".into()));
 
-        done.fetch_add(1, Ordering::Relaxed);
+        changes.fetch_add(1, Ordering::Relaxed);
         assert_eq!((request().await, request().await), ("1".into(), "1".into()));
         tokio::time::advance(TTL).await;
         assert_eq!((request().await, request().await), ("2".into(), "2".into()));

@@ -22,6 +22,8 @@ pub fn router(provider: Arc<Provider>) -> Router {
         .layer(guard)
         .with_state(provider);
 
+    // The layers above run after a route has been chosen. Those below can change the request's
+    // path or method, so they wrap an outer router and run before routing.
     Router::new()
         .fallback_service(routes)
         .layer(from_fn(super::tus::routes::follow_protocol))

@@ -14,11 +14,13 @@ use crate::types::{grouped, path_in_url};
 
 /// A column of counts in the heat map.
 struct HeatColumn {
+    /// The heading in the form that [`head`] takes, where a leading `#` marks a numeric column.
     heading: &'static str,
     /// The CSS class that gives its cells their colour.
     class: &'static str,
 }
 
+/// The columns, in the order of the `counts` of a row.
 const HEAT_COLUMNS: [HeatColumn; 6] = [
     HeatColumn { heading: "#Below minimum", class: "bad" },
     HeatColumn { heading: "#Below target", class: "warn" },
@@ -83,11 +85,11 @@ pub(super) fn map(report: &PinMap) -> Markup {
 }
 
 /// Formats the number and size of the pins in one category of a loss simulation.
-fn tally(part: &LossTally) -> String {
-    if part.contents == 0 {
+fn format_tally(tally: &LossTally) -> String {
+    if tally.contents == 0 {
         return "none".to_owned();
     }
-    format!("{}, {}", counted(part.contents, "pin", "pins"), bytes(part.bytes))
+    format!("{}, {}", counted(tally.contents, "pin", "pins"), bytes(tally.bytes))
 }
 
 /// Returns the words for the effect that a simulated loss has on a file.
@@ -103,11 +105,11 @@ fn harm_label(name: &str) -> &str {
 /// Renders the result of a loss simulation.
 pub(super) fn loss(report: &LossReport) -> Markup {
     let heal = &report.heal;
-    let time = heal.seconds.map_or_else(|| "not measured yet".to_owned(), format_duration);
-    let ids = report.gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    let repair_time = heal.seconds.map_or_else(|| "not measured yet".to_owned(), format_duration);
+    let lost_backends = report.gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     html! {
         p {
-            "Without " strong { (ids) } ", "
+            "Without " strong { (lost_backends) } ", "
             @if report.lost.contents > 0 {
                 strong.bad {
                     (counted(report.lost.contents, "pin", "pins")) " would be lost permanently."
@@ -121,15 +123,15 @@ pub(super) fn loss(report: &LossReport) -> Markup {
             }
         }
         dl.said {
-            (fact("Permanently lost", tally(&report.lost)))
+            (fact("Permanently lost", format_tally(&report.lost)))
             @if report.lost_versions > 0 {
                 @let versions = counted(report.lost_versions, "earlier version", "earlier versions");
                 (fact("Lost from restore points", versions))
             }
-            (fact("Below minimum", tally(&report.below_min)))
-            (fact("Below target", tally(&report.below_target)))
+            (fact("Below minimum", format_tally(&report.below_min)))
+            (fact("Below target", format_tally(&report.below_target)))
             (fact("To upload", upload_size(heal.copies, heal.bytes)))
-            (fact("Time to repair", time))
+            (fact("Time to repair", repair_time))
             @if heal.unplaced_copies > 0 {
                 (fact("No backend available for", counted(heal.unplaced_copies, "copy", "copies")))
             }

@@ -1,4 +1,6 @@
 //! The result types of the page handlers.
+//!
+//! A handler fails with the same [`Problem`] as an API route. [`ErrorPage`] renders it as HTML.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -40,8 +42,9 @@ impl IntoResponse for ErrorPage {
         let Self(problem) = self;
         // A problem's own hint is kept. Some default hints are written for API clients, so they are
         // replaced with advice that suits a browser.
+        let has_own_hint = problem.hint != problem.code.hint();
         let hint = match problem.code {
-            code if problem.hint != code.hint() => problem.hint.as_str(),
+            _ if has_own_hint => problem.hint.as_str(),
             ProblemCode::Usage | ProblemCode::MediaType => "go back and check your input",
             ProblemCode::NotFound => "it may have been renamed or deleted",
             ProblemCode::Degraded => "the Backends page shows which backend is unavailable",

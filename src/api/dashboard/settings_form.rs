@@ -29,6 +29,7 @@ enum Kind {
     Size(fn(&VolumeSettings) -> u64),
     /// Like `Size`, per second.
     Rate(fn(&VolumeSettings) -> u64),
+    /// A whole number without a unit.
     Count(fn(&VolumeSettings) -> u64),
     /// Parsed by the daemon, as `cairn config set` does. It may be empty.
     Text(fn(&VolumeSettings) -> String),
@@ -52,6 +53,7 @@ const fn setting(
     Setting { input: Input::new(key, label, help), kind }
 }
 
+/// The settings that are always visible.
 const BASIC: &[Setting] = &[
     setting(
         "replication.automatic",
@@ -79,6 +81,7 @@ const BASIC: &[Setting] = &[
     ),
 ];
 
+/// The settings in the collapsed section, which opens if one of them is invalid.
 const ADVANCED: &[Setting] = &[
     setting(
         "replication.check_interval_s",
@@ -148,19 +151,19 @@ const ADVANCED: &[Setting] = &[
     ),
 ];
 
-fn settings() -> impl Iterator<Item = &'static Setting> {
+fn all_settings() -> impl Iterator<Item = &'static Setting> {
     BASIC.iter().chain(ADVANCED)
 }
 
 impl Kind {
     /// Formats the current value without rounding, so that it parses to the same value.
-    fn text(self, settings: &VolumeSettings) -> String {
+    fn format(self, settings: &VolumeSettings) -> String {
         match self {
             Self::Time(get) => {
                 let duration = Duration::from_secs(get(settings));
-                let short = format_duration(duration);
-                if parse_seconds(&short) == Ok(duration) {
-                    short
+                let rounded = format_duration(duration);
+                if parse_seconds(&rounded) == Ok(duration) {
+                    rounded
                 } else {
                     format!("{}s", duration.as_secs())
                 }
@@ -214,9 +217,10 @@ fn exact_size(bytes: u64) -> String {
 
 /// Returns the form's values for the current settings.
 pub(super) fn values(current: &VolumeSettings) -> Fields {
-    Fields::of(settings().map(|Setting { input, kind }| (input.name, kind.text(current))))
+    Fields::of(all_settings().map(|Setting { input, kind }| (input.name, kind.format(current))))
 }
 
+/// Renders the form with the values and the errors in `fields`.
 pub(super) fn form(fields: &Fields) -> Markup {
     let controls = |settings: &[Setting]| {
         html! {
@@ -245,16 +249,22 @@ pub(super) fn form(fields: &Fields) -> Markup {
     }
 }
 
+/// Converts typed text to the value for `cairn.toml`, and checks that `key` accepts it.
+fn parse_value(key: &str, kind: Kind, text: &str) -> Result<String> {
+    let value = kind.parse(text)?;
+    Settings::check_value(key, &value)?;
+    Ok(value)
+}
+
 /// Returns the request that applies the changed values, and marks the invalid ones.
 pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSettings {
     let mut values = BTreeMap::new();
-    for Setting { input, kind } in settings() {
+    for Setting { input, kind } in all_settings() {
         let Some(text) = fields.raw(input.name).map(str::trim) else { continue };
-        if text == kind.text(current) {
+        if text == kind.format(current) {
             continue;
         }
-        let check = |value: String| Settings::check_value(input.name, &value).map(|()| value);
-        match kind.parse(text).and_then(check) {
+        match parse_value(input.name, *kind, text) {
             Ok(value) => {
                 values.insert(input.name.to_owned(), value);
             }
@@ -292,11 +302,11 @@ mod tests {
         assert_eq!(fields.value("replication.grace_s"), "15m");
         assert_eq!(fields.value("capacity.alarm_bytes"), "50GB");
 
-        for Setting { input, kind } in settings() {
+        for Setting { input, kind } in all_settings() {
             let (section, name) = input.name.split_once('.').unwrap();
-            let known = &stored[section][name];
-            let known = known.as_str().map_or_else(|| known.to_string(), str::to_owned);
-            assert_eq!(kind.parse(fields.value(input.name)), Ok(known), "{name}");
+            let expected = &stored[section][name];
+            let expected = expected.as_str().map_or_else(|| expected.to_string(), str::to_owned);
+            assert_eq!(kind.parse(fields.value(input.name)), Ok(expected), "{name}");
         }
         assert!(parse_form(&mut fields, &current).values.is_empty() && fields.is_valid());
     }

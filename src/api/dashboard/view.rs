@@ -98,9 +98,12 @@ const CLUSTER_TITLE: &str = "Cluster";
 /// Maximum number of job results shown on one page.
 const MAX_NOTICES: usize = 64;
 
-/// Value and label of each choice for the refresh interval, in seconds.
+/// The choices for the refresh interval, each as its value in seconds and its label.
 const REFRESH_CHOICES: [(&str, &str); 4] =
     [("5", "every 5 s"), ("30", "every 30 s"), ("300", "every 5 min"), ("0", "never")];
+
+/// The value of the choice that is preselected.
+const DEFAULT_REFRESH_SECONDS: &str = "30";
 
 /// The context of one page request, which axum extracts for each handler of the dashboard.
 pub(super) struct View {
@@ -120,18 +123,21 @@ impl FromRequestParts<Arc<Provider>> for View {
         provider: &Arc<Provider>,
     ) -> Result<Self, ErrorPage> {
         let caller = parts.extensions.get::<Caller>().cloned();
-        let anonymous = || Problem::new(ProblemCode::Unauthenticated, "authentication required");
-        let caller = caller.ok_or_else(anonymous)?;
+        let Some(caller) = caller else {
+            let problem = Problem::new(ProblemCode::Unauthenticated, "authentication required");
+            return Err(problem.into());
+        };
+
         let query = parts.uri.query().unwrap_or_default();
-        let ids = query.split('&').filter_map(|part| part.strip_prefix("job="));
-        // Ignore a job that is no longer retained.
-        let jobs = ids
+        let job_ids = query.split('&').filter_map(|part| part.strip_prefix("job="));
+        // Ignore a job that is no longer retained, or that the caller may not see.
+        let jobs = job_ids
             .take(MAX_NOTICES)
             .filter_map(|id| provider.jobs.get_for(&caller, id).ok())
             .collect();
 
-        let holder =
-            KeyHolder::of(&parts.headers, session_cookie(&parts.headers, &provider.site.cookie));
+        let session = session_cookie(&parts.headers, &provider.site.cookie);
+        let holder = KeyHolder::of(&parts.headers, session);
         Ok(Self { provider: Arc::clone(provider), caller, holder, jobs })
     }
 }
@@ -268,12 +274,12 @@ impl<'a> Layout<'a> {
 fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     let is_allowed =
         |path: &str| caller.is_none_or(|caller| check_route(caller, &Method::GET, path).is_ok());
+    let is_listed = |page: &PageLink| page.title != CLUSTER_TITLE || title == CLUSTER_TITLE;
+
     let current_tabs = TABS.iter().filter(|tab| tab.has_page(title));
-    let siblings: Vec<&PageLink> = current_tabs
+    let tab_pages: Vec<&PageLink> = current_tabs
         .flat_map(|tab| tab.pages)
-        .filter(|page| {
-            is_allowed(page.path) && (page.title != CLUSTER_TITLE || title == CLUSTER_TITLE)
-        })
+        .filter(|page| is_allowed(page.path) && is_listed(page))
         .collect();
 
     html! {
@@ -283,9 +289,9 @@ fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
                 a href=(tab.path()) aria-current=[current] { (tab.name) }
             }
         }
-        @if siblings.len() > 1 {
+        @if tab_pages.len() > 1 {
             nav.pages aria-label="Pages" {
-                @for page in siblings {
+                @for page in tab_pages {
                     @let current = (page.title == title).then_some("page");
                     a href=(page.path) aria-current=[current] { (page.title) }
                 }
@@ -304,7 +310,8 @@ fn footer() -> Markup {
                 "Refresh "
                 select {
                     @for (seconds, label) in REFRESH_CHOICES {
-                        option value=(seconds) selected[seconds == "30"] { (label) }
+                        @let is_default = seconds == DEFAULT_REFRESH_SECONDS;
+                        option value=(seconds) selected[is_default] { (label) }
                     }
                 }
             }

@@ -1,5 +1,8 @@
 //! Routes that list, add, configure, test and remove backends.
 //!
+//! A *backend* is a store that holds copies of the volume's data, such as a disk or an S3 bucket. A
+//! *location* is a backend or the local store.
+//!
 //! Reads are answered directly. A change is submitted as a job through [`ChangeRequest`], so its
 //! route responds with the result, or with 202 and the job if that takes long. Fields marked "IPFS
 //! Kit" exist for the clients of that API.
@@ -102,10 +105,11 @@ pub(super) async fn show(
     PathParam(id): PathParam,
 ) -> JsonResult<Location> {
     let locations = provider.call(ListBackends {}).await?;
-    locations.into_iter().find(|location| location.id == id).map(Json).ok_or_else(|| {
-        Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
-            .hint("GET /api/replication/backends lists them")
-    })
+    let Some(location) = locations.into_iter().find(|location| location.id == id) else {
+        return Err(Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
+            .hint("GET /api/replication/backends lists them"));
+    };
+    Ok(Json(location))
 }
 
 /// Changes to a backend. Set exactly one field; the others stay unchanged.
@@ -146,6 +150,7 @@ pub(super) async fn set(
         }
     };
 
+    // Each field is a separate operation, and a job runs only one.
     let request = match (settings.read_only, settings.paused, values) {
         (Some(read_only), None, None) => SetReadOnly { id, off: !read_only }.into_message()?,
         (None, Some(true), None) => PauseQueue { backend: Some(id) }.into_message()?,

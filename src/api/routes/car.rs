@@ -83,8 +83,9 @@ pub(super) async fn import(
     caller.need_all_files()?;
     let path = path.unwrap_or_default();
     let handler = provider.handler();
-    let written = receive(&provider, body.into_data_stream(), move |chunks| {
+    let transfer = receive(&provider, body.into_data_stream(), move |chunks| {
         write_all(handler.unpack(&path)?, chunks)
     });
-    Ok((StatusCode::CREATED, Json(written.await?.info)).into_response())
+    let written = transfer.await?;
+    Ok((StatusCode::CREATED, Json(written.info)).into_response())
 }

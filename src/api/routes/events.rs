@@ -20,7 +20,7 @@ use utoipa::IntoParams;
 use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{QueryParams, time_parameter};
-use crate::api::provider::{MAX_FOLLOWERS, Provider};
+use crate::api::provider::{MAX_EVENT_STREAMS, Provider};
 use crate::metadata::{EventQuery, Severity};
 use crate::protocol::operations::status::events::{Event, EventsPage, ListEvents};
 use crate::protocol::request::encode;
@@ -54,7 +54,8 @@ pub(super) struct EventsParams {
 }
 
 impl EventsParams {
-    fn query(self) -> Result<EventQuery, Problem> {
+    /// Validates the parameters and converts them to a query of the event log.
+    fn into_query(self) -> Result<EventQuery, Problem> {
         let limit = self.limit.unwrap_or(DEFAULT_PAGE_SIZE);
         if !(1..=EventQuery::LIMIT_MAX).contains(&limit) {
             return Err(usage(format!("limit must be 1 to {}", EventQuery::LIMIT_MAX)));
@@ -81,7 +82,7 @@ pub(super) async fn events(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<EventsParams>,
 ) -> JsonResult<EventsPage> {
-    read_page(&provider, params.query()?).await.map(Json)
+    read_page(&provider, params.into_query()?).await.map(Json)
 }
 
 fn parse_severity(name: &str) -> Result<Severity, Problem> {
@@ -113,7 +114,7 @@ async fn forward_events(
     mut query: EventQuery,
     sender: &mpsc::Sender<Result<SseEvent, Infallible>>,
 ) {
-    let mut event_watch = provider.follow();
+    let mut event_watch = provider.watch_events();
     loop {
         // An event that arrives from here on ends the wait below, so none is missed.
         event_watch.mark_unchanged();
@@ -153,18 +154,20 @@ pub(super) async fn follow(
     QueryParams(params): QueryParams<EventsParams>,
 ) -> Result<Response, Problem> {
     let limit = params.limit.unwrap_or(usize::MAX);
-    let mut query = params.query()?;
-    let permit = Arc::clone(&provider.followers).try_acquire_owned().map_err(|_| {
-        Problem::new(
-            ProblemCode::TooMany,
-            format!("{MAX_FOLLOWERS} event streams are already open"),
-        )
-    })?;
+    let mut query = params.into_query()?;
+    let Ok(permit) = Arc::clone(&provider.event_streams).try_acquire_owned() else {
+        let text = format!("{MAX_EVENT_STREAMS} event streams are already open");
+        return Err(Problem::new(ProblemCode::TooMany, text));
+    };
 
-    // With only a start time, read from the beginning of the log and let `since` filter it. With no
-    // start at all, begin after the newest event.
-    query.after = last_event_id(&headers).or(query.after).or(query.since.map(|_| 0));
+    query.after = last_event_id(&headers).or(query.after);
+    if query.after.is_none() && query.since.is_some() {
+        // With only a start time, read from the beginning of the log and let `since` filter it.
+        query.after = Some(0);
+    }
+
     if query.after.is_none() {
+        // With no start at all, begin after the newest event.
         let newest = EventQuery { limit: 1, ..EventQuery::default() };
         query.after = Some(read_page(&provider, newest).await?.next);
     } else {

@@ -3,6 +3,9 @@
 //! Downloads are delegated to the gateway's file router for the caller's level of access, which
 //! handles ranges and CAR archives. Uploads stream into the volume and appear atomically. A client
 //! can make a replacement or a deletion conditional with `If-Match`.
+//!
+//! A query's `_path` field only validates and documents that parameter. The handlers take its value
+//! from [`VolumePath`], because a path need not be UTF-8.
 
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
@@ -162,9 +165,11 @@ impl DownloadParams {
 /// The kind of resource that a download path names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ResourceKind {
+    /// A file.
     Content,
+    /// A directory.
     Listing,
-    /// `PATH/info`.
+    /// The description of a path, requested as `PATH/info`.
     Info,
 }
 
@@ -193,7 +198,7 @@ pub(super) async fn get(
     mut request: Request,
 ) -> Result<Response, Problem> {
     caller.need(Role::Operator)?;
-    let files = provider.files.of(caller.access());
+    let file_router = provider.files.router_for(caller.access());
     let info_path = info_subject(request.uri());
     *request.uri_mut() = file_router_uri(request.uri())?;
 
@@ -201,7 +206,7 @@ pub(super) async fn get(
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
 
     // The router is infallible: errors are returned as responses.
-    let Ok(response) = files.oneshot(request).await;
+    let Ok(response) = file_router.oneshot(request).await;
     if response.status() == StatusCode::NOT_FOUND
         && let Some(path) = info_path
     {
@@ -233,7 +238,7 @@ pub(super) async fn root(
 }
 
 /// Returns the request's path relative to the volume root. Names need not be UTF-8.
-fn path_of(uri: &Uri) -> Vec<u8> {
+fn volume_path(uri: &Uri) -> Vec<u8> {
     percent_decode_str(uri.path().strip_prefix("/api/files/").unwrap_or_default()).collect()
 }
 
@@ -249,7 +254,7 @@ pub(super) struct PutParams {
 }
 
 /// Returns the precondition in `If-Match` (RFC 9110, 13.1.1), or `default` if the header is absent.
-pub(crate) fn expected(headers: &HeaderMap, default: Expected) -> Result<Expected, Problem> {
+pub(crate) fn precondition(headers: &HeaderMap, default: Expected) -> Result<Expected, Problem> {
     let mut tags = Vec::new();
     for value in headers.get_all(IF_MATCH) {
         let value = value
@@ -284,12 +289,12 @@ pub(super) async fn put(
     }
 
     let default = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
-    let expected = expected(&headers, default)?;
+    let expected = precondition(&headers, default)?;
     if is_archive && expected != Expected::Nothing {
         return Err(Problem::new(ProblemCode::Usage, "an import cannot overwrite; use a new path"));
     }
 
-    let path = path_of(&uri);
+    let path = volume_path(&uri);
     let handler = provider.handler();
     if is_archive {
         // An archive can set file owners.
@@ -297,7 +302,7 @@ pub(super) async fn put(
     }
 
     let access = caller.access();
-    let written = receive(&provider, body.into_data_stream(), move |chunks| {
+    let transfer = receive(&provider, body.into_data_stream(), move |chunks| {
         let upload = if is_archive {
             handler.unpack(&path)
         } else {
@@ -305,8 +310,8 @@ pub(super) async fn put(
         };
         write_all(upload?, chunks)
     });
+    let written = transfer.await?;
 
-    let written = written.await?;
     let location =
         HeaderValue::from_str(uri.path()).unwrap_or(HeaderValue::from_static("/api/files/"));
     let status = if written.is_new { StatusCode::CREATED } else { StatusCode::OK };
@@ -343,7 +348,7 @@ pub(super) async fn add(
     }
     let expected = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
     let added =
-        form(&provider, &path_of(&uri), &caller.access(), &expected, &headers, body).await?;
+        form(&provider, &volume_path(&uri), &caller.access(), &expected, &headers, body).await?;
     Ok((StatusCode::CREATED, Json(added)))
 }
 
@@ -379,8 +384,8 @@ pub(super) async fn remove(
     uri: Uri,
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
-    let path = path_of(&uri);
-    let expected = expected(&headers, Expected::Whatever)?;
+    let path = volume_path(&uri);
+    let expected = precondition(&headers, Expected::Whatever)?;
     if dry_run == Some(true) {
         let preview = provider.call(CheckRemoval { path, expected, user: caller.user }).await?;
         return Ok(Json(preview).into_response());
@@ -388,8 +393,10 @@ pub(super) async fn remove(
 
     let handler = provider.handler();
     let access = caller.access();
-    let removed =
-        tokio::task::spawn_blocking(move || handler.remove(&path, &expected, &access)).await;
-    removed.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??;
-    Ok(StatusCode::NO_CONTENT.into_response())
+    let removal = tokio::task::spawn_blocking(move || handler.remove(&path, &expected, &access));
+    match removal.await {
+        Ok(Ok(())) => Ok(StatusCode::NO_CONTENT.into_response()),
+        Ok(Err(failure)) => Err(failure.into()),
+        Err(join_error) => Err(Problem::new(ProblemCode::Failed, join_error.to_string())),
+    }
 }

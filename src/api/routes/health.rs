@@ -25,12 +25,12 @@ pub(super) async fn healthz() -> &'static str {
 /// Check that the volume responds to commands.
 #[utoipa::path(get, path = "/readyz", tag = "about", security(()), responses((status = 200, body = String)))]
 pub(super) async fn readyz(State(provider): ProviderState) -> Result<&'static str, Problem> {
-    // The caller is unauthenticated, so the cause is only logged.
-    let ready = provider.call(GetStatus {}).await;
-    ready.map(|_| "ready\n").map_err(|problem| {
+    if let Err(problem) = provider.call(GetStatus {}).await {
+        // The caller is unauthenticated, so the cause is only logged.
         tracing::warn!(detail = %problem.detail, "the volume is not ready");
-        Problem::new(ProblemCode::Ending, "the volume is not responding")
-    })
+        return Err(Problem::new(ProblemCode::Ending, "the volume is not responding"));
+    }
+    Ok("ready\n")
 }
 
 /// Get metrics in the Prometheus text format.

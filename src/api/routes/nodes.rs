@@ -73,6 +73,10 @@ pub(super) struct ListedNode {
     epoch: Option<u64>,
 }
 
+fn listed_storage_node(backend: Backend) -> ListedNode {
+    ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None }
+}
+
 /// Describes a node of the cluster as a backend without copies. It is up if its health is known.
 fn listed_cluster_node(node: ClusterNode) -> Result<ListedNode> {
     let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem, .. } = node;
@@ -94,11 +98,14 @@ fn listed_cluster_node(node: ClusterNode) -> Result<ListedNode> {
 /// its cluster.
 #[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<ListedNode>)))]
 pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<ListedNode>>, Problem> {
-    let storage = storage_nodes(&provider).await?.into_iter().map(|backend| {
-        Ok(ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None })
-    });
-    let members = provider.call(GetCluster {}).await?.into_iter().flat_map(|cluster| cluster.nodes);
-    Ok(Json(storage.chain(members.map(listed_cluster_node)).collect::<Result<_>>()?))
+    let mut nodes: Vec<ListedNode> =
+        storage_nodes(&provider).await?.into_iter().map(listed_storage_node).collect();
+    if let Some(cluster) = provider.call(GetCluster {}).await? {
+        for node in cluster.nodes {
+            nodes.push(listed_cluster_node(node)?);
+        }
+    }
+    Ok(Json(nodes))
 }
 
 /// Show the cluster's leader, epoch and nodes. Null if the volume is not mounted in a cluster.
@@ -130,6 +137,17 @@ pub(super) async fn leave(
     change.submit(&provider, Role::Admin, "remove a node", LeaveCluster { node: Some(id) }).await
 }
 
+/// Tests one storage node. A failure is part of the result, so that it does not hide the others.
+async fn check_node(provider: &Provider, node: Backend) -> CheckedNode {
+    let Backend { id, url, .. } = node;
+    let request = TestBackend { url: url.clone(), make: false };
+    let response = provider.call(request).await;
+    match response.and_then(|report| Ok(encode(&report)?)) {
+        Ok(report) => CheckedNode { id, url, answers: true, result: report },
+        Err(problem) => CheckedNode { id, url, answers: false, result: problem.detail.into() },
+    }
+}
+
 /// Test every node by writing, reading and deleting a block (operator).
 #[utoipa::path(get, path = "/api/nodes/check", tag = "nodes", responses((status = 200, body = Vec<CheckedNode>)))]
 pub(super) async fn check(
@@ -137,16 +155,8 @@ pub(super) async fn check(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<Vec<CheckedNode>>, Problem> {
     caller.need(Role::Operator)?;
-    let checks = storage_nodes(&provider).await?.into_iter().map(|node| async {
-        let Backend { id, url, .. } = node;
-        let request = TestBackend { url: url.clone(), make: false };
-        let response = provider.call(request).await;
-        let (answers, result) = match response.and_then(|times| Ok(encode(&times)?)) {
-            Ok(times) => (true, times),
-            Err(problem) => (false, problem.detail.into()),
-        };
-        CheckedNode { id, url, answers, result }
-    });
+    let nodes = storage_nodes(&provider).await?;
+    let checks = nodes.into_iter().map(|node| check_node(&provider, node));
     Ok(Json(join_all(checks).await))
 }
 

@@ -136,22 +136,24 @@ impl Operation {
 
     /// Validates the fields and converts them to the request of the operation.
     fn into_request(self) -> Result<Message, Problem> {
-        let bytes = |path: Option<String>| path.map(String::into_bytes);
+        let path_bytes = |path: Option<String>| path.map(String::into_bytes);
         let message = match self {
             Self::Heal { backend, path, wait } => {
-                Heal { backend, path: bytes(path), wait }.into_message()
+                Heal { backend, path: path_bytes(path), wait }.into_message()
             }
             Self::Scrub { backend, path, audit, older_than_s } => {
-                let of = vec![What::Path(bytes(path).unwrap_or_default())];
+                let selectors = vec![What::Path(path_bytes(path).unwrap_or_default())];
                 let older_s = older_than_s.map(|age| age.seconds("older_than_s")).transpose()?;
-                VerifyPins { of, backend, audit, older_s, wait: true }.into_message()
+                VerifyPins { of: selectors, backend, audit, older_s, wait: true }.into_message()
             }
             Self::Trim { wait } => Trim { wait }.into_message(),
             Self::Pause { backend } => PauseQueue { backend }.into_message(),
             Self::Resume { backend } => ResumeQueue { backend }.into_message(),
             Self::Checkpoint {} => WriteCheckpoint { base: false, now: true }.into_message(),
             Self::SimulateLoss { backends } => SimulateLoss { ids: backends }.into_message(),
-            Self::Map { path } => MapPins { path: bytes(path).unwrap_or_default() }.into_message(),
+            Self::Map { path } => {
+                MapPins { path: path_bytes(path).unwrap_or_default() }.into_message()
+            }
             Self::Rebalance { dry_run: true, stop: true }
             | Self::Migrate { dry_run: true, stop: true, .. } => {
                 return Err(usage("dry_run and stop are mutually exclusive"));
@@ -160,7 +162,8 @@ impl Operation {
                 Rebalance { wait: false, dry_run, stop }.into_message()
             }
             Self::Migrate { from, to, path, dry_run, stop } => {
-                Migrate { from, to, path: bytes(path), wait: false, dry_run, stop }.into_message()
+                Migrate { from, to, path: path_bytes(path), wait: false, dry_run, stop }
+                    .into_message()
             }
         };
         Ok(message?)

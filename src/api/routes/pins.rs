@@ -221,14 +221,14 @@ async fn submit_unpin(
     change: ChangeRequest,
     request: Unpin,
 ) -> Result<Response, Problem> {
-    let needs_files =
+    let has_cid_without_files =
         !request.files && request.of.iter().any(|selector| matches!(selector, What::Cid(_)));
-    change.submit(provider, Role::Admin, "unpin", request).await.map_err(|problem| {
-        if needs_files && problem.code == ProblemCode::Usage {
-            return problem.hint("to unpin every file that has a CID, send {\"files\": true}");
+    match change.submit(provider, Role::Admin, "unpin", request).await {
+        Err(problem) if has_cid_without_files && problem.code == ProblemCode::Usage => {
+            Err(problem.hint("to unpin every file that has a CID, send {\"files\": true}"))
         }
-        problem
-    })
+        outcome => outcome,
+    }
 }
 
 /// Stop replicating pins and keep one verified copy (admin).
@@ -335,12 +335,13 @@ pub(super) struct RegisteredPin {
 
 /// Returns the target number of copies that `cid` has, or would have as a new pin.
 async fn target_copies(provider: &Provider, cid: &str) -> Result<u64, Problem> {
-    let stored = match provider.call(GetPinStatus { of: vec![What::Cid(cid.to_owned())] }).await {
-        Ok(status) => status.into_pins().pop(),
-        Err(problem) if problem.code == ProblemCode::NotFound => None,
-        Err(problem) => return Err(problem),
-    };
-    match stored {
+    let existing_pin =
+        match provider.call(GetPinStatus { of: vec![What::Cid(cid.to_owned())] }).await {
+            Ok(status) => status.into_pins().pop(),
+            Err(problem) if problem.code == ProblemCode::NotFound => None,
+            Err(problem) => return Err(problem),
+        };
+    match existing_pin {
         Some(pin) => Ok(Pin::from(pin).target),
         None => Ok(provider.call(GetSettings {}).await?.values.target.into()),
     }
@@ -361,11 +362,11 @@ pub(super) async fn register(
         return Err(usage("priority must be 1: Cairn replicates the pins most at risk first"));
     }
 
-    if let Some(wanted) = options.target_replicas {
+    if let Some(requested) = options.target_replicas {
         let target = target_copies(&provider, &cid).await?;
-        if wanted != target {
+        if requested != target {
             return Err(usage(format!(
-                "target_replicas is {wanted}, but the policy's target is {target}; Cairn sets \
+                "target_replicas is {requested}, but the policy's target is {target}; Cairn sets \
                  the number of copies by path, not by CID"
             ))
             .hint("PUT /api/policies with a `path` changes the target of a file or directory"));

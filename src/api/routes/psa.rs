@@ -1,6 +1,10 @@
 //! The IPFS Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec), through which
 //! clients pin their content in this volume. Configure a client with `ipfs pin remote service add
 //! NAME http://HOST:PORT/psa TOKEN`.
+//!
+//! A *pin request* asks the volume to fetch and keep the content with a given CID. The
+//! specification has its own error format, which [`Problem::for_pins`] adds. A handler therefore
+//! takes its query or body as a `Result`, so that it can convert a rejection too.
 
 use std::collections::BTreeMap;
 
@@ -112,7 +116,7 @@ impl Filter {
 }
 
 /// Runs a request. A failure has the error format that the specification requires.
-async fn send<R: Request>(provider: &Provider, request: R) -> Result<Json<R::Response>, Problem> {
+async fn call<R: Request>(provider: &Provider, request: R) -> Result<Json<R::Response>, Problem> {
     provider.call(request).await.map(Json).map_err(Problem::for_pins)
 }
 
@@ -122,9 +126,9 @@ pub(super) async fn list(
     State(provider): ProviderState,
     filter: Result<QueryParams<Filter>, Problem>,
 ) -> Result<Json<PinRequests>, Problem> {
-    let filter =
-        filter.and_then(|QueryParams(filter)| filter.parse()).map_err(Problem::for_pins)?;
-    send(&provider, ListPinRequests { filter }).await
+    let QueryParams(filter) = filter.map_err(Problem::for_pins)?;
+    let filter = filter.parse().map_err(Problem::for_pins)?;
+    call(&provider, ListPinRequests { filter }).await
 }
 
 /// Stores a pin request, in place of the one with the ID `replaces` if that is given.
@@ -136,7 +140,7 @@ async fn add_or_replace(
 ) -> Result<(StatusCode, Json<PinRequest>), Problem> {
     caller.need(Role::Admin).map_err(Problem::for_pins)?;
     let JsonBody(pin) = pin.map_err(Problem::for_pins)?;
-    let added = send(provider, AddPinRequest { pin, replaces }).await?;
+    let added = call(provider, AddPinRequest { pin, replaces }).await?;
     Ok((StatusCode::ACCEPTED, added))
 }
 
@@ -157,7 +161,7 @@ pub(super) async fn show(
     State(provider): ProviderState,
     PathParam(id): PathParam,
 ) -> Result<Json<PinRequest>, Problem> {
-    send(&provider, GetPinRequest { id }).await
+    call(&provider, GetPinRequest { id }).await
 }
 
 /// Replace a pin request and its content with a new one (admin).
@@ -179,5 +183,5 @@ pub(super) async fn remove(
     PathParam(id): PathParam,
 ) -> Result<StatusCode, Problem> {
     caller.need(Role::Admin).map_err(Problem::for_pins)?;
-    send(&provider, RemovePinRequest { id }).await.map(|_| StatusCode::ACCEPTED)
+    call(&provider, RemovePinRequest { id }).await.map(|_| StatusCode::ACCEPTED)
 }

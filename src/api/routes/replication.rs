@@ -1,4 +1,7 @@
 //! Routes that report the replication status, the pins and the queue.
+//!
+//! A *pin* is a file's content, identified by its CID, together with the copies that it must have.
+//! The *queue* holds the pins whose replication is pending.
 
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
@@ -38,7 +41,7 @@ pub(super) async fn status(
 
     let handler = provider.handler();
     let activity = || handler.seen();
-    let cached = provider.status.get(&activity, async || {
+    let cached = provider.status_cache.get(&activity, async || {
         let status = provider.call(GetStatus {}).await?;
         Ok(encode(&status)?.to_string().into())
     });

@@ -36,11 +36,16 @@ use crate::api::unknown_input::{DocumentedRoute, filtered};
 )]
 struct Document;
 
+/// Returns every route with its description. [`filtered`] makes each one ignore or refuse the input
+/// that its description does not declare.
 fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
     let groups =
         [status_routes(), file_routes(), node_routes(), replication_routes(), maintenance_routes()];
-    let empty = OpenApiRouter::with_openapi(Document::openapi());
-    groups.into_iter().flatten().map(filtered).fold(empty, OpenApiRouter::routes)
+    let mut router = OpenApiRouter::with_openapi(Document::openapi());
+    for route in groups.into_iter().flatten() {
+        router = router.routes(filtered(route));
+    }
+    router
 }
 
 fn status_routes() -> Vec<DocumentedRoute> {
@@ -235,6 +240,7 @@ fn members(object: Option<&mut Value>) -> impl Iterator<Item = (&String, &mut Va
 fn describe_binary(body: &mut Value) -> bool {
     let mut is_stream = false;
     for (media_type, media) in members(body.get_mut("content")) {
+        // `utoipa` describes `Vec<u8>` as an array of integers.
         if media_type == "application/json" || media["schema"]["items"]["type"] != "integer" {
             continue;
         }
@@ -251,17 +257,18 @@ fn describe_binary(body: &mut Value) -> bool {
     is_stream
 }
 
+/// Returns whether `body` refers to one of `schemas` that is an object without required fields.
+fn has_only_optional_fields(body: &Value, schemas: &Value) -> bool {
+    let Some(reference) = body["content"]["application/json"]["schema"]["$ref"].as_str() else {
+        return false;
+    };
+    let name = reference.rsplit_once('/').map_or(reference, |(_, name)| name);
+    schemas[name]["type"] == "object" && schemas[name]["required"].is_null()
+}
+
 /// Corrects the descriptions of bodies where `utoipa` cannot derive them from the Rust types.
 fn describe_bodies(document: &mut Value) {
     let schemas = document["components"]["schemas"].clone();
-    let needs_no_field = |body: &Value| {
-        let reference = body["content"]["application/json"]["schema"]["$ref"].as_str();
-        let name = reference.and_then(|reference| reference.rsplit('/').next());
-        name.is_some_and(|name| {
-            schemas[name]["type"] == "object" && schemas[name]["required"].is_null()
-        })
-    };
-
     for (_, item) in members(document.get_mut("paths")) {
         for (_, operation) in members(Some(item)) {
             for (_, response) in members(operation.get_mut("responses")) {
@@ -269,7 +276,7 @@ fn describe_bodies(document: &mut Value) {
             }
             let Some(body) = operation.get_mut("requestBody") else { continue };
             // A file may be empty, and a missing JSON body is read as `{}`.
-            if describe_binary(body) || needs_no_field(body) {
+            if describe_binary(body) || has_only_optional_fields(body, &schemas) {
                 body["required"] = false.into();
             }
         }

@@ -162,7 +162,7 @@ fn add_section(
 }
 
 /// Returns `current` with the given options replaced.
-fn with_values(current: &Policy, values: Map<String, Value>) -> Result<Policy, Problem> {
+fn override_options(current: &Policy, values: Map<String, Value>) -> Result<Policy, Problem> {
     let mut merged = encode(current)?;
     for (key, value) in values {
         merged[key] = value;
@@ -200,12 +200,15 @@ impl Settings {
         }
 
         let current_policy = &current.values;
-        let values = with_values(current_policy, self.values.unwrap_or_default())?;
-        patch.set_policy("values", &values, current_policy)?;
+        let policy_from_values = override_options(current_policy, self.values.unwrap_or_default())?;
+        patch.set_policy("values", &policy_from_values, current_policy)?;
         if let Some(text) = &self.policy {
             // The text omits options at their defaults, so it may be valid only with `values`.
-            let wanted = current_policy.overridden_by(text).or_else(|_| values.overridden_by(text));
-            patch.set_policy("policy", &wanted.map_err(usage)?, current_policy)?;
+            let policy_from_text = current_policy
+                .overridden_by(text)
+                .or_else(|_| policy_from_values.overridden_by(text))
+                .map_err(usage)?;
+            patch.set_policy("policy", &policy_from_text, current_policy)?;
         }
 
         add_section(&mut patch, "replication", &self.replication, &current.replication)?;
@@ -284,6 +287,8 @@ pub(super) async fn change_settings(
     let current = provider.call(GetSettings {}).await?;
     let locations = provider.call(ListBackends {}).await?;
     let backends: Vec<String> = locations.into_iter().map(|location| location.id).collect();
+
+    // The request depends on the current settings, so only the body can identify a retry.
     let change = change.identified_by(&settings);
     let request = settings.into_request(&current, &backends)?;
     let respond = |cairn: ChangedSettings| {

@@ -22,7 +22,7 @@ use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::PathParam;
 use crate::api::provider::Provider;
 use crate::api::receive::{BodyEvent, receive};
-use crate::api::routes::files::expected;
+use crate::api::routes::files::precondition;
 use crate::api::routes::types::ProviderState;
 use crate::protocol::handler::{Expected, Written};
 
@@ -123,7 +123,7 @@ async fn append(
     let task_provider = Arc::clone(provider);
     let upload_id = id.clone();
     let appended = receive(provider, body.into_data_stream(), move |chunks| {
-        let mut upload = task_provider.partial.resume(&upload_id, offset)?;
+        let mut upload = task_provider.uploads.resume(&upload_id, offset)?;
         while let Some(BodyEvent::Data(data)) = chunks.blocking_recv() {
             upload.write(&data)?;
         }
@@ -139,7 +139,7 @@ async fn append(
     });
 
     let Appended::Complete { length, written } = appended.await? else {
-        return Ok(progress_response(StatusCode::NO_CONTENT, &provider.partial.progress(&id)?));
+        return Ok(progress_response(StatusCode::NO_CONTENT, &provider.uploads.progress(&id)?));
     };
 
     // The response to the last chunk has no expiry time, so this placeholder is removed again.
@@ -180,14 +180,14 @@ pub(crate) async fn begin(
     let path = path.ok_or_else(|| usage("Upload-Metadata has neither `path` nor `filename`"))?;
     let replaces = metadata(&headers, "replace").is_some_and(|value| value == b"true");
     let default_precondition = if replaces { Expected::Whatever } else { Expected::Nothing };
-    let info = UploadInfo::new(path, length, expected(&headers, default_precondition)?);
+    let info = UploadInfo::new(path, length, precondition(&headers, default_precondition)?);
 
     let task_provider = Arc::clone(&provider);
     let access = caller.access();
     let created = tokio::task::spawn_blocking(move || {
         // Check the destination now, so that the client does not upload data only to be rejected.
         drop(task_provider.handler().upload(&info.path, info.expected.clone(), &access)?);
-        task_provider.partial.create(&info)
+        task_provider.uploads.create(&info)
     });
 
     let id =
@@ -201,7 +201,7 @@ pub(crate) async fn begin(
         let offset = 0;
         append(&provider, caller.access(), id, offset, first_chunk).await?
     } else {
-        progress_response(StatusCode::CREATED, &provider.partial.progress(&id)?)
+        progress_response(StatusCode::CREATED, &provider.uploads.progress(&id)?)
     };
 
     *response.status_mut() = StatusCode::CREATED;
@@ -222,7 +222,7 @@ pub(crate) async fn show(
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     check_version(&headers)?;
-    Ok(progress_response(StatusCode::OK, &provider.partial.progress(&id)?))
+    Ok(progress_response(StatusCode::OK, &provider.uploads.progress(&id)?))
 }
 
 /// Append a chunk at `Upload-Offset` (admin). The last chunk creates the file and waits for its
@@ -258,7 +258,7 @@ pub(crate) async fn forget(
 ) -> Result<Response, Problem> {
     caller.need(Role::Admin)?;
     check_version(&headers)?;
-    provider.partial.delete(&id)?;
+    provider.uploads.delete(&id)?;
     Ok(tus_response(StatusCode::NO_CONTENT))
 }
 

@@ -52,12 +52,13 @@ pub(crate) struct BackendDescription {
 /// A validated [`BackendDescription`].
 pub(crate) struct BackendChange {
     pub id: Option<String>,
+    /// `None` if the description has no address, as when it only changes settings.
     pub url: Option<String>,
     pub settings: BTreeMap<String, String>,
 }
 
 /// Returns the backend URL for an IPFS Kit type and endpoint.
-fn url_of(backend_type: &str, endpoint: Option<&str>) -> Result<String, Problem> {
+fn endpoint_url(backend_type: &str, endpoint: Option<&str>) -> Result<String, Problem> {
     let scheme = match backend_type {
         "local" | "ipfs" => "ipfs",
         "ipfs_cluster" => "ipfs-cluster",
@@ -104,7 +105,7 @@ impl BackendDescription {
 
         let url = match (self.url, self.backend_type, self.endpoint) {
             (url, None, None) => url,
-            (None, Some(kind), endpoint) => Some(url_of(&kind, endpoint.as_deref())?),
+            (None, Some(kind), endpoint) => Some(endpoint_url(&kind, endpoint.as_deref())?),
             (None, None, Some(_)) => return Err(usage("`endpoint` requires `backend_type`")),
             (Some(_), ..) => {
                 return Err(usage("send either `url`, or `backend_type` and `endpoint`"));
@@ -178,9 +179,9 @@ mod tests {
             "name": "nas", "backend_type": "local", "endpoint": "http://127.0.0.1:5001",
             "api_key": null, "max_storage_gb": 1.5, "priority": 2, "enabled": true,
         });
-        let made = url(json!({ "action": "add", "backend_config": config })).unwrap();
-        assert!(made.starts_with("ipfs://127.0.0.1:5001"), "{made}");
-        assert!(made.ends_with("?capacity=1500000000&priority=2&id=nas"), "{made}");
+        let backend_url = url(json!({ "action": "add", "backend_config": config })).unwrap();
+        assert!(backend_url.starts_with("ipfs://127.0.0.1:5001"), "{backend_url}");
+        assert!(backend_url.ends_with("?capacity=1500000000&priority=2&id=nas"), "{backend_url}");
 
         for (body, cause) in [
             (json!({ "backend_type": "filecoin" }), "filecoin"),

@@ -43,7 +43,7 @@ pub(crate) struct IpfsKitSettings {
 }
 
 /// Returns Cairn's name for a strategy. The policy parser rejects unknown names.
-fn strategy(field: &str, name: &str) -> Result<String, Problem> {
+fn cairn_strategy_name(field: &str, name: &str) -> Result<String, Problem> {
     match name.trim().to_ascii_lowercase().as_str() {
         "size_based" => Ok("size".into()),
         "conservative" | "aggressive" => Err(usage(format!(
@@ -80,13 +80,13 @@ impl IpfsKitSettings {
     /// Removes the fields that repeat the `current` settings.
     pub fn without_unchanged(self, current: &VolumeSettings) -> Self {
         let in_effect = Self::of(current);
-        macro_rules! changed {
+        macro_rules! keep_changed {
             ($($field:ident),*) => {
                 Self { $($field: if self.$field == in_effect.$field { None } else { self.$field }),* }
             };
         }
 
-        changed!(
+        keep_changed!(
             min_replicas,
             target_replicas,
             max_replicas,
@@ -135,7 +135,7 @@ impl IpfsKitSettings {
         for (field, name) in
             [("replication_strategy", self.replication_strategy), ("policy", self.policy)]
         {
-            let cairn_name = name.map(|name| strategy(field, &name)).transpose()?;
+            let cairn_name = name.map(|name| cairn_strategy_name(field, &name)).transpose()?;
             patch.set(field, "strategy", cairn_name)?;
         }
 

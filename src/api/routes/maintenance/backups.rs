@@ -1,7 +1,9 @@
 //! Routes that create, list, verify, restore and prune backups.
 //!
-//! A request names its target by a `backup_path` in `backup.folders`, or by a `schedule`. Keys
-//! never travel over HTTP: they come from the schedules that use the target.
+//! A *target* is the place in which a series of backups is stored. A request names it by a
+//! `backup_path` in one of the directories of the `backup.folders` setting, or by a `schedule` that
+//! writes to it. These routes accept no encryption key: keys come from the schedules that use the
+//! target.
 
 use axum::Json;
 use axum::extract::State;
@@ -44,10 +46,11 @@ fn parse_target(
 
 /// Returns the fraction of the data to verify, which is all of it by default.
 fn sample_fraction(sample: Option<&str>) -> Result<f64, Problem> {
-    sample.map_or(Ok(1.0), parse_sample).map_err(|cause| usage(format!("sample: {cause}")))
+    let Some(sample) = sample else { return Ok(1.0) };
+    parse_sample(sample).map_err(|cause| usage(format!("sample: {cause}")))
 }
 
-/// Returns the options of an incremental backup. Both choices are on unless they are `false`.
+/// Returns the options of an incremental backup. Compression and metadata are on by default.
 fn incremental_options(compress: Option<bool>, include_metadata: Option<bool>) -> Options {
     let compression = if compress == Some(false) { Compression::None } else { Compression::Zstd };
     Options {
@@ -58,8 +61,8 @@ fn incremental_options(compress: Option<bool>, include_metadata: Option<bool>) -
     }
 }
 
-/// Converts a path in a backup to its stored form.
-fn inner_path(path: Option<&str>) -> Vec<u8> {
+/// Converts a path in a backup to its stored form, which has no leading or trailing slash.
+fn path_in_backup(path: Option<&str>) -> Vec<u8> {
     path.unwrap_or_default().trim_matches('/').into()
 }
 
@@ -213,7 +216,7 @@ impl BackupOperation {
         self.check_fields()?;
         let Self { backend, at, .. } = self;
         let target = parse_target(self.backup_path, self.schedule, None)?;
-        let path = inner_path(self.path.as_deref());
+        let path = path_in_backup(self.path.as_deref());
 
         let message = match self.operation {
             BackupOperationKind::Create => {
@@ -343,7 +346,7 @@ pub(crate) async fn import(
     let request = ImportBackup {
         target: parse_target(body.backup_path, body.schedule, Some(&backend))?,
         at: body.at,
-        path: inner_path(body.path.as_deref()),
+        path: path_in_backup(body.path.as_deref()),
         to: body.to.map(String::into_bytes),
         backend: Some(backend),
     };
@@ -379,8 +382,8 @@ pub(crate) async fn list(
     QueryParams(ListParams { backup_path, schedule }): QueryParams<ListParams>,
 ) -> JsonResult<BackendBackups> {
     let target = parse_target(backup_path, schedule, Some(&backend))?;
-    let listed = provider.call(ListBackups { target, backend: Some(backend) }).await?;
-    Ok(Json(BackendBackups { success: true, backups: listed.backups }))
+    let listing = provider.call(ListBackups { target, backend: Some(backend) }).await?;
+    Ok(Json(BackendBackups { success: true, backups: listing.backups }))
 }
 
 /// The target to verify.

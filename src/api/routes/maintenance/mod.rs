@@ -1,8 +1,8 @@
 //! Routes for backups, schedules, snapshots, restore points, the trash, quotas, garbage collection,
 //! fsck and tokens.
 //!
-//! They name or affect the files of every user, so none is open to a token that is bound to one
-//! (see `auth::user_tokens`).
+//! They name or affect the files of every user, so none is open to a token that is bound to a
+//! single user (see `auth::user_tokens`).
 
 pub(super) mod backups;
 pub(super) mod fsck;
