@@ -1,4 +1,7 @@
 //! The import plan: the nodes and directory entries to create in a volume.
+//!
+//! A plan is the result of walking an archive's tree, collected in memory. A *profile* is the set
+//! of parameters with which a file is split into blocks.
 
 use super::error::ArchiveError;
 use super::import::Archive;
@@ -52,6 +55,7 @@ impl Archive {
         self.plan_with(Some(profile))
     }
 
+    /// Collects the steps of a walk. The id of each node is its index in [`ImportPlan::nodes`].
     fn plan_with(&self, volume_profile: Option<&Profile>) -> Result<ImportPlan, ArchiveError> {
         let mut plan = ImportPlan::default();
         let notes = Tree::of(self)?.walk(volume_profile, None, &mut |step| {

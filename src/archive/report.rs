@@ -1,4 +1,8 @@
 //! The results of validating an archive.
+//!
+//! A [`Report`] groups its [`Finding`]s by category, and a [`Tolerance`] decides which defects make
+//! the archive unusable. A *section* is the record of one block in a CAR: a length, a CID and the
+//! data.
 
 use std::fmt;
 
@@ -111,6 +115,7 @@ impl Report {
 /// The defects of an archive that its reader accepts instead of failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tolerance {
+    /// Every defect is an error.
     Nothing,
     /// An index that is damaged or of an unknown kind. Cairn never looks a block up in one.
     Index,

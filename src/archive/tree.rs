@@ -5,10 +5,16 @@
 //! series of [`Step`]s. An import executes these in a volume, and an extraction in a plain
 //! directory.
 //!
-//! The *top* is the root of the resulting tree. A node's *origin* records the CID that it had in
-//! the archive, and a directory's *block file* keeps the nodes that belong to no file's content, so
-//! that the volume can serve the same CIDs again. When *salvaging* a damaged archive, the walk
-//! reports unreadable entries as lost and continues. *Orphans* are subtrees whose parent is lost.
+//! The module uses these terms:
+//!
+//! - The *top* is the root of the resulting tree. An archive can have several *roots*.
+//! - A file's *content* is the DAG of its data, and a *profile* is the set of parameters with which
+//!   that DAG was built.
+//! - A node's *origin* records the CID that it had in the archive, and a directory's *block file*
+//!   keeps the nodes that belong to no file's content. With them, the volume can serve the same
+//!   CIDs again.
+//! - When *salvaging* a damaged archive, the walk reports unreadable entries as lost and continues.
+//!   *Orphans* are subtrees whose parent is lost.
 
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
@@ -33,11 +39,15 @@ use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
 /// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
 const MAX_TARGET_BYTES: usize = 4095;
 /// Maximum decoded nodes cached, for trees that repeat them.
-const CACHED_NODES: usize = 4096;
+const MAX_CACHED_NODES: usize = 4096;
 /// The hint for a DAG that cannot become a directory tree.
 const AS_CAR_HINT: &str = "`--as-car` stores the DAG as one file, with its CID";
 /// Maximum notes collected.
 const MAX_NOTES: usize = 100;
+/// A directory may remember one name hash for this many blocks of the archive's block limit.
+const BLOCKS_PER_NAME_HASH: u64 = 4;
+/// The characters from the end of the root CID that are appended to `lost+found`.
+const LOST_AND_FOUND_SUFFIX_CHARS: usize = 6;
 /// The modes of nodes whose real permissions are unknown.
 const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
 const PRIVATE_FILE_MODE: u32 = 0o600;
@@ -93,17 +103,17 @@ impl<'a> Tree<'a> {
     /// Checks the limits and reads the metadata, if the archive has any.
     pub fn of(archive: &'a Archive) -> Result<Self, ArchiveError> {
         archive.check_limits()?;
-        let found = match archive.roots() {
+        let metadata = match archive.roots() {
             [_, second] => metadata::find(archive, second),
             _ => Ok(None),
         };
 
         let tree = Self { as_car: false, ..Self::as_car(archive) };
-        match found {
+        match metadata {
             Err(error) if archive.salvages() && error.is_damage() => {
                 Ok(Self { metadata_damage: Some(error.to_string()), ..tree })
             }
-            found => Ok(Self { metadata: found?, ..tree }),
+            metadata => Ok(Self { metadata: metadata?, ..tree }),
         }
     }
 
@@ -129,11 +139,11 @@ impl<'a> Tree<'a> {
     /// Returns the path under which an entry is listed and extracted. The top is the destination
     /// itself if it is a directory, and is named by its CID otherwise.
     pub fn file_path(&self, path: &TreePath, kind: FileKind) -> Vec<u8> {
-        match (path.to_bytes(), self.archive.wide_roots()) {
-            (path, [root, ..]) if path.is_empty() && kind != FileKind::Directory => {
-                root.to_string().into_bytes()
-            }
-            (path, _) => path,
+        let path = path.to_bytes();
+        let is_top = path.is_empty();
+        match self.archive.wide_roots().first() {
+            Some(root) if is_top && kind != FileKind::Directory => root.to_string().into_bytes(),
+            _ => path,
         }
     }
 
@@ -142,29 +152,30 @@ impl<'a> Tree<'a> {
         self.walk(None, Some(&mut |_, _| Ok(())), visit)
     }
 
-    /// Visits every step, each directory before its entries. Content with `own_profile` gets an
-    /// empty profile name. Returns notes on disagreements between the metadata and the tree.
+    /// Visits every step, each directory before its entries. Content that was built with
+    /// `destination_profile` gets an empty profile name. Returns notes on disagreements between the
+    /// metadata and the tree.
     ///
     /// `sink` receives the blocks of block files, which the archive itself lacks. Without it, the
     /// steps have no origins, and a DAG that is not `UnixFS` is an error.
     pub fn walk(
         &self,
-        own_profile: Option<&Profile>,
+        destination_profile: Option<&Profile>,
         sink: Option<&mut Sink<'_>>,
         visit: &mut Visit<'_>,
     ) -> Result<Vec<String>, ArchiveError> {
         let tables = self.metadata.as_ref().map(|metadata| &metadata.tables);
         let mut walk = Walk {
             archive: self.archive,
-            own_profile: own_profile.map(|profile| profile.name),
+            destination_profile: destination_profile.map(|profile| profile.name),
             metadata_rows: tables.map(MetadataDb::lookup).transpose()?,
             visit,
             sink,
             as_car: self.as_car,
             car_files: 0,
-            car_blocks_left: self.archive.dag_stats().max_entries(),
+            car_block_budget: self.archive.dag_stats().max_entries(),
             stack: Vec::new(),
-            nodes: HashMap::new(),
+            node_cache: HashMap::new(),
             notes: Vec::new(),
         };
 
@@ -174,7 +185,7 @@ impl<'a> Tree<'a> {
             ([root, _], None) if self.metadata_damage.is_some() => {
                 walk.create_top(root, TopAttributes::Lost)
             }
-            (roots, _) => walk.create_top_of_roots(roots).map(Some),
+            (roots, _) => walk.create_top_with_roots(roots).map(Some),
         }?;
 
         if let Some(damage) = &self.metadata_damage {
@@ -182,7 +193,7 @@ impl<'a> Tree<'a> {
                 "the modes, owners, times and hard links are lost, so a new top directory is \
                  private: {damage}"
             );
-            walk.step(Step::Lost { path: TreePath::default(), reason })?;
+            walk.emit(Step::Lost { path: TreePath::default(), reason })?;
         }
 
         if let Some(top) = top
@@ -213,9 +224,10 @@ struct PendingDirectory {
 /// The state of a directory whose entries are being created.
 #[derive(Default)]
 struct Listing {
-    /// The hashes of the names so far.
-    names: HashSet<u128>,
-    original: DirectoryOrigin,
+    /// The hashes of the names so far, to detect duplicates.
+    name_hashes: HashSet<u128>,
+    /// Collects the entries and nodes from which the directory's origin is built.
+    origin: DirectoryOrigin,
     /// Something was left out, so the directory no longer has its original CID.
     is_incomplete: bool,
 }
@@ -245,7 +257,7 @@ fn private_directory() -> ImportNode {
     ImportNode { mode: Some(PRIVATE_DIRECTORY_MODE), ..ImportNode::of(FileKind::Directory) }
 }
 
-fn root_name(text: String) -> Result<Name, ArchiveError> {
+fn checked_root_name(text: String) -> Result<Name, ArchiveError> {
     Name::new(text.as_bytes()).map_err(|error| {
         ArchiveError::Unusable(format!("cannot use root {text} as a name: {error}"))
     })
@@ -255,18 +267,20 @@ fn root_name(text: String) -> Result<Name, ArchiveError> {
 struct Walk<'a, 'v, 's> {
     archive: &'a Archive,
     /// The name of the profile that the destination uses.
-    own_profile: Option<&'static str>,
+    destination_profile: Option<&'static str>,
     /// The queries on the metadata tables, if the archive has them.
     metadata_rows: Option<Lookup<'a>>,
     visit: &'a mut Visit<'v>,
     sink: Option<&'a mut Sink<'s>>,
+    /// Each root becomes one file, a CAR of its DAG.
     as_car: bool,
+    /// The number of CAR files built so far.
     car_files: u64,
     /// The number of blocks that may still go into CAR files.
-    car_blocks_left: u64,
+    car_block_budget: u64,
     stack: Vec<PendingDirectory>,
-    /// A cache of decoded nodes, with at most [`CACHED_NODES`] entries.
-    nodes: HashMap<Cid, DecodedNode>,
+    /// A cache of decoded nodes, with at most [`MAX_CACHED_NODES`] entries.
+    node_cache: HashMap<Cid, DecodedNode>,
     notes: Vec<String>,
 }
 
@@ -286,26 +300,27 @@ impl Walk<'_, '_, '_> {
             ArchiveError::Unusable(reason) => reason,
             other => other.to_string(),
         };
-        self.step(Step::Lost { path, reason }).map(drop)
+        self.emit(Step::Lost { path, reason }).map(drop)
     }
 
     /// Creates a `lost+found` directory in `parent` that contains the orphaned subtrees.
     fn create_lost_and_found(&mut self, parent: u64, orphans: &[Cid]) -> Result<(), ArchiveError> {
-        // The suffix keeps the name apart from that of an earlier salvage.
+        // The tree may already contain the `lost+found` of an earlier salvage, hence the suffix.
         let root = self.archive.roots().first().map(cid::text).unwrap_or_default();
-        let name = root_name(format!("lost+found-{}", &root[root.len().saturating_sub(6)..]))?;
+        let suffix = &root[root.len().saturating_sub(LOST_AND_FOUND_SUFFIX_CHARS)..];
+        let name = checked_root_name(format!("lost+found-{suffix}"))?;
         let path = TreePath::default().join(name.as_bytes());
         self.add_note(|| format!("what has lost its directory is in {name:?}, named by its CID"));
 
         let place = Some((parent, name));
         let node = private_directory();
-        let directory = self.step(Step::Make { place, path: path.clone(), node, dag: None })?;
+        let directory = self.emit(Step::Make { place, path: path.clone(), node, dag: None })?;
         self.create_roots(directory, &path, orphans)
     }
 
     /// Creates a top directory that contains each of `roots`, and returns it.
-    fn create_top_of_roots(&mut self, roots: &[Cid]) -> Result<u64, ArchiveError> {
-        // The walk of a root reports its damage.
+    fn create_top_with_roots(&mut self, roots: &[Cid]) -> Result<u64, ArchiveError> {
+        // An error is ignored here, because the walk of that root will report it.
         let is_metadata = |root| matches!(metadata::table_files(self.archive, root), Ok(Some(_)));
         let mut node = ImportNode::of(FileKind::Directory);
         if roots.iter().any(is_metadata) {
@@ -318,7 +333,7 @@ impl Walk<'_, '_, '_> {
         }
 
         let path = TreePath::default();
-        let top = self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?;
+        let top = self.emit(Step::Make { place: None, path: path.clone(), node, dag: None })?;
         self.create_roots(top, &path, roots)?;
         Ok(top)
     }
@@ -332,7 +347,7 @@ impl Walk<'_, '_, '_> {
     ) -> Result<(), ArchiveError> {
         let mut seen = HashSet::new();
         for root in roots.iter().filter(|root| seen.insert(*root)) {
-            let name = root_name(self.archive.original_cid(root).to_string())?;
+            let name = checked_root_name(self.archive.original_cid(root).to_string())?;
             let path = path.join(name.as_bytes());
             match self.decode(root) {
                 Ok(decoded) => {
@@ -353,10 +368,11 @@ impl Walk<'_, '_, '_> {
     ) -> Result<Option<u64>, ArchiveError> {
         let path = TreePath::default();
         let mut decoded = match self.decode(root) {
+            // The root is lost, but the orphans still need a directory to go into.
             Err(error) if !self.archive.orphans().is_empty() && self.can_skip(&error) => {
                 let node = private_directory();
                 let top =
-                    self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?;
+                    self.emit(Step::Make { place: None, path: path.clone(), node, dag: None })?;
                 return self.skip(path, error).map(|()| Some(top));
             }
             decoded => decoded?,
@@ -384,7 +400,7 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Passes a step to the visitor, unless the operation has been cancelled.
-    fn step(&mut self, step: Step) -> Result<u64, ArchiveError> {
+    fn emit(&mut self, step: Step) -> Result<u64, ArchiveError> {
         self.archive.allowance().proceed()?;
         (self.visit)(step)
     }
@@ -403,21 +419,19 @@ impl Walk<'_, '_, '_> {
         let mtime = node.mtime;
         let dag = self.car_root(&node, cid);
         let node =
-            self.step(Step::Make { place: parent_and_name, path: path.clone(), node, dag })?;
+            self.emit(Step::Make { place: parent_and_name, path: path.clone(), node, dag })?;
         if let Some(origin) = origin
             && self.sink.is_some()
         {
-            self.step(Step::Origin { node, origin, blocks: None })?;
+            self.emit(Step::Origin { node, origin, blocks: None })?;
         }
 
         if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(ino) = ino
         {
             // Directories cannot be hard-linked, so store `None`, which matches no CID.
-            metadata_rows.set_created_node(
-                ino,
-                &CreatedNode { node, cid: (!is_directory).then_some(cid) },
-            )?;
+            let linkable_cid = if is_directory { None } else { Some(cid) };
+            metadata_rows.set_created_node(ino, &CreatedNode { node, cid: linkable_cid })?;
         }
 
         if is_directory {
@@ -447,63 +461,66 @@ impl Walk<'_, '_, '_> {
     fn create_entries(&mut self, dir: &PendingDirectory) -> Result<(), ArchiveError> {
         let archive = self.archive;
         let mut listing = Listing::default();
-        let mut lost_shard = None;
-        let mut failure = None;
+        let mut missing_shard_error = None;
+        let mut entry_error = None;
 
         let mut load = |id: &Cid| match archive.load_node(id) {
             Err(error @ ContentError::Missing(_)) if archive.salvages() => {
-                lost_shard = Some(error);
+                missing_shard_error = Some(error);
                 Ok(None)
             }
             loaded => loaded.map(Some),
         };
 
-        let read = read_present_shards(&dir.cid, &mut load, &mut |entry| {
+        let traversal = read_present_shards(&dir.cid, &mut load, &mut |entry| {
             self.create_entry(dir, &entry, &mut listing).map_err(|error| {
-                // This error only stops the traversal; `failure` is the one reported.
-                failure = Some(error);
+                // This error only stops the traversal; `entry_error` is the one reported.
+                entry_error = Some(error);
                 ContentError::Missing(dir.cid)
             })
         });
 
-        if let Some(error) = failure {
+        if let Some(error) = entry_error {
             return Err(error);
         }
 
-        let damage = read.err().or(lost_shard);
-        let lacks_names = damage.is_some();
+        let damage = traversal.err().or(missing_shard_error);
+        let is_damaged = damage.is_some();
         if let Some(error) = damage {
             self.skip(dir.path.clone(), error.into())?;
         }
 
-        self.create_special_files(dir, lacks_names)?;
-        let keeps_its_cid = !lacks_names && !listing.is_incomplete;
+        self.create_special_files(dir, is_damaged)?;
+        let keeps_its_cid = !is_damaged && !listing.is_incomplete;
         if keeps_its_cid && let Some(sink) = &mut self.sink {
             let FinishedDirectory { origin, blocks } =
-                listing.original.finish(archive, &dir.cid, sink)?;
-            self.step(Step::Origin { node: dir.node, origin, blocks })?;
+                listing.origin.finish(archive, &dir.cid, sink)?;
+            self.emit(Step::Origin { node: dir.node, origin, blocks })?;
         }
-        self.step(Step::Filled { node: dir.node, atime: dir.atime, mtime: dir.mtime }).map(drop)
+        self.emit(Step::Filled { node: dir.node, atime: dir.atime, mtime: dir.mtime }).map(drop)
     }
 
-    /// Returns the name of an entry. `names` holds the hashes of the directory's earlier names.
-    fn valid_name(
+    /// Returns the name of an entry. Fails if it is invalid, or if its hash is among the
+    /// `name_hashes` of the directory's earlier entries.
+    fn validate_name(
         &self,
         entry: &DirectoryEntry,
-        names: &mut HashSet<u128>,
+        name_hashes: &mut HashSet<u128>,
     ) -> Result<Name, ArchiveError> {
         let name = Name::new(unescape_name(&entry.name)).map_err(|error| {
-            let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
+            let truncated_name: String = entry.name.chars().take(Name::MAX_LEN).collect();
             ArchiveError::Unusable(format!(
                 "cannot use the name `{}`: {error}; {AS_CAR_HINT}",
-                printable(&shown)
+                printable(&truncated_name)
             ))
         })?;
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
 
         // The set stops growing at its memory limit. Creating a duplicate name fails later anyway.
-        let within_budget = (names.len() as u64) < self.archive.allowance().blocks / 4;
-        let is_repeated = if within_budget { !names.insert(hash) } else { names.contains(&hash) };
+        let max_hashes = self.archive.allowance().blocks / BLOCKS_PER_NAME_HASH;
+        let within_budget = (name_hashes.len() as u64) < max_hashes;
+        let is_repeated =
+            if within_budget { !name_hashes.insert(hash) } else { name_hashes.contains(&hash) };
         if is_repeated {
             return Err(ArchiveError::Unusable(format!(
                 "{name:?} occurs twice in a directory; {AS_CAR_HINT}"
@@ -519,7 +536,7 @@ impl Walk<'_, '_, '_> {
         entry: &DirectoryEntry,
         listing: &mut Listing,
     ) -> Result<(), ArchiveError> {
-        let name = match self.valid_name(entry, &mut listing.names) {
+        let name = match self.validate_name(entry, &mut listing.name_hashes) {
             Ok(name) => name,
             Err(error) => {
                 listing.is_incomplete = true;
@@ -527,7 +544,7 @@ impl Walk<'_, '_, '_> {
             }
         };
         let path = dir.path.join(name.as_bytes());
-        let row = match (&mut self.metadata_rows, dir.ino) {
+        let matched_ino = match (&mut self.metadata_rows, dir.ino) {
             (Some(metadata_rows), Some(directory)) => {
                 metadata_rows.match_entry(directory, &name)?
             }
@@ -543,23 +560,24 @@ impl Walk<'_, '_, '_> {
             }
         };
 
-        listing.original.add_entry(&name, &cid);
+        listing.origin.add_entry(&name, &cid);
         if decoded.origin.as_ref().is_some_and(|origin| origin.block.is_some()) {
-            listing.original.add_node(&cid);
+            listing.origin.add_node(&cid);
         }
 
         let mut ino = None;
         if let Some(metadata_rows) = &mut self.metadata_rows
-            && let Some(row_ino) = row
+            && let Some(row_ino) = matched_ino
         {
             match metadata_rows.created_node(row_ino)? {
+                // The inode already exists with the same content, so this name is a hard link.
                 Some(created) if created.cid == Some(cid) => {
                     let mut original = decoded.node;
                     metadata_rows.copy_attributes(row_ino, &mut original)?;
                     let parent = dir.node;
                     let dag = self.car_root(&original, cid);
                     let link = Step::Link { parent, name, path, node: created.node, original, dag };
-                    return self.step(link).map(drop);
+                    return self.emit(link).map(drop);
                 }
                 // The inode was created with other content, so this name cannot be a link to it.
                 Some(_) => {}
@@ -578,12 +596,12 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Creates the FIFOs, sockets and devices of `dir`, which exist only in the metadata. Any other
-    /// name that the tree lacks is skipped, or reported as lost if `lacks_names` says that part of
+    /// name that the tree lacks is skipped, or reported as lost if `is_damaged` says that part of
     /// the directory is damaged.
     fn create_special_files(
         &mut self,
         dir: &PendingDirectory,
-        lacks_names: bool,
+        is_damaged: bool,
     ) -> Result<(), ArchiveError> {
         let parent = dir.node;
         let mut last_name = None;
@@ -604,7 +622,7 @@ impl Walk<'_, '_, '_> {
                     let node = (self.visit)(Step::Make { place, path, node, dag: None })?;
                     metadata_rows.set_created_node(ino, &CreatedNode { node, cid: None })?;
                 }
-                _ if lacks_names => {
+                _ if is_damaged => {
                     let reason = "its directory entry is damaged or missing".to_owned();
                     (self.visit)(Step::Lost { path, reason })?;
                 }
@@ -621,50 +639,60 @@ impl Walk<'_, '_, '_> {
 
     /// Decodes the node that `id` refers to. A DAG that is not `UnixFS` becomes a CAR file.
     fn decode(&mut self, id: &Cid) -> Result<DecodedNode, ArchiveError> {
-        if let Some(cached) = self.nodes.get(id) {
+        if let Some(cached) = self.node_cache.get(id) {
             return Ok(cached.clone());
         }
 
         let archive = self.archive;
-        let file = ImportNode::of(FileKind::File);
         let is_raw = id.codec() == cid::RAW && !self.as_car;
         // A raw block is always a file, so it need not be loaded.
         let block = if is_raw { Bytes::new() } else { archive.load(id)? };
         let decoded = if self.as_car || !ipld::is_unixfs(id, &block) {
-            let no_files = || ArchiveError::Unusable(format!("block {id} is not UnixFS"));
-            let sink = self.sink.as_mut().ok_or_else(no_files)?;
-            let content = origin::car_file(archive, id, &mut self.car_blocks_left, sink)?;
-            let origin = origin::of_file(archive, id, &content.link);
-            self.car_files += 1;
-            let node = ImportNode { content: Some(content), ..file };
-            DecodedNode { cid: *id, node, origin: Some(origin) }
+            self.build_car_file(id)?
         } else {
             let node = if is_raw {
-                ImportNode { content: self.content(id)?, ..file }
+                ImportNode { content: self.content(id)?, ..ImportNode::of(FileKind::File) }
             } else {
                 self.unixfs_node(id, parse_node(id, &block)?)?
             };
 
+            // An identity CID that is too long for `Cid` has been replaced by a hash, so the
+            // content no longer has the CID that the archive uses.
             let is_long_inline = archive.original_cid(id).long_inline_block().is_some();
             let origin = match &node.content {
                 _ if node.kind == FileKind::Directory => None,
-                Some(content) => {
-                    is_long_inline.then(|| origin::of_file(archive, id, &content.link))
+                Some(content) if is_long_inline => {
+                    Some(origin::of_file(archive, id, &content.link))
                 }
+                Some(_) => None,
                 None => Some(origin::of_node(archive, id, &block)),
             };
             DecodedNode { cid: *id, node, origin }
         };
 
         if !is_raw {
-            if self.nodes.len() >= CACHED_NODES {
-                self.nodes.clear();
+            if self.node_cache.len() >= MAX_CACHED_NODES {
+                self.node_cache.clear();
             }
-            self.nodes.insert(*id, decoded.clone());
+            self.node_cache.insert(*id, decoded.clone());
         }
         Ok(decoded)
     }
 
+    /// Packs the DAG under `id` into a CAR file. Fails if the walk has no sink for its blocks.
+    fn build_car_file(&mut self, id: &Cid) -> Result<DecodedNode, ArchiveError> {
+        let Some(sink) = self.sink.as_mut() else {
+            return Err(ArchiveError::Unusable(format!("block {id} is not UnixFS")));
+        };
+
+        let content = origin::car_file(self.archive, id, &mut self.car_block_budget, sink)?;
+        let origin = origin::of_file(self.archive, id, &content.link);
+        self.car_files += 1;
+        let node = ImportNode { content: Some(content), ..ImportNode::of(FileKind::File) };
+        Ok(DecodedNode { cid: *id, node, origin: Some(origin) })
+    }
+
+    /// Converts a parsed `UnixFS` node, with the mode and mtime that it carries.
     fn unixfs_node(&self, id: &Cid, parsed: Node) -> Result<ImportNode, ArchiveError> {
         let unixfs_metadata = parsed.metadata();
         let mut node = match parsed {
@@ -696,7 +724,7 @@ impl Walk<'_, '_, '_> {
         }
 
         let profile = match measured.profile.map(|profile| profile.name) {
-            Some(name) if Some(name) == self.own_profile => String::new(),
+            Some(name) if Some(name) == self.destination_profile => String::new(),
             Some(name) => name.to_owned(),
             None => "foreign".to_owned(),
         };

@@ -7,7 +7,8 @@
 //! and optional features, and their defaults suit a store that keeps one object per block.
 //!
 //! Several of them concern *packs*, which are objects that store many blocks, and *leaves*, which
-//! are the blocks that hold a file's data. The *journal* carries recent changes to a backend.
+//! are the blocks that hold a file's data. The *journal* is a log of recent changes that is
+//! replicated to a backend.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -92,7 +93,8 @@ pub struct ListPage {
     pub next: Option<String>,
 }
 
-/// A request that `cairn backend test` cannot provoke with a few blocks.
+/// A special request that `cairn backend test` makes explicitly, because storing a few blocks would
+/// not exercise it.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trial {
@@ -142,8 +144,8 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the length from which leaves should be uploaded with `put_leaves`, or `None` if they
-    /// never should.
+    /// Returns the minimum length at which leaves should be uploaded with `put_leaves`, or `None`
+    /// if they never should.
     fn leaves_from(&self) -> Option<u64> {
         None
     }
@@ -288,7 +290,7 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the backend's way to store a block twice, if it has one.
+    /// Returns the interface for keeping a second copy of a block on this backend, if it has one.
     #[doc(hidden)]
     fn second_copies(&self) -> Option<&dyn super::layout::second_copies::SecondCopies> {
         None

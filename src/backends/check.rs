@@ -47,20 +47,23 @@ pub(crate) fn range(cid: &Cid, requested: Option<Range<u64>>, len: u64) -> Resul
     ))
 }
 
-/// The CID that a name's file holds, or [`cid::of_nothing`] if it holds none. A damaged name stays
-/// in listings: callers must know that it exists, and it must not hide the others.
+/// Parses the CID in a name's file, or returns [`cid::of_nothing`] if it is not a CID.
+///
+/// Damage is not an error, so that one damaged name cannot fail a whole listing, and callers still
+/// learn that it exists.
 pub(crate) fn name_value(content: &[u8]) -> Cid {
-    let text = std::str::from_utf8(content).ok();
-    text.and_then(|text| text.trim_end().parse().ok()).unwrap_or_else(cid::of_nothing)
+    let Ok(text) = std::str::from_utf8(content) else { return cid::of_nothing() };
+    text.trim_end().parse().unwrap_or_else(|_| cid::of_nothing())
 }
 
 /// Rejects a name that is not portable across backends. A valid name has 1 to 200 bytes from
 /// `a-z0-9-_./`, and no component is empty, `.` or `..`.
 pub(crate) fn name(name: &str) -> Result<()> {
-    let allowed = |b: u8| {
+    let is_allowed = |b: u8| {
         b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.' | b'/')
     };
-    let has_valid_bytes = !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(allowed);
+    let has_valid_bytes =
+        !name.is_empty() && name.len() <= NAME_MAX && name.bytes().all(is_allowed);
     if has_valid_bytes && name.split('/').all(|part| !matches!(part, "" | "." | "..")) {
         return Ok(());
     }

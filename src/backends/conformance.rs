@@ -5,6 +5,9 @@
 //!
 //! Violations are returned instead of causing a panic, so that backends outside this crate, and
 //! commands that test a backend, can run the suite too.
+//!
+//! As in the [`Backend`] trait, a *name* is a mutable pointer to a CID, and a *leaf* is a block of
+//! a file's data.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -32,7 +35,7 @@ pub struct Violation {
 type Check = Result<(), Violation>;
 
 /// The lowest limit on the length of a name that the suite accepts from its caller.
-const MIN_LONGEST_NAME: usize = 10;
+const MIN_NAME_LIMIT: usize = 10;
 /// The dag-pb encoding of an empty `UnixFS` directory.
 const EMPTY_DIRECTORY: &[u8] = &[0x0a, 0x02, 0x08, 0x01];
 
@@ -41,11 +44,16 @@ fn require(rule: &'static str, holds: bool, found: impl std::fmt::Debug) -> Chec
     if holds { Ok(()) } else { Err(Violation { rule, found: format!("{found:?}") }) }
 }
 
-fn equal<T: PartialEq + std::fmt::Debug>(rule: &'static str, found: &T, wanted: &T) -> Check {
-    if found == wanted {
+/// Checks that two values are equal.
+fn require_equal<T: PartialEq + std::fmt::Debug>(
+    rule: &'static str,
+    found: &T,
+    expected: &T,
+) -> Check {
+    if found == expected {
         return Ok(());
     }
-    Err(Violation { rule, found: format!("found {found:.200?}, wanted {wanted:.200?}") })
+    Err(Violation { rule, found: format!("found {found:.200?}, wanted {expected:.200?}") })
 }
 
 /// Checks that a call succeeded, and returns its value.
@@ -111,8 +119,8 @@ where
     deletes(&*empty().await).await?;
     lists_in_pages(&*empty().await).await?;
     lists_during_deletes(&*empty().await).await?;
-    keeps_names(&*empty().await, longest.clamp(MIN_LONGEST_NAME, NAME_MAX)).await?;
-    reports_itself(&*empty().await).await
+    keeps_names(&*empty().await, longest.clamp(MIN_NAME_LIMIT, NAME_MAX)).await?;
+    reports_properties_and_usage(&*empty().await).await
 }
 
 async fn reads_what_was_put(backend: &dyn Backend) -> Check {
@@ -126,8 +134,8 @@ async fn reads_what_was_put(backend: &dyn Backend) -> Check {
         for range in [0..len, 0..0, len..len, len / 3..len / 2, len.saturating_sub(1)..len] {
             let part = backend.get(&block.cid, Some(range.clone())).await;
             let part = succeeds("a part of a block can be read", part)?;
-            let wanted = block.data.slice(range.start as usize..range.end as usize);
-            require("a part is the bytes of its range", part == wanted, (block.cid, range))?;
+            let expected = block.data.slice(range.start as usize..range.end as usize);
+            require("a part is the bytes of its range", part == expected, (block.cid, range))?;
         }
     }
 
@@ -153,12 +161,12 @@ async fn refuses_invalid_requests(backend: &dyn Backend) -> Check {
     let rule = "a block above the limit is Invalid";
     fails_with(rule, backend.put(&large).await, ErrorKind::Invalid)?;
     let presence = succeeds("presence answers", backend.presence(&[large.cid]).await)?;
-    equal("a rejected block is absent", &presence, &vec![Presence::Absent])
+    require_equal("a rejected block is absent", &presence, &vec![Presence::Absent])
 }
 
 async fn reports_presence_in_order(backend: &dyn Backend) -> Check {
     let empty = succeeds("an empty presence query succeeds", backend.presence(&[]).await)?;
-    equal("an empty presence query returns nothing", &empty, &Vec::new())?;
+    require_equal("an empty presence query returns nothing", &empty, &Vec::new())?;
 
     let stored = random_block(1, 11);
     let missing = random_block(2, 22);
@@ -166,10 +174,10 @@ async fn reports_presence_in_order(backend: &dyn Backend) -> Check {
     succeeds("a block can be put", backend.put(&stored).await)?;
 
     let query = [missing.cid, stored.cid, missing.cid, stored.cid];
-    let found = succeeds("presence answers", backend.presence(&query).await)?;
+    let presence = succeeds("presence answers", backend.presence(&query).await)?;
     let present = Presence::Present(11);
     let absent = Presence::Absent;
-    equal(rule, &found, &vec![absent, present, absent, present])
+    require_equal(rule, &presence, &vec![absent, present, absent, present])
 }
 
 async fn puts_many_in_order(backend: &dyn Backend) -> Check {
@@ -200,14 +208,14 @@ async fn stores_a_prefix_of_a_refused_batch(backend: &dyn Backend) -> Check {
     fails_with(rule, backend.put_many(&batch).await, ErrorKind::Invalid)?;
 
     let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
-    let found = succeeds("presence answers", backend.presence(&cids).await)?;
-    let stored =
-        found.iter().take_while(|presence| matches!(presence, Presence::Present(_))).count();
-    let rest_absent = found[stored..].iter().all(|presence| *presence == Presence::Absent);
+    let presence = succeeds("presence answers", backend.presence(&cids).await)?;
+    let stored_count =
+        presence.iter().take_while(|state| matches!(state, Presence::Present(_))).count();
+    let rest_absent = presence[stored_count..].iter().all(|state| *state == Presence::Absent);
     require(
         "blocks put together leave a prefix when one is refused",
-        stored <= 2 && rest_absent,
-        found,
+        stored_count <= 2 && rest_absent,
+        presence,
     )
 }
 
@@ -247,20 +255,20 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     let rule = "a leaf that cannot be read ends the put with the reason";
     fails_with(rule, backend.put_leaves(&partly_unreadable).await, ErrorKind::Invalid)?;
     let presence = succeeds("presence answers", backend.presence(&[unreadable[0].cid]).await)?;
-    equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
+    require_equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
 
     succeeds("the remaining leaves can be put", backend.put_many(second_upload).await)?;
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-    let found = succeeds("presence answers", backend.presence(&cids).await)?;
-    equal("all leaves are present", &found, &vec![Presence::Present(100_000); 12])?;
+    let presence = succeeds("presence answers", backend.presence(&cids).await)?;
+    require_equal("all leaves are present", &presence, &vec![Presence::Present(100_000); 12])?;
     if !backend.capabilities().delete {
         return Ok(());
     }
 
     succeeds("they can be deleted", backend.delete_many(&cids[1..]).await)?;
-    let found = succeeds("presence answers", backend.presence(&cids[..2]).await)?;
-    let wanted = vec![Presence::Present(100_000), Presence::Absent];
-    equal("those that were deleted are gone", &found, &wanted)
+    let presence = succeeds("presence answers", backend.presence(&cids[..2]).await)?;
+    let expected = vec![Presence::Present(100_000), Presence::Absent];
+    require_equal("those that were deleted are gone", &presence, &expected)
 }
 
 async fn accepts_concurrent_puts(backend: Arc<dyn Backend>) -> Check {
@@ -269,9 +277,9 @@ async fn accepts_concurrent_puts(backend: Arc<dyn Backend>) -> Check {
         let backend = Arc::clone(&backend);
         let shared = shared.clone();
         tokio::spawn(async move {
-            let own = random_block(100 + i, 1000);
-            backend.put_many(&[shared.clone(), own.clone()]).await?;
-            Ok::<_, BackendError>((backend.get(&shared.cid, None).await?, own))
+            let unique = random_block(100 + i, 1000);
+            backend.put_many(&[shared.clone(), unique.clone()]).await?;
+            Ok::<_, BackendError>((backend.get(&shared.cid, None).await?, unique))
         })
     });
 
@@ -280,11 +288,13 @@ async fn accepts_concurrent_puts(backend: Arc<dyn Backend>) -> Check {
             rule: "concurrent puts finish",
             found: error.to_string(),
         })?;
-        let (data, own) = succeeds("the same block can be put by many at once", result)?;
+        let (data, unique) = succeeds("the same block can be put by many at once", result)?;
         require("an acknowledged block is whole", data == shared.data, shared.cid)?;
-        let data =
-            succeeds("a concurrently stored block can be read", backend.get(&own.cid, None).await)?;
-        require("a read gives the bytes that were put", data == own.data, own.cid)?;
+        let data = succeeds(
+            "a concurrently stored block can be read",
+            backend.get(&unique.cid, None).await,
+        )?;
+        require("a read gives the bytes that were put", data == unique.data, unique.cid)?;
     }
 
     Ok(())
@@ -292,8 +302,8 @@ async fn accepts_concurrent_puts(backend: Arc<dyn Backend>) -> Check {
 
 async fn deletes(backend: &dyn Backend) -> Check {
     let deleted = random_block(1, 10);
-    let kept = random_block(2, 10);
-    succeeds("blocks can be put", backend.put_many(&[deleted.clone(), kept.clone()]).await)?;
+    let survivor = random_block(2, 10);
+    succeeds("blocks can be put", backend.put_many(&[deleted.clone(), survivor.clone()]).await)?;
     if !backend.capabilities().delete {
         let rule = "a backend without delete says Unsupported";
         return fails_with(rule, backend.delete(&deleted.cid).await, ErrorKind::Unsupported);
@@ -301,9 +311,10 @@ async fn deletes(backend: &dyn Backend) -> Check {
 
     succeeds("a block can be deleted", backend.delete(&deleted.cid).await)?;
     succeeds("a block can be deleted again", backend.delete(&deleted.cid).await)?;
-    let presence = succeeds("presence answers", backend.presence(&[deleted.cid, kept.cid]).await)?;
-    let wanted = vec![Presence::Absent, Presence::Present(10)];
-    equal("a deleted block is absent, others stay", &presence, &wanted)?;
+    let presence =
+        succeeds("presence answers", backend.presence(&[deleted.cid, survivor.cid]).await)?;
+    let expected = vec![Presence::Absent, Presence::Present(10)];
+    require_equal("a deleted block is absent, others stay", &presence, &expected)?;
 
     succeeds("a deleted block can be put again", backend.put(&deleted).await)?;
     let data = succeeds("a block put again can be read", backend.get(&deleted.cid, None).await)?;
@@ -313,17 +324,17 @@ async fn deletes(backend: &dyn Backend) -> Check {
 }
 
 async fn deletes_in_batches(backend: &dyn Backend) -> Check {
-    let many: Vec<Block> = (3..9).map(|seed| random_block(seed, 20)).collect();
-    succeeds("blocks can be put", backend.put_many(&many).await)?;
+    let blocks: Vec<Block> = (3..9).map(|seed| random_block(seed, 20)).collect();
+    succeeds("blocks can be put", backend.put_many(&blocks).await)?;
     // One CID is repeated, and the last one is not stored.
-    let to_delete = [many[1].cid, many[3].cid, many[1].cid, random_block(99, 20).cid];
+    let to_delete = [blocks[1].cid, blocks[3].cid, blocks[1].cid, random_block(99, 20).cid];
     succeeds("several blocks can be deleted", backend.delete_many(&to_delete).await)?;
-    let cids: Vec<Cid> = many.iter().map(|block| block.cid).collect();
+    let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let presence = succeeds("presence answers", backend.presence(&cids).await)?;
     let present = Presence::Present(20);
     let absent = Presence::Absent;
-    let wanted = vec![present, absent, present, absent, present, present];
-    equal("those that were named are gone, others stay", &presence, &wanted)?;
+    let expected = vec![present, absent, present, absent, present, present];
+    require_equal("those that were named are gone, others stay", &presence, &expected)?;
 
     succeeds("an empty batch can be deleted", backend.delete_many(&[]).await)
 }
@@ -360,22 +371,22 @@ async fn lists_in_pages(backend: &dyn Backend) -> Check {
     }
 
     let empty = list_all(backend, 10).await?;
-    equal("an empty backend lists nothing", &empty, &Vec::new())?;
+    require_equal("an empty backend lists nothing", &empty, &Vec::new())?;
 
     let mut blocks = edge_case_blocks();
     blocks.extend((0..60).map(|i| random_block(1000 + i, 8)));
     succeeds("blocks can be put", backend.put_many(&blocks).await)?;
 
-    let wanted: BTreeSet<(Cid, u64)> =
+    let expected: BTreeSet<(Cid, u64)> =
         blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
     let mut first_listing = None;
-    for limit in [1, 7, wanted.len(), 1000] {
+    for limit in [1, 7, expected.len(), 1000] {
         let listed = list_all(backend, limit).await?;
-        require("no block is listed twice", listed.len() == wanted.len(), listed.len())?;
+        require("no block is listed twice", listed.len() == expected.len(), listed.len())?;
         let set: BTreeSet<(Cid, u64)> = listed.iter().copied().collect();
-        equal("every block is listed with its length", &set, &wanted)?;
+        require_equal("every block is listed with its length", &set, &expected)?;
         let order = first_listing.get_or_insert_with(|| listed.clone());
-        equal("the order of a listing does not depend on its pages", &listed, order)?;
+        require_equal("the order of a listing does not depend on its pages", &listed, order)?;
     }
 
     Ok(())
@@ -401,7 +412,7 @@ async fn lists_during_deletes(backend: &dyn Backend) -> Check {
         listed += page.blocks.len();
         cursor = page.next;
     }
-    equal("a listing has every remaining block despite deletes", &listed, &blocks.len())
+    require_equal("a listing has every remaining block despite deletes", &listed, &blocks.len())
 }
 
 async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
@@ -416,27 +427,32 @@ async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
 
     succeeds("a name can be put again", backend.put_name("volumes/v/a", &second_target).await)?;
     let listed = succeeds("names can be listed", backend.names("").await)?;
-    let mut wanted: Vec<(String, Cid)> = valid_names
+    let mut expected: Vec<(String, Cid)> = valid_names
         .iter()
-        .map(|name| {
-            ((*name).to_owned(), if *name == "volumes/v/a" { second_target } else { first_target })
+        .map(|&name| {
+            let target = if name == "volumes/v/a" { second_target } else { first_target };
+            (name.to_owned(), target)
         })
         .collect();
-    wanted.sort();
-    equal("names are sorted, with their last CID", &listed, &wanted)?;
+    expected.sort();
+    require_equal("names are sorted, with their last CID", &listed, &expected)?;
 
     for prefix in ["volumes/", "volumes/v", "volumes/v/", "volumes/v/a", "vol", "none", "other/"] {
-        let found = succeeds("names can be listed", backend.names(prefix).await)?;
-        let wanted: Vec<(String, Cid)> =
+        let names = succeeds("names can be listed", backend.names(prefix).await)?;
+        let expected: Vec<(String, Cid)> =
             listed.iter().filter(|(name, _)| name.starts_with(prefix)).cloned().collect();
-        equal("names are those with the prefix", &found, &wanted)?;
+        require_equal("names are those with the prefix", &names, &expected)?;
     }
 
     succeeds("a name can be deleted", backend.delete_name("volumes/v/a").await)?;
     succeeds("a name can be deleted again", backend.delete_name("volumes/v/a").await)?;
     succeeds("a missing name can be deleted", backend.delete_name("no/such/name").await)?;
-    let found = succeeds("names can be listed", backend.names("volumes/v/").await)?;
-    equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), first_target)])?;
+    let names = succeeds("names can be listed", backend.names("volumes/v/").await)?;
+    require_equal(
+        "a deleted name is gone",
+        &names,
+        &vec![("volumes/v/b".to_owned(), first_target)],
+    )?;
 
     refuses_invalid_names(backend, &first_target).await
 }
@@ -452,7 +468,7 @@ async fn refuses_invalid_names(backend: &dyn Backend, target: &Cid) -> Check {
     Ok(())
 }
 
-async fn reports_itself(backend: &dyn Backend) -> Check {
+async fn reports_properties_and_usage(backend: &dyn Backend) -> Check {
     require("it has a kind", !backend.kind().is_empty(), backend.kind())?;
     require("it has a location", !backend.location().is_empty(), backend.location())?;
     let capabilities = backend.capabilities();
@@ -475,5 +491,5 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     }
 
     let listed = succeeds("names can be listed", backend.names("").await)?;
-    equal("blocks are not listed as names", &listed, &Vec::new())
+    require_equal("blocks are not listed as names", &listed, &Vec::new())
 }

@@ -19,10 +19,13 @@ const SUBTREES_NAME: &str = "subtrees";
 
 /// The content of `cairn-piece.json`.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct DescriptorFile {
     format: u32,
+    /// The root of the whole tree.
     root: String,
+    /// The number of this piece, counted from 1.
     piece: usize,
+    /// The total number of pieces.
     pieces: usize,
 }
 
@@ -47,12 +50,16 @@ impl Descriptor {
         pieces: usize,
         subtrees: impl Iterator<Item = Link>,
     ) -> Result<PieceRoot, ArchiveError> {
-        let stored = Stored { format: FORMAT, root: self.root.to_string(), piece, pieces };
-        let file = Block::raw(serde_json::to_vec(&stored).map_err(std::io::Error::other)?.into());
+        let contents =
+            DescriptorFile { format: FORMAT, root: self.root.to_string(), piece, pieces };
+        let json = serde_json::to_vec(&contents).map_err(std::io::Error::other)?;
+        let file = Block::raw(json.into());
         let len = file.data.len() as u64;
         let link = Link { cid: file.cid, size: len, tsize: len };
+        let descriptor_entry = DirectoryEntry { name: DESCRIPTOR_NAME.into(), link };
+
         let mut blocks = vec![file];
-        let mut directory = |entries| {
+        let mut add_directory = |entries| {
             build_directory(&Profile::UNIXFS_V1_2025, entries, &mut |cid, data| {
                 blocks.push(Block { cid, data });
                 Ok(())
@@ -63,15 +70,18 @@ impl Descriptor {
             subtrees.map(|link| DirectoryEntry { name: cid::text(&link.cid), link }).collect();
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         entries.dedup_by(|a, b| a.name == b.name);
-        let subtrees = DirectoryEntry { name: SUBTREES_NAME.into(), link: directory(entries)? };
-        let root =
-            directory(vec![DirectoryEntry { name: DESCRIPTOR_NAME.into(), link }, subtrees])?;
+        let subtrees_entry =
+            DirectoryEntry { name: SUBTREES_NAME.into(), link: add_directory(entries)? };
+        let root = add_directory(vec![descriptor_entry, subtrees_entry])?;
+
+        // The blocks were added children first.
         blocks.reverse();
         Ok(PieceRoot { cid: root.cid, blocks })
     }
 
-    /// Returns the blocks that [`Self::build`] has added, if `root` is the root of a piece.
-    pub fn own_blocks(
+    /// Returns the blocks in which [`Self::build`] has wrapped the subtrees: the two directories
+    /// and the descriptor file. Returns none unless `root` is the root of a piece.
+    pub fn wrapper_blocks(
         root: &Cid,
         load: &dyn Fn(&Cid) -> std::io::Result<Option<Bytes>>,
     ) -> Result<Vec<Cid>, ArchiveError> {
@@ -106,21 +116,25 @@ impl Descriptor {
         root: &Cid,
         load: &dyn Fn(&Cid) -> std::io::Result<Option<Bytes>>,
     ) -> Result<Option<Self>, ArchiveError> {
-        let node = if root.codec() == cid::DAG_PB { load(root)? } else { None };
-        let Some(Ok(Node::Directory { entries, .. })) = node.map(|data| parse_node(root, &data))
-        else {
+        if root.codec() != cid::DAG_PB {
+            return Ok(None);
+        }
+        let Some(root_block) = load(root)? else { return Ok(None) };
+        let Ok(Node::Directory { entries, .. }) = parse_node(root, &root_block) else {
             return Ok(None);
         };
 
-        let file = match entries.as_slice() {
-            [file, other] if file.name == DESCRIPTOR_NAME && other.name == SUBTREES_NAME => {
-                load(&file.link.cid)?
+        let [descriptor_entry, subtrees_entry] = entries.as_slice() else { return Ok(None) };
+        if descriptor_entry.name != DESCRIPTOR_NAME || subtrees_entry.name != SUBTREES_NAME {
+            return Ok(None);
+        }
+
+        let Some(json) = load(&descriptor_entry.link.cid)? else { return Ok(None) };
+        match serde_json::from_slice::<DescriptorFile>(&json) {
+            Ok(contents) if contents.format == FORMAT => {
+                Ok(WideCid::parse(&contents.root).map(|root| Self { root }))
             }
-            _ => None,
-        };
-        let stored = file.and_then(|data| serde_json::from_slice::<Stored>(&data).ok());
-        let Some(stored) = stored.filter(|stored| stored.format == FORMAT) else { return Ok(None) };
-        let root = WideCid::parse(&stored.root);
-        Ok(root.map(|root| Self { root }))
+            _ => Ok(None),
+        }
     }
 }

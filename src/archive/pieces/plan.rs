@@ -4,6 +4,9 @@
 //! piece gets a root directory that links to its topmost blocks, so space for such a link is
 //! reserved with each block, and released once its parent joins the same piece. Planning takes
 //! about 200 bytes of memory per block.
+//!
+//! A *section* is the record of one block in a CAR. An *inline* block is contained in its own CID,
+//! and needs no section.
 
 use std::collections::HashMap;
 
@@ -36,7 +39,7 @@ pub(super) struct PlannedBlock {
     /// All of the block's descendants are in the same piece.
     pub is_complete: bool,
     /// No complete block of the same piece links to this one, so the piece's root must.
-    pub is_top: bool,
+    pub needs_root_link: bool,
 }
 
 /// The place of a block in the plan.
@@ -58,9 +61,12 @@ struct Frame {
 
 /// Fills one piece after another with blocks.
 struct Planner {
+    /// The maximum length of a piece, in bytes.
     capacity: u64,
+    /// The pieces that are full.
     pieces: Vec<Vec<PlannedBlock>>,
     current: Vec<PlannedBlock>,
+    /// The bytes of the current piece that are used or reserved.
     used_bytes: u64,
     assigned: HashMap<Key, Assignment>,
 }
@@ -83,18 +89,20 @@ impl Planner {
         }
 
         let piece = self.pieces.len();
-        let complete_here = |key: &Key| {
-            let position = self.assigned.get(key).filter(|block| block.piece == piece)?.position;
-            self.current[position].is_complete.then_some(position)
+        let position_if_complete = |key: &Key| {
+            let assignment = self.assigned.get(key)?;
+            let is_complete =
+                assignment.piece == piece && self.current[assignment.position].is_complete;
+            is_complete.then_some(assignment.position)
         };
         // This is `Some` only if every child is complete in this piece. The block is then complete
         // too, and its children no longer need links from the piece's root.
-        let positions: Option<Vec<usize>> = descendants.iter().map(complete_here).collect();
+        let positions: Option<Vec<usize>> = descendants.iter().map(position_if_complete).collect();
         let mut tsize = u64::from(len);
         for position in positions.iter().flatten() {
             let child = &mut self.current[*position];
             tsize = tsize.saturating_add(child.tsize);
-            if std::mem::take(&mut child.is_top) {
+            if std::mem::take(&mut child.needs_root_link) {
                 self.used_bytes -= entry_bytes(&child.key.cid());
             }
         }
@@ -105,7 +113,7 @@ impl Planner {
         let key = Key::of(id);
         let is_complete = positions.is_some();
         self.assigned.insert(key.clone(), Assignment { piece, position: self.current.len() });
-        self.current.push(PlannedBlock { key, len, tsize, is_complete, is_top: true });
+        self.current.push(PlannedBlock { key, len, tsize, is_complete, needs_root_link: true });
         Ok(())
     }
 }
@@ -123,6 +131,8 @@ pub(super) fn plan(
         used_bytes: FIXED_BYTES,
         assigned: HashMap::new(),
     };
+
+    // The first frame is not a block. It is a stand-in parent whose only child is the root.
     let remaining_children = vec![Child::from(root)].into_iter();
     let mut stack =
         vec![Frame { cid: root.narrow(), len: None, remaining_children, descendants: Vec::new() }];
@@ -144,6 +154,8 @@ pub(super) fn plan(
             if planner.assigned.contains_key(&Key::of(&id)) {
                 continue;
             }
+
+            // A raw block has no children, so it need not be loaded if its parent gives its size.
             if id.codec() == cid::RAW
                 && let Some(len) = size.and_then(|len| len.try_into().ok())
             {
@@ -152,8 +164,11 @@ pub(super) fn plan(
             }
         }
 
-        let data = inline.map_or_else(|| load(&id), Ok)?;
-        let len = (!is_inline).then_some(data.len() as u32);
+        let data = match inline {
+            Some(data) => data,
+            None => load(&id)?,
+        };
+        let len = if is_inline { None } else { Some(data.len() as u32) };
         let remaining_children = children(&id, &data)?.into_iter();
         stack.push(Frame { cid: id, len, remaining_children, descendants: Vec::new() });
     }

@@ -41,6 +41,7 @@ pub(crate) struct Manifest {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Piece {
     pub file: String,
+    /// The root of the DAG in this piece's CAR file.
     pub payload_cid: String,
     #[serde(rename = "piece_cid")]
     pub cid: String,
@@ -63,7 +64,7 @@ pub(crate) fn check_piece_size(bytes: u64) -> Result<()> {
     )))
 }
 
-/// A piece's file and its commitment.
+/// A writer that feeds the same bytes to a piece's file and to its commitment.
 struct Output {
     file: BufWriter<File>,
     commitment: CommP,
@@ -101,6 +102,7 @@ struct Writer<'w, 'l, 's> {
 }
 
 impl Writer<'_, '_, '_> {
+    /// Writes one piece: first the `root_blocks` that wrap its subtrees, then its planned `blocks`.
     fn write(
         &mut self,
         payload_root: WideCid,
@@ -118,8 +120,8 @@ impl Writer<'_, '_, '_> {
         for (position, block) in blocks.iter().enumerate() {
             // Fill the prefetch window at the start, and then advance it by one block at a time.
             let prefetch_count = if position == 0 { LOOKAHEAD_BLOCKS } else { 1 };
-            for later in upcoming.by_ref().take(prefetch_count) {
-                (self.prefetch)(&later.key.cid(), Some(later.len.into()));
+            for upcoming_block in upcoming.by_ref().take(prefetch_count) {
+                (self.prefetch)(&upcoming_block.key.cid(), Some(upcoming_block.len.into()));
             }
             let data = (self.load)(&block.key.cid())?;
             stream.write(&mut out, &cid_in_piece(block), &data)?;
@@ -152,8 +154,8 @@ pub(crate) fn write_pieces(
     prefetch: &mut Soon<'_>,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Manifest, ArchiveError> {
-    let planned = plan(root, capacity(piece_size), load)?;
-    let total_bytes = planned.iter().flatten().map(|block| u64::from(block.len)).sum();
+    let pieces = plan(root, capacity(piece_size), load)?;
+    let total_bytes = pieces.iter().flatten().map(|block| u64::from(block.len)).sum();
     let mut written_bytes = 0;
     let progress = &mut |bytes| {
         written_bytes += bytes;
@@ -163,14 +165,19 @@ pub(crate) fn write_pieces(
     let mut writer = Writer { dir, load, prefetch, progress };
     let mut manifest =
         Manifest { format: MANIFEST_FORMAT, root_cid: root.to_string(), pieces: Vec::new() };
-    for (number, blocks) in (1..).zip(&planned) {
-        let (payload_root, root_blocks) = if planned.len() == 1 {
+    for (number, blocks) in (1..).zip(&pieces) {
+        // A DAG that fits into one piece keeps its own root, and needs no descriptor.
+        let (payload_root, root_blocks) = if pieces.len() == 1 {
             (root, Vec::new())
         } else {
-            let tops = blocks.iter().filter(|block| block.is_top);
-            let links = tops.map(|top| Link { cid: cid_in_piece(top), size: 0, tsize: top.tsize });
+            let subtree_roots = blocks.iter().filter(|block| block.needs_root_link);
+            let links = subtree_roots.map(|block| Link {
+                cid: cid_in_piece(block),
+                size: 0,
+                tsize: block.tsize,
+            });
             let PieceRoot { cid, blocks } =
-                Descriptor { root }.build(number, planned.len(), links)?;
+                Descriptor { root }.build(number, pieces.len(), links)?;
             (cid.into(), blocks)
         };
 

@@ -5,7 +5,8 @@
 //! reuses the totals of a block that it has completed before.
 //!
 //! An *inline* block is contained in its identity CID. A *long inline* CID is one that is too large
-//! for the [`Cid`] type, so its block is added to the block table when the walk first needs it.
+//! for the [`Cid`] type, so its block is added to the block table when the walk first needs it. A
+//! *section* is the record of one block in a CAR.
 
 use std::collections::HashSet;
 
@@ -46,7 +47,8 @@ struct Frame {
     /// The node's name in its parent. It is looked up only when a report needs it.
     name: Option<String>,
     /// The blocks in the node's long inline CIDs have been added to the block table.
-    has_inlined: bool,
+    has_added_inline_blocks: bool,
+    /// The node is an interior node of a file.
     is_file: bool,
     children: std::vec::IntoIter<ChildLink>,
     /// The frame's share of [`MAX_PENDING`].
@@ -78,7 +80,7 @@ impl<'a> DagScan<'a> {
         allowance: &'a Allowance,
     ) -> Self {
         // Do not also report a damaged block as missing.
-        let reported = report.damaged.listed.iter().map(|found| found.cid).collect();
+        let reported = report.damaged.listed.iter().map(|finding| finding.cid).collect();
         let totals = vec![Totals::default(); block_table.len() as usize];
         let stack = Vec::new();
         let dag_stats = DagStats::default();
@@ -121,14 +123,15 @@ impl<'a> DagScan<'a> {
     }
 
     /// Adds a block that has no section of its own: it is inline, or stored under another CID.
-    fn find_elsewhere(&mut self, id: &Cid) -> Result<(), ArchiveError> {
+    fn add_sectionless_block(&mut self, id: &Cid) -> Result<(), ArchiveError> {
         if let Some(parent) = self.stack.last_mut()
-            && !parent.has_inlined
+            && !parent.has_added_inline_blocks
         {
-            parent.has_inlined = true;
+            parent.has_added_inline_blocks = true;
             let offset = parent.offset;
-            let parent = parent.cid;
-            for child in ipld::children(&parent, &self.load(&parent)?)? {
+            let parent_cid = parent.cid;
+            for child in ipld::children(&parent_cid, &self.load(&parent_cid)?)? {
+                // A child is long inline if the link has its block, but its `Cid` does not.
                 if let Some(block) = child.inline
                     && inline_block(&child.cid).is_none()
                 {
@@ -145,13 +148,15 @@ impl<'a> DagScan<'a> {
     }
 
     /// Returns the name under which a directory or shard links to `child`, or an empty string.
-    fn name_in(&self, parent: &Cid, child: &Cid) -> Result<String, ArchiveError> {
+    fn entry_name(&self, parent: &Cid, child: &Cid) -> Result<String, ArchiveError> {
         let entries = match parse_node(parent, &self.load(parent)?) {
             Ok(Node::Directory { entries, .. } | Node::Shard { entries, .. }) => entries,
             _ => Vec::new(),
         };
-        let entry = entries.into_iter().find(|entry| entry.link.cid == *child);
-        Ok(entry.map(|entry| entry.name.chars().take(MAX_NAME_CHARS).collect()).unwrap_or_default())
+        match entries.into_iter().find(|entry| entry.link.cid == *child) {
+            Some(entry) => Ok(entry.name.chars().take(MAX_NAME_CHARS).collect()),
+            None => Ok(String::new()),
+        }
     }
 
     /// Returns the path of the file or directory that `id`, the next child, belongs to.
@@ -160,7 +165,7 @@ impl<'a> DagScan<'a> {
         if edge == Edge::Entry
             && let Some(parent) = self.stack.last()
         {
-            names.push(self.name_in(&parent.cid, id)?);
+            names.push(self.entry_name(&parent.cid, id)?);
         }
 
         let mut path_len = 0;
@@ -173,10 +178,11 @@ impl<'a> DagScan<'a> {
 
             let name = match &frame.name {
                 Some(name) => name.clone(),
-                None => self.name_in(&parent.cid, &frame.cid)?,
+                None => self.entry_name(&parent.cid, &frame.cid)?,
             };
             path_len += name.len() + 1;
-            names.push(self.stack[level].name.insert(name).clone());
+            self.stack[level].name = Some(name.clone());
+            names.push(name);
             if path_len > MAX_PATH_CHARS {
                 names.push("...".to_owned());
                 break;
@@ -187,6 +193,7 @@ impl<'a> DagScan<'a> {
         Ok(format!("/{}", printable(&names.join("/"))))
     }
 
+    /// Reports a missing block, with its parent and the path that it belongs to.
     fn report_missing(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
         self.dag_stats.may_lack_directory |= edge != Edge::Part && id.codec() == cid::DAG_PB;
         if !self.is_first_report(id) {
@@ -197,6 +204,7 @@ impl<'a> DagScan<'a> {
         let parent_offset = self.stack.last().map(|frame| frame.offset);
         let description = match parent {
             None => "is a root".to_owned(),
+            // The finding will only be counted, so its path is not looked up.
             Some(_) if self.report.missing.listed.len() >= Findings::MAX_LISTED => String::new(),
             Some(parent) => format!("is linked from {parent} in {}", self.path_to(&id, edge)?),
         };
@@ -209,9 +217,10 @@ impl<'a> DagScan<'a> {
     fn enter(&mut self, id: Cid, edge: Edge) -> Result<(), ArchiveError> {
         let inline = inline_block(&id);
         if inline.is_none() && self.block_table.get(&id).is_none() {
-            self.find_elsewhere(&id)?;
+            self.add_sectionless_block(&id)?;
         }
 
+        // The block table may have just gained rows.
         self.totals.resize(self.block_table.len() as usize, Totals::default());
         if let Some(block) = inline {
             let row = None;
@@ -219,20 +228,20 @@ impl<'a> DagScan<'a> {
             return self.push_frame(id, edge, &block, row, offset);
         }
 
-        let Some((row, stored)) = self.block_table.find_mut(&id) else {
+        let Some((row, entry)) = self.block_table.find_mut(&id) else {
             return self.report_missing(id, edge);
         };
-        let was_reached = stored.reached;
-        stored.reached = true;
+        let was_reached = entry.reached;
+        entry.reached = true;
 
         if id.codec() == cid::RAW {
-            let totals = Totals::leaf(stored.len.into());
+            let totals = Totals::leaf(entry.len.into());
             self.add_to_parent(edge, totals);
         } else if was_reached {
             // A DAG has no cycles, so a block that was reached before is complete.
             self.add_to_parent(edge, self.totals[row]);
         } else {
-            let offset = stored.offset;
+            let offset = entry.offset;
             let block = self.load(&id)?;
             self.push_frame(id, edge, &block, Some(row), offset)?;
         }
@@ -255,6 +264,7 @@ impl<'a> DagScan<'a> {
         let Decoded { children, is_file, totals } = match decode(&id, block) {
             Ok(decoded) => decoded,
             Err(error) => {
+                // A block with a row is decoded only once, but an inline one at every link to it.
                 if row.is_some() || self.is_first_report(id) {
                     let note = format!("is not valid UnixFS or IPLD: {error}");
                     self.report.damaged.push(id, Some(offset), note);
@@ -277,7 +287,7 @@ impl<'a> DagScan<'a> {
             offset,
             edge,
             name: None,
-            has_inlined: false,
+            has_added_inline_blocks: false,
             is_file,
             children,
             cost,
@@ -302,9 +312,10 @@ impl<'a> DagScan<'a> {
 
     /// Adds a block's totals to those of the innermost frame, or of the roots.
     fn add_to_parent(&mut self, edge: Edge, totals: Totals) {
-        let parent =
-            self.stack.last_mut().map_or(&mut self.dag_stats.roots, |frame| &mut frame.totals);
-        parent.add(edge, &totals);
+        match self.stack.last_mut() {
+            Some(parent) => parent.totals.add(edge, &totals),
+            None => self.dag_stats.roots.add(edge, &totals),
+        }
     }
 
     /// Returns whether the block has not been reported yet, and remembers that it now is.
@@ -324,6 +335,7 @@ struct Decoded {
     totals: Totals,
 }
 
+/// Decodes a block as `UnixFS`, or as generic IPLD with opaque links if it is not `UnixFS`.
 fn decode(id: &Cid, block: &Bytes) -> Result<Decoded, ContentError> {
     let leaf = Totals::leaf(block.len() as u64);
     let node = match parse_node(id, block) {
@@ -357,8 +369,13 @@ fn child_links(node: &Node) -> Vec<ChildLink> {
             // Child shards appear among the children in the same order. All other children are
             // entries.
             let mut shards = shards.iter().peekable();
-            let mut edge = |id| shards.next_if(|shard| shard.cid == id).map(|_| Edge::Shard);
-            children.map(|cid| ChildLink { cid, edge: edge(cid).unwrap_or(Edge::Entry) }).collect()
+            let mut links = Vec::with_capacity(children.len());
+            for cid in children {
+                let is_shard = shards.next_if(|shard| shard.cid == cid).is_some();
+                let edge = if is_shard { Edge::Shard } else { Edge::Entry };
+                links.push(ChildLink { cid, edge });
+            }
+            links
         }
         Node::File { .. } => children.map(|cid| ChildLink { cid, edge: Edge::Part }).collect(),
         _ => children.map(|cid| ChildLink { cid, edge: Edge::Entry }).collect(),

@@ -1,4 +1,7 @@
-//! The byte stream of an archive: decompression, and reads that can be cancelled.
+//! Readers for the byte stream of an archive.
+//!
+//! [`Interruptible`] lets the caller cancel a read, [`Decompressed`] detects and removes
+//! compression, and [`ZeroFillingReader`] continues past the bad sectors of a failing disk.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -30,14 +33,14 @@ impl Read for Interruptible<'_> {
                         Some(&CANCEL_CHECK_INTERVAL),
                     )?;
                 }
-                read => return read,
+                result => return result,
             }
         }
     }
 }
 
 /// Reads a file from `position` on. A sector that the disk cannot read appears as zeros.
-pub(super) struct PastBadSectors<'a> {
+pub(super) struct ZeroFillingReader<'a> {
     pub file: &'a File,
     pub position: u64,
     pub allowance: &'a Allowance,
@@ -47,7 +50,7 @@ pub(super) fn is_bad_sector(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::EIO)
 }
 
-impl Read for PastBadSectors<'_> {
+impl Read for ZeroFillingReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         const SECTOR_BYTES: u64 = 4096;
         self.allowance.proceed()?;
@@ -57,15 +60,15 @@ impl Read for PastBadSectors<'_> {
                 // The bad sector may be anywhere in the range, so retry with the first sector
                 // alone.
                 let rest_of_file = self.file.metadata()?.len().saturating_sub(self.position);
-                let len = (SECTOR_BYTES - self.position % SECTOR_BYTES).min(rest_of_file);
-                let sector_len = buf.len().min(len as usize);
+                let rest_of_sector = SECTOR_BYTES - self.position % SECTOR_BYTES;
+                let sector_len = buf.len().min(rest_of_sector.min(rest_of_file) as usize);
                 let sector = &mut buf[..sector_len];
                 if self.file.read_exact_at(sector, self.position).is_err() {
                     sector.fill(0);
                 }
                 sector_len
             }
-            read => read?,
+            result => result?,
         };
         self.position += count as u64;
         Ok(count)
@@ -74,23 +77,27 @@ impl Read for PastBadSectors<'_> {
 
 /// A reader that records whether its input has failed, so that I/O errors can be told from errors
 /// of the decompressor.
-struct Source<R> {
+struct FailureTrackingReader<R> {
     input: R,
     failed: Rc<Cell<bool>>,
 }
 
-impl<R: Read> Read for Source<R> {
+impl<R: Read> Read for FailureTrackingReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let read = self.input.read(buf);
-        self.failed.set(read.is_err());
-        read
+        let result = self.input.read(buf);
+        self.failed.set(result.is_err());
+        result
     }
 }
 
 /// An error in the compressed data itself.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot decompress it: {0}")]
-struct Undecodable(io::Error);
+struct DecompressionError(io::Error);
+
+fn is_decompression_error(error: &io::Error) -> bool {
+    matches!(error.get_ref(), Some(inner) if inner.is::<DecompressionError>())
+}
 
 /// The bytes of an archive, decompressed if they start with the magic number of zstd or gzip. A
 /// plain CAR never starts like that.
@@ -104,9 +111,12 @@ impl<'a> Decompressed<'a> {
     pub fn open(mut input: impl Read + 'a) -> io::Result<Self> {
         let mut magic = Vec::new();
         input.by_ref().take(4).read_to_end(&mut magic)?;
-        let source_failed = Rc::<Cell<bool>>::default();
+
+        // The input may not be seekable, so the magic number is put back in front of it.
         let input = Cursor::new(magic.clone()).chain(input);
-        let source = Source { input, failed: Rc::clone(&source_failed) };
+        let source_failed = Rc::<Cell<bool>>::default();
+        let source = FailureTrackingReader { input, failed: Rc::clone(&source_failed) };
+
         let (input, is_compressed): (Box<dyn Read + 'a>, _) = match magic[..] {
             // A zstd frame, or the skippable frame with which `pzstd` starts.
             [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
@@ -119,10 +129,11 @@ impl<'a> Decompressed<'a> {
         Ok(Self { input, source_failed, is_compressed })
     }
 
-    /// Reports an error in the compressed data as damage, and no longer as an I/O error.
+    /// Converts an I/O error that stems from corrupt compressed data into damage at `offset`. Any
+    /// other error is returned unchanged.
     pub fn classify(error: CarError, offset: u64) -> CarError {
         match error {
-            CarError::Io(error) if matches!(error.get_ref(), Some(inner) if inner.is::<Undecodable>()) => {
+            CarError::Io(error) if is_decompression_error(&error) => {
                 CarError::Malformed { offset, reason: error.to_string() }
             }
             other => other,
@@ -132,13 +143,17 @@ impl<'a> Decompressed<'a> {
 
 impl Read for Decompressed<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        self.input.read(buf).map_err(|error| match error {
-            _ if self.source_failed.get() => error,
-            // The file is sound, but its window exceeds the decoder's 128 MiB.
-            _ if error.to_string().contains("too much memory") => io::Error::other(
-                "its zstd window is too large; pipe it through `zstd -dc --long=31`",
-            ),
-            _ => io::Error::other(Undecodable(error)),
+        self.input.read(buf).map_err(|error| {
+            if self.source_failed.get() {
+                error
+            } else if error.to_string().contains("too much memory") {
+                // The file is sound, but its window exceeds the decoder's 128 MiB.
+                io::Error::other(
+                    "its zstd window is too large; pipe it through `zstd -dc --long=31`",
+                )
+            } else {
+                io::Error::other(DecompressionError(error))
+            }
         })
     }
 }

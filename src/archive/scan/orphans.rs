@@ -1,4 +1,7 @@
-//! Finds the files and directories that have lost their parent.
+//! Finds the *orphans* of a damaged archive: the files and directories whose parent is lost.
+//!
+//! When a directory's block is missing, the blocks below it become unreachable. Those that no other
+//! unreachable block links to are the roots of the subtrees that can still be recovered.
 
 use std::collections::HashSet;
 
@@ -23,28 +26,30 @@ pub(super) fn find_orphans(
 ) -> Result<Vec<Cid>, ArchiveError> {
     let mut descriptor_blocks = HashSet::new();
     for root in declared_roots {
-        let blocks = Descriptor::own_blocks(&root.narrow(), &|id| block_table.load(spool, id))?;
+        let blocks = Descriptor::wrapper_blocks(&root.narrow(), &|id| block_table.load(spool, id))?;
         descriptor_blocks.extend(blocks.iter().map(Key::of));
     }
-    let unreached = || {
+
+    let unreachable_blocks = || {
         block_table
             .iter()
-            .filter(|stored| stored.is_extra() && !descriptor_blocks.contains(&stored.key))
+            .filter(|entry| entry.is_extra() && !descriptor_blocks.contains(&entry.key))
     };
 
-    let mut linked = HashSet::new();
-    for stored in unreached() {
-        let id = stored.key.cid();
+    let mut has_parent = HashSet::new();
+    for entry in unreachable_blocks() {
+        let id = entry.key.cid();
         if id.codec() != cid::DAG_PB {
             continue;
         }
         allowance.proceed()?;
         // A block that does not decode links to nothing, and the walk reports it.
-        let Ok(node) = parse_node(&id, &spool.block(&id, stored)?) else { continue };
-        let present = node.children().into_iter().filter(|child| block_table.get(child).is_some());
-        linked.extend(present.map(|child| Key::of(&child)));
+        let Ok(node) = parse_node(&id, &spool.block(&id, entry)?) else { continue };
+        let present_children =
+            node.children().into_iter().filter(|child| block_table.get(child).is_some());
+        has_parent.extend(present_children.map(|child| Key::of(&child)));
     }
 
-    let orphans = unreached().filter(|stored| !linked.contains(&stored.key));
-    Ok(orphans.map(|stored| stored.key.cid()).take(limit).collect())
+    let orphans = unreachable_blocks().filter(|entry| !has_parent.contains(&entry.key));
+    Ok(orphans.map(|entry| entry.key.cid()).take(limit).collect())
 }

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::dag::DagScan;
-use super::input::{Decompressed, PastBadSectors, is_bad_sector};
+use super::input::{Decompressed, ZeroFillingReader, is_bad_sector};
 use super::orphans::find_orphans;
 use super::spool::{Rereadable, Spool};
 use crate::archive::block_index::BlockTable;
@@ -63,12 +63,12 @@ pub(in crate::archive) struct Scanned {
 /// Reads archives one after another, and collects their blocks and their defects.
 pub(crate) struct Scanner {
     first_header: Option<CarHeader>,
-    /// The number of archives that have been added.
-    archives: usize,
+    archive_count: usize,
+    /// The roots that the headers declare.
     roots: Vec<WideCid>,
     spool: Spool,
-    /// The offset at which the next archive begins.
-    end: u64,
+    /// The offset in the spool of the next section, or of the next archive after the last one.
+    next_offset: u64,
     block_table: BlockTable,
     report: Report,
     allowance: Allowance,
@@ -79,10 +79,10 @@ impl Scanner {
     pub fn new(spool_dir: &Path, allowance: &Allowance) -> Self {
         Self {
             first_header: None,
-            archives: 0,
+            archive_count: 0,
             roots: Vec::new(),
             spool: Spool::new(spool_dir),
-            end: 0,
+            next_offset: 0,
             block_table: BlockTable::default(),
             report: Report::default(),
             allowance: allowance.clone(),
@@ -103,6 +103,8 @@ impl Scanner {
 
     /// Reads one archive, which may be compressed or padded. Damage after its header goes into the
     /// report. `progress` receives the number of sections read so far.
+    ///
+    /// `file` is the regular file behind `input`, if there is one. It saves copying the sections.
     pub fn add(
         &mut self,
         input: &mut dyn Read,
@@ -118,18 +120,18 @@ impl Scanner {
 
         // The search after damage rereads bytes that the CAR reader has consumed, so a stream is
         // first copied to a file.
-        let base = self.end;
-        let opened;
-        let has_stopped;
+        let base = self.next_offset;
+        let seekable_file;
+        let stopped_early;
         if let Some(file) = file {
-            opened = file.open()?;
-            has_stopped = self.read_sections(&mut input, Some(file), progress)?;
+            seekable_file = file.open()?;
+            stopped_early = self.read_sections(&mut input, Some(file), progress)?;
         } else {
-            opened = Arc::new(self.copy_decodable(&mut input)?);
-            let copy = Rereadable::Open(Arc::clone(&opened));
-            has_stopped = self.read_sections(&mut &*opened, Some(copy), progress)?;
+            seekable_file = Arc::new(self.copy_decodable(&mut input)?);
+            let copy = Rereadable::Open(Arc::clone(&seekable_file));
+            stopped_early = self.read_sections(&mut &*seekable_file, Some(copy), progress)?;
         }
-        if has_stopped { self.search_rest(&opened, base) } else { Ok(()) }
+        if stopped_early { self.search_rest(&seekable_file, base) } else { Ok(()) }
     }
 
     /// Like [`Self::add`], for input that cannot be read a second time.
@@ -158,10 +160,10 @@ impl Scanner {
     /// Adds the intact sections that follow the first damaged one. Its length may be wrong, so
     /// nothing says where the next one starts. The archive in `file` begins at offset `base`.
     fn search_rest(&mut self, file: &File, base: u64) -> Result<(), ArchiveError> {
-        let start = self.end;
+        let start = self.next_offset;
         let Self { block_table, report, allowance, .. } = self;
-        let input = PastBadSectors { file, position: start - base, allowance };
-        let mut add = |FoundSection { block, offset, head_len }| {
+        let input = ZeroFillingReader { file, position: start - base, allowance };
+        let mut add_block = |FoundSection { block, offset, head_len }| {
             if block_table.len() >= allowance.blocks {
                 return Err(allowance.too_many_blocks());
             }
@@ -176,17 +178,17 @@ impl Scanner {
             Ok(())
         };
 
-        let is_read_to_end = find_sections(input, usize::MAX, &mut add)?;
+        let is_read_to_end = find_sections(input, usize::MAX, &mut add_block)?;
         allowance.proceed()?;
         if !is_read_to_end {
             return Err(std::io::Error::other("cannot read the rest of the archive").into());
         }
-        self.end = start.max(base + file.metadata()?.len());
+        self.next_offset = start.max(base + file.metadata()?.len());
         Ok(())
     }
 
     /// Reads the header and the sections in order. Returns whether damage has stopped that, at the
-    /// offset `self.end`.
+    /// offset `self.next_offset`.
     fn read_sections(
         &mut self,
         input: &mut dyn Read,
@@ -195,8 +197,8 @@ impl Scanner {
     ) -> Result<bool, ArchiveError> {
         let reader = CarReader::new(input).map_err(|error| Decompressed::classify(error, 0))?;
         let mut reader = reader.with_padding();
-        let base = self.end;
-        let salvages = self.tolerance == Tolerance::Damage;
+        let base = self.next_offset;
+        let is_salvaging = self.tolerance == Tolerance::Damage;
         let header = reader.header_of().clone();
         self.roots.extend_from_slice(reader.wide_roots());
         if self.roots.len() > MAX_ROOTS {
@@ -205,25 +207,26 @@ impl Scanner {
         }
 
         self.spool.begin(base, reader.first_section(), file)?;
-        self.end += reader.first_section();
+        self.next_offset += reader.first_section();
         let first_row = self.block_table.len() as usize;
 
         // Offsets of duplicate sections, which an index may refer to.
         let mut duplicate_offsets = HashSet::new();
-        let read =
+        let sections_result =
             self.read_until_damage(&mut reader, &header, &mut duplicate_offsets, progress)?;
 
+        // Checking the index rereads sections, so the spool must be flushed first.
         self.spool.flush()?;
-        let read = read.and_then(|()| {
+        let result = sections_result.and_then(|()| {
             self.read_trailer(&mut reader, &header, base, first_row, &duplicate_offsets)
         });
 
         // If a damaged header declares too small a data size, the remaining sections are taken for
         // the index. A bad index may therefore also mean that sections were not read.
-        let has_stopped = read.is_err() || matches!(self.report.index, IndexState::Bad(_));
-        match read.map_err(|error| Decompressed::classify(error, self.end - base)) {
+        let stopped_early = result.is_err() || matches!(self.report.index, IndexState::Bad(_));
+        match result.map_err(|error| Decompressed::classify(error, self.next_offset - base)) {
             Ok(()) => {}
-            Err(CarError::Io(error)) if salvages && is_bad_sector(&error) => {
+            Err(CarError::Io(error)) if is_salvaging && is_bad_sector(&error) => {
                 self.report.fault = Some(Box::new(error.into()));
             }
             Err(CarError::Io(error)) => return Err(error.into()),
@@ -231,9 +234,9 @@ impl Scanner {
         }
 
         self.first_header.get_or_insert(header);
-        self.archives += 1;
+        self.archive_count += 1;
         self.allowance.proceed()?;
-        Ok(has_stopped)
+        Ok(stopped_early)
     }
 
     /// Adds the sections of one archive, and collects the offsets of its duplicates in
@@ -246,7 +249,7 @@ impl Scanner {
         duplicate_offsets: &mut HashSet<u64>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Result<(), CarError>, ArchiveError> {
-        let salvages = self.tolerance == Tolerance::Damage;
+        let is_salvaging = self.tolerance == Tolerance::Damage;
         loop {
             let read = match reader.next_unchecked() {
                 Ok(Some(read)) => read,
@@ -254,20 +257,24 @@ impl Scanner {
                 Err(error) => return Ok(Err(error)),
             };
 
+            // A section that fails verification may have a wrong length too, so a salvage stops
+            // here and searches for the next one.
             let section = &read.section;
-            if salvages && read.verdict == cid::Verdict::Mismatch {
+            if is_salvaging && read.verdict == cid::Verdict::Mismatch {
                 return Ok(Err(CarError::Mismatch { cid: section.cid, offset: section.offset }));
             }
-            if salvages && read.verdict == cid::Verdict::UnknownHash {
+            if is_salvaging && read.verdict == cid::Verdict::UnknownHash {
                 let reason = format!("block {} uses an unknown hash function", section.cid);
                 return Ok(Err(CarError::Malformed { offset: section.offset, reason }));
             }
 
-            let offset = self.end;
+            let offset = self.next_offset;
             if self.block_table.len() + duplicate_offsets.len() as u64 >= self.allowance.blocks {
                 return Err(self.allowance.too_many_blocks());
             }
-            if !self.add_section(&read)? && header.index_offset != 0 {
+            let is_duplicate = !self.add_section(&read)?;
+            let has_index = header.index_offset != 0;
+            if is_duplicate && has_index {
                 duplicate_offsets.insert(offset);
             }
             progress(self.report.sections);
@@ -293,6 +300,7 @@ impl Scanner {
         } else if self.report.damaged.is_empty() {
             let index =
                 self.check_index(reader, base + header.data_offset, first_row, duplicate_offsets);
+            // A good index must not hide the bad one of an earlier archive.
             if !matches!(self.report.index, IndexState::Bad(_)) {
                 self.report.index = index;
             }
@@ -315,9 +323,9 @@ impl Scanner {
         let id = section.cid;
         let section_offset = Some(section.offset);
         let len = section.data.len();
-        let offset = self.end;
-        let prefix = varint_len(body.len() as u64);
-        self.end += prefix + body.len() as u64;
+        let offset = self.next_offset;
+        let prefix_len = varint_len(body.len() as u64);
+        self.next_offset += prefix_len + body.len() as u64;
         self.report.sections += 1;
         self.spool.append(body)?;
 
@@ -327,8 +335,8 @@ impl Scanner {
             cid::Verdict::Match
                 if inline_block(&id).is_some() || id.encoded_len() + len != body.len() => {}
             cid::Verdict::Match => {
-                let head = prefix as u8 + id.encoded_len() as u8;
-                if !self.block_table.insert(&id, offset, head, len as u32) {
+                let head_len = prefix_len as u8 + id.encoded_len() as u8;
+                if !self.block_table.insert(&id, offset, head_len, len as u32) {
                     self.report.duplicates.push(id, section_offset, "");
                     return Ok(false);
                 }
@@ -359,45 +367,48 @@ impl Scanner {
     ) -> IndexState {
         let spool = &self.spool;
         let block_table = &mut self.block_table;
-        let mut visit = |row: &IndexRow<'_>| {
+        let mut check_row = |row: &IndexRow<'_>| {
             let offset = data_offset.saturating_add(row.offset);
-            let no_block = || {
+            let bad_row_error = || {
                 format!("an entry points to offset {offset}, where no block with its hash starts")
             };
-            let id = spool.cid_at(offset).ok_or_else(no_block)?;
+            let id = spool.cid_at(offset).ok_or_else(bad_row_error)?;
             if let Some(block) = id.inline_block() {
                 let row_matches =
                     block == row.digest && row.code.is_none_or(|code| code == cid::IDENTITY);
-                return if row_matches { Ok(()) } else { Err(no_block()) };
+                return if row_matches { Ok(()) } else { Err(bad_row_error()) };
             }
 
             let id = id.narrow();
             if id.hash().digest() != row.digest
                 || row.code.is_some_and(|code| code != id.hash().code())
             {
-                return Err(no_block());
+                return Err(bad_row_error());
             }
 
             // Data inside a block could be mistaken for a section.
             match block_table.find_mut(&id) {
-                Some((_, stored))
-                    if stored.offset == offset || duplicate_offsets.contains(&offset) =>
+                Some((_, entry))
+                    if entry.offset == offset || duplicate_offsets.contains(&offset) =>
                 {
-                    stored.indexed = true;
+                    entry.indexed = true;
                     Ok(())
                 }
-                _ => Err(no_block()),
+                _ => Err(bad_row_error()),
             }
         };
 
-        let read = match reader.index() {
-            Ok(input) => car::read_index(input, &mut visit),
+        let rows_result = match reader.index() {
+            Ok(input) => car::read_index(input, &mut check_row),
             Err(error) => Err(error.to_string()),
         };
-        match read.map(|()| self.block_table.not_indexed(first_row)) {
-            Err(reason) => IndexState::Bad(reason),
-            Ok(Some(id)) => IndexState::Bad(format!("block {id} is not indexed")),
-            Ok(None) => IndexState::Good,
+        if let Err(reason) = rows_result {
+            return IndexState::Bad(reason);
+        }
+
+        match self.block_table.not_indexed(first_row) {
+            Some(id) => IndexState::Bad(format!("block {id} is not indexed")),
+            None => IndexState::Good,
         }
     }
 
@@ -411,12 +422,21 @@ impl Scanner {
         // root that they do not know. A real archive of the empty file is recognised by having no
         // block, or a second root with its metadata.
         let may_have_placeholder =
-            self.archives > 1 || (self.roots.len() == 1 && self.block_table.len() > 0);
-        for root in &self.roots {
-            let root = Descriptor::find(&root.narrow(), &load)?
-                .map_or(*root, |descriptor| descriptor.root);
+            self.archive_count > 1 || (self.roots.len() == 1 && self.block_table.len() > 0);
+        for declared_root in &self.roots {
+            let root = match Descriptor::find(&declared_root.narrow(), &load)? {
+                Some(descriptor) => descriptor.root,
+                None => *declared_root,
+            };
             let is_placeholder = may_have_placeholder && root.narrow() == cid::of_nothing();
-            if !is_placeholder && (seen.insert(root) || self.archives == 1) {
+            if is_placeholder {
+                continue;
+            }
+
+            // The parts of a split archive may all name the same root. The roots of a single
+            // archive are kept as they are.
+            let is_new = seen.insert(root);
+            if is_new || self.archive_count == 1 {
                 roots.push(root);
             }
         }
@@ -439,8 +459,8 @@ impl Scanner {
 
         let Self {
             first_header,
-            archives,
-            roots: declared,
+            archive_count,
+            roots: declared_roots,
             spool,
             mut block_table,
             mut report,
@@ -457,7 +477,7 @@ impl Scanner {
 
         let mut orphans = Vec::new();
         if tolerance == Tolerance::Damage && dag_stats.may_lack_directory {
-            orphans = find_orphans(&block_table, &spool, &allowance, &declared, MAX_ROOTS)?;
+            orphans = find_orphans(&block_table, &spool, &allowance, &declared_roots, MAX_ROOTS)?;
             // The limits apply to the orphans too, so everything is added up again.
             block_table.forget_reached();
             let all_roots = roots.iter().copied().chain(orphans.iter().map(|id| (*id).into()));
@@ -467,15 +487,16 @@ impl Scanner {
 
         // Reachability is unknown if a section is damaged or the archive is truncated.
         if report.has_all_data() && !roots.is_empty() {
-            for stored in block_table.iter().filter(|stored| stored.is_extra()) {
-                report.extra.push(stored.key.cid(), Some(stored.offset), "");
+            for entry in block_table.iter().filter(|entry| entry.is_extra()) {
+                report.extra.push(entry.key.cid(), Some(entry.offset), "");
             }
         }
 
         // With several archives, an offset would not say which file it refers to.
-        if archives > 1 {
-            let findings = report.missing.listed.iter_mut().chain(&mut report.extra.listed);
-            findings.for_each(|finding| finding.offset = None);
+        if archive_count > 1 {
+            for finding in report.missing.listed.iter_mut().chain(&mut report.extra.listed) {
+                finding.offset = None;
+            }
         }
 
         let header = CarHeader { roots: roots.iter().map(WideCid::narrow).collect(), ..header };

@@ -1,4 +1,7 @@
-//! Random access to the sections of one or more archives, laid end to end in one offset space.
+//! Rereads the blocks of one or more archives after they have been scanned.
+//!
+//! A *section* is the record of one block in a CAR: a length prefix, the CID and the data. The
+//! [`Spool`] lays the archives end to end, so that one offset identifies any section.
 //!
 //! A plain regular file is reread in place. Other input is copied to an unlinked file, which a
 //! crash cannot leave behind.
@@ -17,7 +20,7 @@ use crate::runtime::buffers;
 use crate::types::{Cid, WideCid, cid};
 
 /// Archives that are kept open. There may be thousands.
-const OPEN_FILES: usize = 16;
+const MAX_OPEN_FILES: usize = 16;
 
 const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// Enough for the length prefix and the longest CID of a section.
@@ -41,7 +44,7 @@ impl Rereadable {
 
 /// The storage of one archive's sections.
 struct SpooledArchive {
-    /// The offset of the first section.
+    /// The offset of the archive's first section in the spool.
     start: u64,
     /// The position of that section in the file.
     position: u64,
@@ -61,6 +64,7 @@ struct SectionLocation<'f> {
 
 /// Reads blocks back by their offset after the archives have been scanned.
 pub(in crate::archive) struct Spool {
+    /// The directory for temporary files.
     dir: PathBuf,
     /// The directory of the unlinked copies, which are as large as their archives.
     pub copy_dir: PathBuf,
@@ -69,12 +73,12 @@ pub(in crate::archive) struct Spool {
     copy: Option<BufWriter<File>>,
     copied_bytes: u64,
     /// The recently opened files, by their position in `archives`.
-    open: Cache<usize, Arc<File>>,
+    open_files: Cache<usize, Arc<File>>,
 }
 
 impl Spool {
     pub fn new(dir: &Path) -> Self {
-        let open = Cache::new(OPEN_FILES);
+        let open_files = Cache::new(MAX_OPEN_FILES);
         let copy_dir = dir.to_owned();
         Self {
             dir: dir.to_owned(),
@@ -82,7 +86,7 @@ impl Spool {
             archives: Vec::new(),
             copy: None,
             copied_bytes: 0,
-            open,
+            open_files,
         }
     }
 
@@ -90,7 +94,8 @@ impl Spool {
         &self.dir
     }
 
-    /// Begins an archive at offset `base`, whose header has `header_len` bytes.
+    /// Begins an archive at offset `base`, whose header has `header_len` bytes. Without a `file`
+    /// to reread, its sections are copied as they are appended.
     pub fn begin(
         &mut self,
         base: u64,
@@ -134,10 +139,10 @@ impl Spool {
         offset: u64,
         read: impl FnOnce(SectionLocation<'_>) -> io::Result<T>,
     ) -> io::Result<T> {
-        let number =
-            self.archives.partition_point(|archive| archive.start <= offset).checked_sub(1);
-        let number = number.ok_or(io::ErrorKind::InvalidInput)?;
-        let archive = &self.archives[number];
+        // The section is in the last archive that starts at or before `offset`.
+        let next_index = self.archives.partition_point(|archive| archive.start <= offset);
+        let index = next_index.checked_sub(1).ok_or(io::ErrorKind::InvalidInput)?;
+        let archive = &self.archives[index];
         let position = archive.position.saturating_add(offset - archive.start);
         match &archive.file {
             None => {
@@ -148,18 +153,20 @@ impl Spool {
                 read(SectionLocation { file, position, is_shared: true })
             }
             Some(Rereadable::Path(path)) => {
-                let file =
-                    self.open.get_or_insert_with(&number, || File::open(path).map(Arc::new))?;
+                let file = self
+                    .open_files
+                    .get_or_insert_with(&index, || File::open(path).map(Arc::new))?;
                 read(SectionLocation { file: &file, position, is_shared: true })
             }
         }
     }
 
-    /// Reads the data of the block that `stored` locates.
-    pub fn block(&self, id: &Cid, stored: &BlockEntry) -> io::Result<Bytes> {
-        self.with_file(stored.offset, |SectionLocation { file, position, is_shared }| {
-            let read = |buf: &mut [u8]| file.read_exact_at(buf, position + u64::from(stored.head));
-            let bytes = buffers::filled(stored.len as usize, read)?;
+    /// Reads the data of the block that `entry` locates.
+    pub fn block(&self, id: &Cid, entry: &BlockEntry) -> io::Result<Bytes> {
+        self.with_file(entry.offset, |SectionLocation { file, position, is_shared }| {
+            let data_position = position + u64::from(entry.head);
+            let read = |buf: &mut [u8]| file.read_exact_at(buf, data_position);
+            let bytes = buffers::filled(entry.len as usize, read)?;
             if is_shared && cid::verify(id, &bytes) != cid::Verdict::Match {
                 return Err(io::Error::other(format!(
                     "block {id} changed while the archive was being read; retry when nothing is \

@@ -18,6 +18,7 @@ const WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted, which bounds memory at 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
 
+/// Wraps any error of the encryption layer.
 pub(super) fn failure(error: impl std::fmt::Display) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("encryption: {error}"))
 }
@@ -61,6 +62,7 @@ pub(super) fn generate_post_quantum() -> String {
     age::pq::Identity::generate().to_string().expose_secret().to_owned()
 }
 
+/// Parses a classic or a post-quantum public key. Returns `None` for any other text.
 pub(super) fn parse_recipient(text: &str) -> Option<Recipient> {
     if let Ok(recipient) = text.parse::<age::x25519::Recipient>() {
         return Some(Arc::new(recipient));

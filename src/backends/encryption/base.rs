@@ -1,7 +1,11 @@
-//! The backend below the pack layout of an encrypted backend: its names and its journal.
+//! Encrypts the names and the journal of a backend.
 //!
-//! It stores no block. Requests for blocks would show their CIDs to the provider, so they are
-//! passed on only while a *conversion* is unfinished: the encryption of a backend that already
+//! An encrypted backend has two layers. The *pack layout* on top stores blocks in encrypted
+//! archives. [`EncryptedBase`], below it, handles the rest: the *names* that point to CIDs, and the
+//! *journal* of recent changes, whose objects are called *segments*.
+//!
+//! This layer stores no block. Requests for blocks would show their CIDs to the provider, so they
+//! are passed on only while a *conversion* is unfinished: the encryption of a backend that already
 //! holds plaintext.
 //!
 //! Each key belongs to a numbered *epoch*. After a key rotation, the data is rewritten with the new
@@ -44,7 +48,7 @@ pub(super) struct EncryptedBase {
     session: Arc<Session>,
     envelopes: EnvelopeWriter,
     /// Held exclusively to rewrite names, so that none is brought back after its deletion.
-    names: RwLock<()>,
+    names_lock: RwLock<()>,
 }
 
 impl EncryptedBase {
@@ -55,7 +59,7 @@ impl EncryptedBase {
         Self {
             session,
             envelopes: EnvelopeWriter::new(compress && !is_local),
-            names: RwLock::default(),
+            names_lock: RwLock::default(),
         }
     }
 
@@ -69,7 +73,7 @@ impl EncryptedBase {
         Ok(if self.session.accepts_plaintext() { self.unencrypted_blocks() } else { None })
     }
 
-    fn refuse_writes(&self) -> Result<()> {
+    fn check_writable(&self) -> Result<()> {
         if !self.base().capabilities().read_only {
             return Ok(());
         }
@@ -94,7 +98,7 @@ impl EncryptedBase {
             return Ok(false);
         }
 
-        let _exclusive = self.names.write().await;
+        let _exclusive = self.names_lock.write().await;
         let mut outdated = Vec::new();
         for (name, value) in session.storage.names("").await? {
             if let Some(decrypted) = names::decrypt(&keys, oldest_epoch, &name, &value)
@@ -147,7 +151,7 @@ impl Backend for EncryptedBase {
 
     /// Always fails. The pack layout above passes on only the blocks that it cannot store itself.
     async fn put(&self, block: &Block) -> Result<()> {
-        self.refuse_writes()?;
+        self.check_writable()?;
         let text = format!(
             "{} has an unsupported hash function or codec; encrypted backends need a 256-bit digest",
             block.cid
@@ -156,16 +160,16 @@ impl Backend for EncryptedBase {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        let Some(plain) = self.plaintext_store().await? else {
+        let Some(store) = self.plaintext_store().await? else {
             let text = format!("{} has no block {cid}", self.location());
             return Err(BackendError::new(ErrorKind::NotFound, text));
         };
-        plain.get(cid, range).await
+        store.get(cid, range).await
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         match self.plaintext_store().await? {
-            Some(plain) => plain.presence(cids).await,
+            Some(store) => store.presence(cids).await,
             None => Ok(vec![Presence::Absent; cids.len()]),
         }
     }
@@ -180,16 +184,16 @@ impl Backend for EncryptedBase {
     }
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
-        self.refuse_writes()?;
+        self.check_writable()?;
         match self.plaintext_store().await? {
-            Some(plain) => plain.delete_many(cids).await,
+            Some(store) => store.delete_many(cids).await,
             None => Ok(()),
         }
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         match self.plaintext_store().await? {
-            Some(plain) => plain.list(from, limit).await,
+            Some(store) => store.list(from, limit).await,
             None => Ok(ListPage::default()),
         }
     }
@@ -197,31 +201,32 @@ impl Backend for EncryptedBase {
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         check::name(name)?;
         self.session.ready().await?;
-        let _shared = self.names.read().await;
+        let _shared = self.names_lock.read().await;
         self.session.storage.put_name(name, &names::encrypt(&self.session.key(), name, cid)?).await
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         self.session.ready().await?;
         let oldest_epoch = self.session.oldest_epoch();
-        let mut found = self.session.storage.names(prefix).await?;
+        let mut entries = self.session.storage.names(prefix).await?;
         let keys = self.session.keys();
-        for (name, value) in &mut found {
+        for (name, value) in &mut entries {
             if let Some(decrypted) = names::decrypt(&keys, oldest_epoch, name, value) {
                 *value = decrypted.target;
             } else {
+                // As on any backend, an unreadable name stays listed, with a placeholder CID.
                 self.session.note_unknown_key();
                 *value = cid::of_nothing();
             }
         }
 
         self.session.refuse_if_rotated().await?;
-        Ok(found)
+        Ok(entries)
     }
 
     async fn delete_name(&self, name: &str) -> Result<()> {
         self.session.ready().await?;
-        let _shared = self.names.read().await;
+        let _shared = self.names_lock.read().await;
         self.session.storage.delete_name(name).await
     }
 
@@ -288,10 +293,11 @@ impl PackEncryption for EncryptedBase {
     /// keys.
     async fn blocks_converted(&self, id: &str) -> Result<()> {
         let key = self.session.key();
-        if key.id != id
-            || self.session.oldest_epoch() >= key.number
-            || self.has_outdated_segment(id).await?
-        {
+        let was_rotated_again = key.id != id;
+        if was_rotated_again || self.session.oldest_epoch() >= key.number {
+            return Ok(());
+        }
+        if self.has_outdated_segment(id).await? {
             return Ok(());
         }
         self.session.publish(key.number).await

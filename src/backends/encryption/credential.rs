@@ -1,4 +1,8 @@
-//! The credentials that open a key slot: a passphrase, or age identities.
+//! The credentials that open a volume's keyring: a passphrase, or age identities.
+//!
+//! The *keyring* holds a volume's encryption keys, and each of its *slots* grants access to one
+//! credential. An *identity* is a private key in the format of the `age` encryption tool, and a
+//! *recovery key* is an identity that Cairn generates for the user to keep.
 
 use std::path::Path;
 
@@ -11,9 +15,6 @@ use crate::types::{Secret, printable_path};
 const IDENTITY_PREFIX: &str = "AGE-SECRET-KEY-";
 
 /// A secret with which a user opens the keyring.
-///
-/// The keyring holds a volume's encryption keys, and each of its *slots* grants access to one
-/// credential. An *identity* is a private key in the format of the `age` encryption tool.
 #[derive(Debug, Clone)]
 pub(crate) enum Credential {
     Passphrase(Passphrase),

@@ -78,9 +78,13 @@ pub(super) struct Keys {
 }
 
 impl Keys {
+    /// Parses the keys of every epoch. Fails if one is damaged, or if there is no epoch.
     pub fn new(keyring: Keyring) -> Result<Self, BackendError> {
-        let epochs = keyring.epochs.iter().map(|epoch| EpochKeys::new(epoch).map(Into::into));
-        let epochs: Vec<Arc<EpochKeys>> = epochs.collect::<Result<_, _>>()?;
+        let mut epochs = Vec::new();
+        for epoch in &keyring.epochs {
+            epochs.push(Arc::new(EpochKeys::new(epoch)?));
+        }
+
         let newest = epochs.last().cloned().ok_or_else(|| failure("the keyring has no epoch"))?;
         Ok(Self { keyring, newest, epochs })
     }

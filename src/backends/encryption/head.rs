@@ -6,6 +6,9 @@
 //!
 //! A head that fails these checks is read as an empty one, under which every stored block is live.
 //! That loses nothing: garbage collection deletes the dead blocks again.
+//!
+//! An *epoch* is the set of keys in use between two key rotations. A signature counts only while
+//! its epoch is still accepted.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,11 +63,13 @@ impl AuthenticatedStore {
     }
 
     /// Reads and authenticates the head. One that fails is reported, and read as empty.
+    /// `known` is the tag of the version that the caller already has.
     async fn read_head(&self, known: Option<&Tag>) -> Result<CheckedHead> {
         let session = &self.session;
         session.ready().await?;
 
-        // Taken first, so that a concurrent update does not make this read look like a replay.
+        // These are read before the head, so that a concurrent update does not make it look like
+        // a replay.
         let known_generation = session.generation();
         let oldest_epoch = session.oldest_epoch();
         let (bytes, tag) = match self.inner().head(known).await? {
@@ -100,9 +105,11 @@ impl AuthenticatedStore {
         }
 
         session.report_damage("the pack head is damaged, forged or replayed")?;
-        Ok(CheckedHead::outdated(HeadState::Is(empty_head().map_err(failure)?.into(), tag)))
+        let empty = empty_head().map_err(failure)?;
+        Ok(CheckedHead::outdated(HeadState::Is(empty.into(), tag)))
     }
 
+    /// Saves `generation` if it is the highest that this machine has seen.
     fn record_generation(&self, generation: u64) -> Result<()> {
         if generation <= self.session.generation() {
             return Ok(());

@@ -1,4 +1,7 @@
-//! The envelope of journal records: an age file of one zstd frame, with an HMAC.
+//! Encrypts and authenticates the records of the journal, the replicated log of recent changes.
+//!
+//! Records are stored in *envelopes*. An envelope holds one zstd frame, encrypted in the age
+//! format, and an HMAC. A *segment* is one object of the journal, and holds a series of envelopes.
 //!
 //! A record names its stream, its sequence and its predecessor, so an authentic envelope that is
 //! moved or replayed changes nothing.
@@ -21,6 +24,7 @@ use crate::backends::layout::pack::encoded::age_payload::NewFile;
 use crate::backends::layout::pack::encoded::frames::{self, FrameWriter};
 
 const MAGIC: &[u8; 8] = b"CAIRNENC";
+/// Keeps the HMACs of envelopes apart from other uses of the same key.
 const PURPOSE: &str = "journal";
 const KEY_ID_BYTES: usize = 8;
 const HMAC_BYTES: usize = 32;
@@ -53,7 +57,7 @@ impl<'b> Envelope<'b> {
 /// Encrypts journal records into envelopes.
 pub(super) struct EnvelopeWriter {
     compress: bool,
-    next: Mutex<Option<PreparedHeader>>,
+    next_header: Mutex<Option<PreparedHeader>>,
 }
 
 /// The header of the next envelope, computed in advance.
@@ -64,37 +68,40 @@ struct PreparedHeader {
 
 impl EnvelopeWriter {
     pub fn new(compress: bool) -> Self {
-        Self { compress, next: Mutex::default() }
+        Self { compress, next_header: Mutex::default() }
     }
 
     /// Does the key agreement for the next envelope in advance. A failure is ignored here, because
     /// encrypting that envelope will report it.
     pub fn prepare(&self, session: &Session) {
         let key = session.key();
-        let file = NewFile::new(&key.recipient(session.uses_post_quantum()));
-        *self.next.lock() =
-            file.ok().map(|header| PreparedHeader { key_id: key.id.clone(), header });
+        let header = NewFile::new(&key.recipient(session.uses_post_quantum()));
+        *self.next_header.lock() =
+            header.ok().map(|header| PreparedHeader { key_id: key.id.clone(), header });
     }
 
+    /// Returns an envelope of `records`. The prepared header is used if its key is still current.
     pub fn encrypt(&self, session: &Session, records: &[u8]) -> Result<Vec<u8>, BackendError> {
         let key = session.key();
-        let prepared = self.next.lock().take().filter(|prepared| prepared.key_id == key.id);
+        let prepared = self.next_header.lock().take().filter(|prepared| prepared.key_id == key.id);
         // The capacity is a generous estimate for incompressible records, padding and the header.
         let mut file = Vec::with_capacity(records.len() + records.len() / 16 + 4 * PADDING_STEP);
         let write_plaintext = |out: &mut Vec<u8>| {
             let start = out.len();
-            FrameWriter::new(self.compress)?
-                .append(records, out)
-                .map(|()| frames::pad(out, start, PADDING_STEP))
+            FrameWriter::new(self.compress)?.append(records, out)?;
+            frames::pad(out, start, PADDING_STEP);
+            Ok(())
         };
 
         let header = match prepared {
             Some(prepared) => Ok(prepared.header),
             None => NewFile::new(&key.recipient(session.uses_post_quantum())),
         };
-        header.and_then(|header| header.write(&mut file, write_plaintext)).map_err(failure)?;
+        header.map_err(failure)?.write(&mut file, write_plaintext).map_err(failure)?;
+
         let len = u32::try_from(file.len()).map_err(failure)?.to_le_bytes();
-        Ok([MAGIC, key.id.as_bytes(), key.mac(PURPOSE, &file).as_ref(), &len, &file].concat())
+        let tag = key.mac(PURPOSE, &file);
+        Ok([MAGIC, key.id.as_bytes(), tag.as_ref(), &len, &file].concat())
     }
 }
 
@@ -110,9 +117,11 @@ pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize
     if key.number < session.oldest_epoch() || !key.verifies(PURPOSE, envelope.file, envelope.tag) {
         return None;
     }
-    let frames = zstd::Decoder::new(age_keys::open(envelope.file, &key.identities())?).ok()?;
+
+    let compressed = age_keys::open(envelope.file, &key.identities())?;
+    let decoder = zstd::Decoder::new(compressed).ok()?;
     let mut records = Vec::new();
-    frames.take(MAX_RECORD_BYTES).read_to_end(&mut records).ok()?;
+    decoder.take(MAX_RECORD_BYTES).read_to_end(&mut records).ok()?;
     Some((records, envelope.len))
 }
 

@@ -22,8 +22,9 @@ use crate::backends::layout::pack::encoded::age_payload::Identity;
 /// The names of the two copies. With only one, a damaged or half-written file would make the whole
 /// backend unreadable.
 const NAMES: [&str; 2] = ["keys-1.json", "keys-2.json"];
+/// Keeps the HMACs of key files apart from other uses of the same key.
 const PURPOSE: &str = "key file";
-const MAX_BYTES: u64 = 4 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Maximum number of passphrase slots that are tried. Each takes about a second, and a file that is
 /// not authenticated yet could have any number.
 const MAX_PASSPHRASE_ATTEMPTS: usize = 32;
@@ -43,6 +44,7 @@ pub(super) struct Body {
     copy: usize,
     /// The ID of the keyring.
     pub keyring: Uuid,
+    /// The keyring's revision, which grows with each change.
     pub revision: u64,
     /// Data of earlier epochs is no longer accepted from this backend.
     pub oldest_epoch: u32,
@@ -95,7 +97,7 @@ impl KeyFile {
 
 /// Reads one copy of the key file. Returns `None` if it is missing or damaged.
 async fn read_copy(store: &dyn PackStore, name: &str) -> Result<Option<Signed>> {
-    let len = store.length(name).await?.filter(|len| (1..=MAX_BYTES).contains(len));
+    let len = store.length(name).await?.filter(|len| (1..=MAX_FILE_BYTES).contains(len));
     let Some(len) = len else { return Ok(None) };
     match store.read(name, Some(0..len)).await {
         Ok(Some(bytes)) => Signed::decode(&bytes),
@@ -121,7 +123,8 @@ impl KeyFiles {
         Ok(Self(files))
     }
 
-    /// Replaces the copies, one after the other.
+    /// Replaces the copies. Each is read back before the next is written, so that a failure can
+    /// damage only one of them.
     pub(super) async fn write(
         store: &dyn PackStore,
         keys: &Keys,
@@ -129,23 +132,24 @@ impl KeyFiles {
         post_quantum: bool,
     ) -> Result<()> {
         let keyring = &keys.keyring;
-        let text = keys.keyring.encode()?;
+        let keyring_json = keyring.encode()?;
         let mut slots = Vec::new();
         for slot in &keyring.slots {
             let recipient = age_keys::parse_recipient(&slot.recipient);
             let recipient = recipient.ok_or_else(|| failure("a slot's key is damaged"))?;
-            let encrypted = age_keys::encrypt(recipient.as_ref(), &text)?;
+            let encrypted = age_keys::encrypt(recipient.as_ref(), &keyring_json)?;
             slots.push(StoredSlot { identity: slot.identity.clone(), keyring: encrypted });
         }
 
-        let current = age_keys::encrypt(keys.newest.recipient(post_quantum).as_ref(), &text)?;
+        let current =
+            age_keys::encrypt(keys.newest.recipient(post_quantum).as_ref(), &keyring_json)?;
         let id = keyring.id;
         let revision = keyring.revision;
         let mut body = Body { copy: 0, keyring: id, revision, oldest_epoch, slots, current };
         for name in NAMES {
             body.copy += 1;
             let bytes = bytes::Bytes::from(Signed::encode(&keys.newest, PURPOSE, &body)?);
-            if bytes.len() as u64 > MAX_BYTES {
+            if bytes.len() as u64 > MAX_FILE_BYTES {
                 return Err(failure("the key file would exceed 4 MiB; remove a slot"));
             }
 
@@ -175,32 +179,31 @@ impl KeyFiles {
 
     /// Returns the newest keyring that the credential opens, and the secret of the key that did.
     pub fn unlock(&self, credential: &Credential) -> Result<(Keyring, SlotSecret)> {
-        let (opened, problem) = match credential {
+        let (unlocked, problem) = match credential {
             Credential::Identities(texts) => {
-                let with_any =
+                let unlock_file =
                     |file: &KeyFile| texts.iter().find_map(|text| file.unlock(text.expose()));
-                (self.0.iter().find_map(with_any), "the key opens no slot")
+                (self.0.iter().find_map(unlock_file), "the key opens no slot")
             }
             Credential::Passphrase(passphrase) => {
                 (self.unlock_with_passphrase(passphrase), "the passphrase is wrong")
             }
         };
 
-        match opened {
-            Some(Unlocked { keyring, secret }) => Ok((keyring, secret)),
-            None => {
-                Err(BackendError::new(ErrorKind::Denied, format!("{problem}; nothing was changed")))
-            }
-        }
+        let Some(Unlocked { keyring, secret }) = unlocked else {
+            let text = format!("{problem}; nothing was changed");
+            return Err(BackendError::new(ErrorKind::Denied, text));
+        };
+        Ok((keyring, secret))
     }
 
     /// Tries each form of the passphrase on each distinct passphrase slot.
     fn unlock_with_passphrase(&self, passphrase: &Passphrase) -> Option<Unlocked> {
-        let mut distinct = HashSet::new();
+        let mut seen = HashSet::new();
         let slots = self.0.iter().flat_map(|file| &file.body.slots);
         let encrypted_keys: Vec<&str> = slots
             .filter_map(|slot| slot.identity.as_deref())
-            .filter(|encrypted| distinct.insert(*encrypted))
+            .filter(|encrypted| seen.insert(*encrypted))
             .take(MAX_PASSPHRASE_ATTEMPTS)
             .collect();
 

@@ -27,9 +27,9 @@ pub(crate) const FOLDER: &str = "keys";
 /// Only the volume's owner may read the keys.
 const FOLDER_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
-const KEYRING: &str = "keyring.json";
+const KEYRING_FILE: &str = "keyring.json";
 /// The [`SlotSecret`]s of this folder. They never reach a backend.
-const SLOT_SECRETS: &str = "slot-secrets.json";
+const SLOT_SECRETS_FILE: &str = "slot-secrets.json";
 
 /// A change that a user makes to the keyring.
 #[derive(Clone, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ impl KeyStore {
     }
 
     pub fn exists(&self) -> bool {
-        self.path(KEYRING).exists()
+        self.path(KEYRING_FILE).exists()
     }
 
     fn storage_error(&self, error: impl std::fmt::Display) -> BackendError {
@@ -108,10 +108,10 @@ impl KeyStore {
         edit: impl FnOnce(Option<&str>) -> Result<(String, T)>,
     ) -> Result<T> {
         let _lock = self.lock().map_err(|error| self.storage_error(error))?;
-        let before = self.read(name)?;
-        let (after, result) = edit(before.as_deref())?;
-        if before.as_ref() != Some(&after) {
-            self.write(name, &after)?;
+        let old_text = self.read(name)?;
+        let (new_text, result) = edit(old_text.as_deref())?;
+        if old_text.as_ref() != Some(&new_text) {
+            self.write(name, &new_text)?;
         }
         Ok(result)
     }
@@ -137,7 +137,7 @@ impl KeyStore {
     fn decode(&self, text: &str) -> Result<Keyring> {
         Keyring::decode(text).map_err(|error| {
             self.storage_error(format_args!(
-                "{error}; move {KEYRING} away and run `cairn key unlock`"
+                "{error}; move {KEYRING_FILE} away and run `cairn key unlock`"
             ))
             .caused_by(Condition::MissingKey)
         })
@@ -145,28 +145,34 @@ impl KeyStore {
 
     /// Returns the keyring, or `None` if the volume has no keys.
     pub fn load(&self) -> Result<Option<Keyring>> {
-        self.read(KEYRING)?.map(|text| self.decode(&text)).transpose()
+        self.read(KEYRING_FILE)?.map(|text| self.decode(&text)).transpose()
     }
 
-    /// Returns the secrets of the slots of `keyring`, after storing the `new` ones. The caller must
-    /// hold the folder's lock.
-    fn slot_secrets(&self, keyring: &Keyring, new: &[&SlotSecret]) -> Result<Vec<SlotSecret>> {
+    /// Stores `new_secrets`, drops the secrets whose slot is no longer in `keyring`, and returns
+    /// those that remain. The caller must hold the folder's lock.
+    fn update_slot_secrets(
+        &self,
+        keyring: &Keyring,
+        new_secrets: &[&SlotSecret],
+    ) -> Result<Vec<SlotSecret>> {
         // A damaged file counts as empty. The only cost is that the user may have to confirm a
         // later merge of diverged keyrings.
-        let stored = self.read(SLOT_SECRETS)?.and_then(|text| serde_json::from_str(&text).ok());
+        let stored =
+            self.read(SLOT_SECRETS_FILE)?.and_then(|text| serde_json::from_str(&text).ok());
         let stored: Vec<SlotSecret> = stored.unwrap_or_default();
         let mut secrets = stored.clone();
-        secrets.extend(new.iter().copied().filter(|added| !stored.contains(added)).cloned());
+        secrets
+            .extend(new_secrets.iter().copied().filter(|added| !stored.contains(added)).cloned());
         secrets.retain(|secret| keyring.has_slot(&secret.recipient));
         if secrets != stored {
-            self.write(SLOT_SECRETS, &serde_json::to_string(&secrets).map_err(failure)?)?;
+            self.write(SLOT_SECRETS_FILE, &serde_json::to_string(&secrets).map_err(failure)?)?;
         }
         Ok(secrets)
     }
 
-    /// Changes the keyring. Nothing is stored on an error.
+    /// Changes the keyring. A change that is refused stores nothing.
     pub fn apply(&self, edit: &KeyEdit) -> Result<()> {
-        self.edit(KEYRING, |text| {
+        self.edit(KEYRING_FILE, |text| {
             let mut keyring = match (text, edit) {
                 (None, KeyEdit::Create { post_quantum, .. }) => Keyring::generate(*post_quantum)?,
                 (None, _) => return Err(no_keys()),
@@ -185,12 +191,16 @@ impl KeyStore {
                 }
             }
 
-            let added = edit.added();
-            added.iter().try_for_each(|new| keyring.add(new.slot.clone()))?;
-            let new: Vec<_> = added.iter().filter_map(|new| new.secret.as_ref()).collect();
-            let secrets = self.slot_secrets(&keyring, &new)?;
+            let new_slots = edit.added();
+            for new_slot in new_slots {
+                keyring.add(new_slot.slot.clone())?;
+            }
+
+            let new_secrets: Vec<_> =
+                new_slots.iter().filter_map(|slot| slot.secret.as_ref()).collect();
+            let secrets = self.update_slot_secrets(&keyring, &new_secrets)?;
             // The edits that add no slot are those that have started a new epoch.
-            if added.is_empty() {
+            if new_slots.is_empty() {
                 keyring.endorse(&secrets);
             }
             Ok((keyring.encode()?, ()))
@@ -200,16 +210,18 @@ impl KeyStore {
     /// Stores another copy of the keyring, or merges it into this one. Returns the slots that were
     /// dropped because the copies had diverged.
     pub fn import(&self, other: &Keyring, evidence: Evidence<'_>) -> Result<Vec<Slot>> {
-        self.edit(KEYRING, |text| {
+        self.edit(KEYRING_FILE, |text| {
             let mut keyring = match text {
                 Some(text) => self.decode(text)?,
                 None => other.clone(),
             };
             let merged = merge(&mut keyring, other, evidence)?;
-            let secrets = self.slot_secrets(&keyring, evidence.opened.as_slice())?;
+            let secrets = self.update_slot_secrets(&keyring, evidence.opened.as_slice())?;
             let Merged::Joined { dropped } = merged else {
                 return Ok((keyring.encode()?, Vec::new()));
             };
+
+            // Joining diverged copies has started a new epoch.
             keyring.endorse(&secrets);
             Ok((keyring.encode()?, dropped))
         })
@@ -217,7 +229,7 @@ impl KeyStore {
 
     /// Returns a value that changes whenever the keyring does.
     pub(super) fn version(&self) -> Option<FileVersion> {
-        let file = fs::metadata(self.path(KEYRING)).ok()?;
+        let file = fs::metadata(self.path(KEYRING_FILE)).ok()?;
         Some(FileVersion { inode: file.ino(), mtime_nsec: file.mtime_nsec(), len: file.len() })
     }
 }

@@ -3,6 +3,9 @@
 //! An *epoch* has the keys for the data that is written between two rotations. A *slot* is one way
 //! for a user to open the keyring: a passphrase, an age identity or a recovery key. As in the age
 //! format, an *identity* is a private key, and a *recipient* is a public key.
+//!
+//! An *endorsement* is an HMAC of the epochs, made with a secret that is derived from a slot's
+//! private key. When two copies of a keyring have diverged, it shows who made a rotation.
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -80,8 +83,11 @@ pub(crate) enum SlotKind {
 pub(crate) struct Slot {
     pub id: String,
     pub kind: SlotKind,
+    /// The user's description of the slot.
     pub label: String,
+    /// The creation time, in seconds since the Unix epoch.
     pub created: i64,
+    /// The public key to which the keyring is encrypted.
     pub recipient: String,
     /// The private key of a passphrase slot, encrypted with the passphrase.
     pub(super) identity: Option<String>,
@@ -124,6 +130,7 @@ impl SlotSecret {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct NewSlot {
     pub slot: Slot,
+    /// `None` if the user has supplied only a public key.
     pub(super) secret: Option<SlotSecret>,
 }
 
@@ -156,10 +163,11 @@ impl NewSlot {
 
     /// Creates a slot with a new key, which is stored encrypted with `passphrase`.
     pub fn passphrase(passphrase: &Secret, label: &str, post_quantum: bool) -> Result<Self> {
-        let (mut new, identity) = Self::generate(SlotKind::Passphrase, label, post_quantum)?;
-        let wrapped = age_keys::encrypt_with_passphrase(passphrase.expose(), identity.expose())?;
-        new.slot.identity = Some(wrapped);
-        Ok(new)
+        let (mut new_slot, identity) = Self::generate(SlotKind::Passphrase, label, post_quantum)?;
+        let encrypted_identity =
+            age_keys::encrypt_with_passphrase(passphrase.expose(), identity.expose())?;
+        new_slot.slot.identity = Some(encrypted_identity);
+        Ok(new_slot)
     }
 
     /// Creates a slot for the user's own age public key.
@@ -230,7 +238,8 @@ impl Keyring {
         !self.epochs.is_empty() && self.epochs.iter().all(is_valid) && self.revision < MAX_REVISION
     }
 
-    /// Returns a text that determines the keyring's ID and every key of its epochs.
+    /// Serialises the keyring's ID and every key of its epochs, as the input of an endorsement or
+    /// a fingerprint.
     fn epochs_text(&self) -> String {
         let keys = self.epochs.iter().map(|epoch| {
             (epoch.number, &epoch.id, &epoch.classic, &epoch.post_quantum, &epoch.secret)
