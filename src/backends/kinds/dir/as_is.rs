@@ -52,15 +52,16 @@ impl Folder {
 fn none_if_absent<T>(root: &Path, path: &str, result: std::io::Result<T>) -> Result<Option<T>> {
     use std::io::ErrorKind::{NotADirectory, NotFound, UnexpectedEof};
     match result {
-        Ok(found) => Ok(Some(found)),
+        Ok(value) => Ok(Some(value)),
         Err(error) if matches!(error.kind(), NotFound | NotADirectory | UnexpectedEof) => Ok(None),
         Err(error) => Err(errno::explain(&root.join(path), "read", errno::errno_of(&error))),
     }
 }
 
-/// Sends the relative path and size of every file below `root` to `found`. Symbolic links to
-/// directories are not followed, because they can form cycles.
-fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<()> {
+/// Sends the relative path and size of every file below `root` to `sender`. Symbolic links to
+/// directories are not followed, because they can form cycles. Paths that are not valid UTF-8 are
+/// skipped.
+fn walk(root: &Path, sender: &mpsc::Sender<(String, u64)>) -> Result<()> {
     let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
         let fail = |e: std::io::Error| errno::explain(&folder, "list", errno::errno_of(&e));
@@ -74,10 +75,13 @@ fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<()> {
 
             // Skip files deleted during the walk and dangling symbolic links.
             let Ok(metadata) = std::fs::metadata(&path) else { continue };
-            if metadata.is_file()
-                && let Some(name) = path.strip_prefix(root).ok().and_then(Path::to_str)
-                && found.blocking_send((name.to_owned(), metadata.len())).is_err()
-            {
+            if !metadata.is_file() {
+                continue;
+            }
+            let Some(name) = path.strip_prefix(root).ok().and_then(Path::to_str) else { continue };
+
+            if sender.blocking_send((name.to_owned(), metadata.len())).is_err() {
+                // The receiver is gone, so the rest of the listing is not needed.
                 return Ok(());
             }
         }
@@ -101,10 +105,10 @@ impl Files for Folder {
     }
 
     async fn list(&self, visit: FileVisitor<'_>) -> Result<()> {
-        let (sender, mut found) = mpsc::channel(LISTING_BUFFER);
+        let (sender, mut receiver) = mpsc::channel(LISTING_BUFFER);
         let producer = run(&self.threads, &self.root, move |root: &PathBuf| walk(root, &sender));
         let consumer = async {
-            while let Some((path, len)) = found.recv().await {
+            while let Some((path, len)) = receiver.recv().await {
                 visit(path, len)?;
             }
             Ok(())
@@ -115,8 +119,8 @@ impl Files for Folder {
     async fn length(&self, path: &str) -> Result<Option<u64>> {
         let path = path.to_owned();
         let probe = move |root: &PathBuf| {
-            let found = std::fs::metadata(root.join(&path)).map(|found| found.len());
-            none_if_absent(root, &path, found)
+            let len = std::fs::metadata(root.join(&path)).map(|metadata| metadata.len());
+            none_if_absent(root, &path, len)
         };
         run(&self.threads, &self.root, probe).await
     }
@@ -125,9 +129,9 @@ impl Files for Folder {
         let path = path.to_owned();
         let read = move |root: &PathBuf| {
             let mut data = vec![0; (range.end - range.start) as usize];
-            let read = File::open(root.join(&path))
+            let result = File::open(root.join(&path))
                 .and_then(|file| file.read_exact_at(&mut data, range.start));
-            Ok(none_if_absent(root, &path, read)?.map(|()| data.into()))
+            Ok(none_if_absent(root, &path, result)?.map(|()| data.into()))
         };
         run(&self.threads, &self.root, read).await
     }

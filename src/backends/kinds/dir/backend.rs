@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::blocking::{THREADS, run};
 use super::blocks::{Blocks, Capacity};
+use super::errno::{classify_read_error, errno_of, explain};
 use super::root::Root;
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -29,8 +30,8 @@ use crate::types::{Block, Cid};
 /// Reason reported when the backend is read-only without being configured that way.
 const MOUNTED_READ_ONLY: &str = "its filesystem is mounted read-only";
 
-/// Returns the disk space that is reserved for checkpoints. It lets a full disk record a newer
-/// checkpoint, after which the data of the older one can be deleted.
+/// Returns the disk space that is reserved for checkpoints (saved versions of the volume). It lets
+/// a full disk record a newer checkpoint, after which the data of the older one can be deleted.
 fn checkpoint_reserve(blocks: &Blocks) -> SpaceReserve {
     let path = blocks.root_dir.path.join("reserve-checkpoint");
     SpaceReserve { path, bytes: 8 << 20, margin_bytes: 32 << 20 }
@@ -64,8 +65,8 @@ impl DirBackend {
     /// for a newer format, and `Invalid` if the directory contains unrelated files. Other errors
     /// are mapped from errno.
     pub fn open(root: &Path, options: PlaceOptions, create: bool) -> Result<Self> {
-        let path = std::path::absolute(root)
-            .map_err(|error| super::errno::explain(root, "find", super::errno::errno_of(&error)))?;
+        let path =
+            std::path::absolute(root).map_err(|error| explain(root, "find", errno_of(&error)))?;
         let is_read_only_mount = is_mounted_read_only(&path);
         let read_only = if options.read_only {
             Some("its URL has `read_only=1`")
@@ -87,16 +88,18 @@ impl DirBackend {
         Ok(Self { blocks, domain, read_only, threads: Arc::new(Semaphore::new(THREADS)) })
     }
 
-    /// Returns the ID in the backend's marker. Two paths to the same backend yield the same ID.
+    /// Returns the backend's ID, which is stored in the directory. Two paths to the same backend
+    /// therefore yield the same ID.
     pub fn id(&self) -> Uuid {
         self.blocks.root_dir.id
     }
 
     /// Returns how many non-block files listings have skipped in `blocks`.
     pub fn ignored_files(&self) -> u64 {
-        self.blocks.ignored()
+        self.blocks.ignored_files()
     }
 
+    /// Fails with `ReadOnly` if the backend is read-only.
     pub(super) fn refuse_writes(&self) -> Result<()> {
         match self.read_only {
             None => Ok(()),
@@ -187,9 +190,9 @@ impl Backend for DirBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
-        let owned = blocks.to_vec();
+        let batch = blocks.to_vec();
         let capacity = if may_use_reserve() { Capacity::Waived } else { Capacity::Enforced };
-        self.run(move |blocks| blocks.put_all(&owned, capacity)).await
+        self.run(move |blocks| blocks.put_all(&batch, capacity)).await
     }
 
     fn leaves_from(&self) -> Option<u64> {
@@ -200,11 +203,11 @@ impl Backend for DirBackend {
         self.refuse_writes()?;
 
         // The blocking task holds a weak reference, so it stops reading if this call is cancelled.
-        let owned = Arc::new(leaves.clone());
-        let weak_leaves = Arc::downgrade(&owned);
-        let rows = owned.rows().to_vec();
-        let read = move |(id, len)| match weak_leaves.upgrade() {
-            Some(leaves) => leaves.read(id, len),
+        let strong_leaves = Arc::new(leaves.clone());
+        let weak_leaves = Arc::downgrade(&strong_leaves);
+        let rows = strong_leaves.rows().to_vec();
+        let read = move |(cid, len)| match weak_leaves.upgrade() {
+            Some(leaves) => leaves.read(cid, len),
             None => Err(BackendError::new(ErrorKind::Other, "the upload was cancelled")),
         };
         self.run(move |blocks| blocks.put_leaves(&rows, &read)).await
@@ -218,7 +221,7 @@ impl Backend for DirBackend {
                 blocks.root_dir.check()?;
                 blocks.root_dir.probe_disk(writable)
             };
-            blocks.get(&cid, range).map_err(|error| super::errno::of_block(error, probe))
+            blocks.get(&cid, range).map_err(|error| classify_read_error(error, probe))
         })
         .await
     }
@@ -277,18 +280,25 @@ impl Backend for DirBackend {
     async fn usage(&self) -> Result<Usage> {
         self.run(|blocks| {
             blocks.root_dir.check()?;
-            let DiskSpace { capacity: size, available: free } =
-                DiskSpace::under(&blocks.root_dir.blocks)
-                    .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
-            let used = blocks.used(blocks.counter.used_bytes());
-            let available = match blocks.capacity {
-                Some(limit) => used.map(|used| limit.saturating_sub(used).min(free)),
-                None => Some(free),
+            let disk = DiskSpace::under(&blocks.root_dir.blocks)
+                .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
+            let used_bytes = blocks.add_pack_bytes(blocks.counter.used_bytes());
+
+            let Some(limit) = blocks.capacity else {
+                return Ok(Usage {
+                    used_bytes,
+                    capacity_bytes: Some(disk.capacity),
+                    available_bytes: Some(disk.available),
+                });
             };
+
+            // Both the configured limit and the size of the disk apply.
+            let available_bytes =
+                used_bytes.map(|used| limit.saturating_sub(used).min(disk.available));
             Ok(Usage {
-                used_bytes: used,
-                capacity_bytes: Some(blocks.capacity.map_or(size, |limit| limit.min(size))),
-                available_bytes: available,
+                used_bytes,
+                capacity_bytes: Some(limit.min(disk.capacity)),
+                available_bytes,
             })
         })
         .await

@@ -23,10 +23,12 @@ pub(super) async fn run<S: Send + Sync + 'static, T: Send + 'static>(
     };
     let permit = Arc::clone(threads).acquire_owned().await.map_err(|e| interrupted(&e))?;
     let state = Arc::clone(state);
-    let run = move || {
+
+    // The task owns the permit, because it keeps running if this call is cancelled.
+    let task = move || {
         let result = work(&state);
         drop(permit);
         result
     };
-    tokio::task::spawn_blocking(run).await.map_err(|e| interrupted(&e))?
+    tokio::task::spawn_blocking(task).await.map_err(|e| interrupted(&e))?
 }

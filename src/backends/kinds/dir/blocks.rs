@@ -4,6 +4,9 @@
 //! characters of the CID, which keeps directories small. A write goes to a temporary file, which is
 //! synced and renamed into its shard, and the shard's directory is then synced too. Syncs dominate
 //! the cost, so blocks are written in batches that share them.
+//!
+//! A *leaf* is a block of file data, and a *node* is a block that links to other blocks. A *pack*
+//! holds many blocks in one file. Packs are stored elsewhere, but count toward the same capacity.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -65,10 +68,11 @@ pub(super) struct Blocks {
     /// The limit that `capacity=` sets, in bytes.
     pub capacity: Option<u64>,
     /// Total size of the packs in bytes. Counts toward the used space.
-    pub packed: AtomicU64,
+    pub pack_bytes: AtomicU64,
+    /// The sync state of each shard that this process has used, by name.
     shards: Mutex<HashMap<String, ShardState>>,
     /// The number of files that listings have skipped because they are not blocks.
-    ignored: AtomicU64,
+    ignored_files: AtomicU64,
 }
 
 /// Tracks whether a shard's directory entries are durable.
@@ -79,13 +83,21 @@ pub(super) struct Blocks {
 #[derive(Default)]
 struct ShardState {
     /// Number of renames into the shard that have ended.
-    renames: u64,
+    finished_renames: u64,
     /// Number of renames in progress.
     renames_in_progress: u64,
-    /// The value of `renames` that the last successful sync covers.
-    synced: Option<u64>,
+    /// The value of `finished_renames` that the last successful sync covers.
+    synced_renames: Option<u64>,
     /// Whether a sync has failed.
-    suspect: bool,
+    sync_failed: bool,
+}
+
+impl ShardState {
+    /// Returns whether the directory may have entries that no sync has covered. That includes a
+    /// shard that this process has never synced.
+    fn needs_sync(&self) -> bool {
+        self.renames_in_progress > 0 || self.synced_renames != Some(self.finished_renames)
+    }
 }
 
 /// A shard directory that is about to be synced.
@@ -137,15 +149,15 @@ impl Blocks {
             root_dir,
             counter: Counter::default(),
             capacity,
-            packed: AtomicU64::new(0),
+            pack_bytes: AtomicU64::new(0),
             shards: Mutex::default(),
-            ignored: AtomicU64::new(0),
+            ignored_files: AtomicU64::new(0),
         }
     }
 
     /// Returns how many non-block files listings have skipped in `blocks`.
-    pub(super) fn ignored(&self) -> u64 {
-        self.ignored.load(Ordering::Relaxed)
+    pub(super) fn ignored_files(&self) -> u64 {
+        self.ignored_files.load(Ordering::Relaxed)
     }
 
     fn open_shard(&self, shard: &str) -> Result<Option<OwnedFd>, Errno> {
@@ -201,36 +213,41 @@ impl Blocks {
         for (shard, dir) in dirs {
             let mut shards = self.shards.lock();
             let state = shards.entry((*shard).to_owned()).or_default();
-            if state.renames_in_progress > 0 || state.synced != Some(state.renames) {
+            if state.needs_sync() {
                 unsynced.push(UnsyncedShard {
                     name: shard,
                     dir: dir.as_fd(),
-                    renames: state.renames,
+                    renames: state.finished_renames,
                 });
             }
         }
 
         let fds: Vec<_> = unsynced.iter().map(|shard| shard.dir).collect();
-        let synced = self.root_dir.sync.dirs(&fds);
+        let result = self.root_dir.sync.dirs(&fds);
 
         let mut shards = self.shards.lock();
         for UnsyncedShard { name, renames, .. } in unsynced {
             let state = shards.entry(name.to_owned()).or_default();
-            debug_assert!(renames <= state.renames, "a shard's rename count went backwards");
-            match synced {
-                Ok(()) => state.synced = state.synced.max(Some(renames)),
-                Err(_) => state.suspect = true,
+            debug_assert!(
+                renames <= state.finished_renames,
+                "a shard's rename count went backwards"
+            );
+            match result {
+                Ok(()) => state.synced_renames = state.synced_renames.max(Some(renames)),
+                Err(_) => state.sync_failed = true,
             }
         }
-        synced
+        result
     }
 
+    /// Returns whether a sync of `shard` has failed, so that its files may not be durable.
     fn is_suspect(&self, shard: &str) -> bool {
-        self.shards.lock().get(shard).is_some_and(|state| state.suspect)
+        self.shards.lock().get(shard).is_some_and(|state| state.sync_failed)
     }
 
-    /// Returns the length of a block file, or `None` if it does not exist.
-    fn length(dir: &OwnedFd, name: &str) -> Result<Option<u64>, Errno> {
+    /// Returns the length of a block file, or `None` if it does not exist. Fails with `EISDIR` for
+    /// anything but a regular file.
+    fn file_len(dir: &OwnedFd, name: &str) -> Result<Option<u64>, Errno> {
         match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile => {
                 Ok(Some(stat.st_size.unsigned_abs()))
@@ -270,13 +287,13 @@ impl Blocks {
     /// it is written.
     pub(super) fn put_leaves(
         &self,
-        rows: &[(Cid, u64)],
+        leaves: &[(Cid, u64)],
         read: &dyn Fn((Cid, u64)) -> Result<Bytes>,
     ) -> Result<()> {
         self.root_dir.check()?;
-        for rows in rows.chunks(descriptor_share(DESCRIPTOR_DIVISOR, BATCH_LEAVES)) {
+        for batch in leaves.chunks(descriptor_share(DESCRIPTOR_DIVISOR, BATCH_LEAVES)) {
             let entries: Vec<_> =
-                rows.iter().map(|&(cid, len)| BatchEntry::new(cid, len)).collect();
+                batch.iter().map(|&(cid, len)| BatchEntry::new(cid, len)).collect();
             let read_checked = |index: usize| {
                 let BatchEntry { cid, len, .. } = entries[index];
                 let block = Block { cid, data: read((cid, len))? };
@@ -305,27 +322,27 @@ impl Blocks {
         // Write a temporary file for each block. A block that is already stored, or that occurs
         // earlier in the batch, gets `None`.
         let mut written_cids = HashSet::new();
-        let mut bytes = 0;
+        let mut new_bytes = 0;
         let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(batch.len());
         for (index, entry) in batch.iter().enumerate() {
-            let stored_len = Self::length(dir_of(entry)?, &entry.file_name).map_err(fail)?;
+            let stored_len = Self::file_len(dir_of(entry)?, &entry.file_name).map_err(fail)?;
             let is_stored = stored_len == Some(entry.len) && !self.is_suspect(&entry.shard);
             if is_stored || !written_cids.insert(entry.cid) {
                 files.push(None);
                 continue;
             }
 
-            bytes += entry.len;
+            new_bytes += entry.len;
             if capacity == Capacity::Enforced {
-                self.refuse_beyond_capacity(bytes)?;
+                self.refuse_beyond_capacity(new_bytes)?;
             }
             files.push(Some(self.write_temporary(&read(index)?, caching)?));
         }
         debug_assert_eq!(files.len(), batch.len(), "files and rows are out of step");
 
-        let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
+        let fds: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
         failpoint::reach("backend.put.written");
-        self.root_dir.sync.files(&written).map_err(fail)?;
+        self.root_dir.sync.files(&fds).map_err(fail)?;
         failpoint::reach("backend.put.synced");
 
         // Rename the files into their shards. The shard of an existing block is synced too, because
@@ -334,7 +351,7 @@ impl Blocks {
         for (entry, file) in batch.iter().zip(files) {
             // A node may link to the blocks before it, so they must be durable first.
             if entry.cid.codec() != cid::RAW {
-                self.sync_all(&mut unsynced)?;
+                self.sync_and_clear(&mut unsynced)?;
             }
 
             let dir = dir_of(entry)?;
@@ -348,7 +365,7 @@ impl Blocks {
             unsynced.insert(entry.shard.as_str(), dir);
         }
 
-        self.sync_all(&mut unsynced)
+        self.sync_and_clear(&mut unsynced)
     }
 
     fn write_temporary(&self, data: &[u8], caching: Caching) -> Result<Temporary<'_>> {
@@ -363,7 +380,7 @@ impl Blocks {
     }
 
     /// Syncs the shards in `unsynced`, and empties it.
-    fn sync_all(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<()> {
+    fn sync_and_clear(&self, unsynced: &mut BTreeMap<&str, &OwnedFd>) -> Result<()> {
         let dirs: Vec<_> = std::mem::take(unsynced).into_iter().collect();
         self.sync_shards(&dirs).map_err(|errno| self.root_dir.fail("sync", errno))
     }
@@ -375,9 +392,9 @@ impl Blocks {
         self.shards.lock().entry(shard.to_owned()).or_default().renames_in_progress += 1;
 
         // Check the length again under the lock: a concurrent put may have stored the block.
-        let moved = Self::length(dir, &entry.file_name).and_then(|before| {
+        let result = Self::file_len(dir, &entry.file_name).and_then(|old_len| {
             file.move_to(dir.as_fd(), &entry.file_name)?;
-            change.apply(before.unwrap_or(0), entry.len);
+            change.apply(old_len.unwrap_or(0), entry.len);
             Ok(())
         });
 
@@ -385,20 +402,20 @@ impl Blocks {
         let state = shards.entry(shard.to_owned()).or_default();
         debug_assert!(state.renames_in_progress > 0, "a rename ended that had not begun");
         state.renames_in_progress -= 1;
-        state.renames += 1;
-        moved
+        state.finished_renames += 1;
+        result
     }
 
-    /// Returns the used bytes: the block total `blocks` plus the size of the packs.
-    pub(super) fn used(&self, blocks: Option<u64>) -> Option<u64> {
-        blocks.map(|used| used.saturating_add(self.packed.load(Ordering::Relaxed)))
+    /// Adds the size of the packs to that of the block files, which is `None` while it is unknown.
+    pub(super) fn add_pack_bytes(&self, block_bytes: Option<u64>) -> Option<u64> {
+        block_bytes.map(|used| used.saturating_add(self.pack_bytes.load(Ordering::Relaxed)))
     }
 
     /// Fails with `Full` if `len` more bytes would exceed the capacity. Waits until the existing
     /// blocks have been counted.
     pub(super) fn refuse_beyond_capacity(&self, len: u64) -> Result<()> {
         let Some(capacity) = self.capacity else { return Ok(()) };
-        let Some(used) = self.used(self.counter.wait()) else {
+        let Some(used) = self.add_pack_bytes(self.counter.wait()) else {
             let message = format!(
                 "cannot enforce the capacity of {}: its blocks could not be counted; see the log",
                 self.root_dir.path.display()
@@ -469,11 +486,12 @@ impl Blocks {
         Ok(presences)
     }
 
+    /// Looks up one block. If its file exists, syncs its shard as needed before reporting it.
     fn presence_of(&self, cid: &Cid) -> Result<Presence, Errno> {
         let name = cid.to_string();
         let shard = shard_of(&name);
         let Some(dir) = self.open_shard(&shard)? else { return Ok(Presence::Absent) };
-        let Some(len) = Self::length(&dir, &name)? else { return Ok(Presence::Absent) };
+        let Some(len) = Self::file_len(&dir, &name)? else { return Ok(Presence::Absent) };
         self.sync_shards(&[(&shard, &dir)])?;
         Ok(if self.is_suspect(&shard) { Presence::Unknown } else { Presence::Present(len) })
     }
@@ -495,8 +513,7 @@ impl Blocks {
             }
 
             let dirs: Vec<_> = dirs.values().map(AsFd::as_fd).collect();
-            let synced = self.root_dir.sync.dirs(&dirs);
-            synced.map_err(|errno| self.root_dir.fail("sync", errno))?;
+            self.root_dir.sync.dirs(&dirs).map_err(|errno| self.root_dir.fail("sync", errno))?;
         }
 
         Ok(())
@@ -505,7 +522,7 @@ impl Blocks {
     /// Removes a block file, if it exists, and updates the byte count.
     fn unlink(&self, shard: &str, dir: &OwnedFd, name: &str) -> Result<(), Errno> {
         let change = self.counter.change(shard);
-        let len = Self::length(dir, name)?;
+        let len = Self::file_len(dir, name)?;
         match rustix::fs::unlinkat(dir, name, AtFlags::empty()) {
             Ok(()) => change.apply(len.unwrap_or(0), 0),
             Err(Errno::NOENT) => {}
@@ -542,12 +559,12 @@ impl Blocks {
                 }
 
                 let Some(cid) = parse_block_name(&shard, &name) else {
-                    self.ignored.fetch_add(1, Ordering::Relaxed);
+                    self.ignored_files.fetch_add(1, Ordering::Relaxed);
                     tracing::debug!(name, shard, "ignoring a file that is not a block");
                     continue;
                 };
 
-                match Self::length(&dir, &name) {
+                match Self::file_len(&dir, &name) {
                     Ok(Some(len)) => page.blocks.push((cid, len)),
                     Ok(None) => continue,
                     Err(errno) => return Err(fail(errno)),
@@ -577,7 +594,7 @@ impl Blocks {
                 let mut sum = 0;
                 for name in entries(&dir)? {
                     // Only regular files count as blocks.
-                    sum += Self::length(&dir, &name).ok().flatten().unwrap_or(0);
+                    sum += Self::file_len(&dir, &name).ok().flatten().unwrap_or(0);
                 }
                 Ok::<u64, Errno>(sum)
             })?;
@@ -586,6 +603,7 @@ impl Blocks {
         Ok(true)
     }
 
+    /// Returns the sorted entries of `blocks` whose names have the form of a shard.
     fn shard_names(&self) -> Result<Vec<String>, Errno> {
         let mut names = entries(&self.root_dir.blocks)?;
         names.retain(|name| name.len() <= 2 && name.bytes().all(|b| b.is_ascii_alphanumeric()));

@@ -1,4 +1,8 @@
 //! The registry entries of the directory kinds: plain blocks, CAR archives and Parquet tables.
+//!
+//! All three open a [`DirBackend`], and differ in their use of *packs*: files that hold many
+//! blocks. The plain kind packs blocks unless its URL disables that. The other two store every
+//! block in a pack, which is a CAR or Parquet file.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -20,8 +24,8 @@ use crate::backends::registry::kind::BackendKind;
 use crate::backends::registry::setting::Setting;
 use crate::backends::settings::CONTROL_CHARACTER;
 
-pub(crate) static KIND: BackendKind = directory("dir", &[("file", "Plain blocks")], "file:///path")
-    .with_settings(&[
+pub(crate) static KIND: BackendKind =
+    directory_kind("dir", &[("file", "Plain blocks")], "file:///path").with_settings(&[
         Setting::ENCRYPT,
         Setting::COMPRESS,
         Setting::PACKS,
@@ -32,13 +36,14 @@ pub(crate) static KIND: BackendKind = directory("dir", &[("file", "Plain blocks"
         DISK,
     ]);
 
-pub(crate) static CAR: BackendKind = directory("car", &[("car", "CAR archives")], "car:///path");
+pub(crate) static CAR: BackendKind =
+    directory_kind("car", &[("car", "CAR archives")], "car:///path");
 
 pub(crate) static PARQUET: BackendKind =
-    directory("parquet", &[("parquet", "Parquet tables")], "parquet:///path");
+    directory_kind("parquet", &[("parquet", "Parquet tables")], "parquet:///path");
 
 /// Builds a registry entry with the properties that the three kinds share.
-const fn directory(
+const fn directory_kind(
     name: &'static str,
     schemes: &'static [(&'static str, &'static str)],
     url_form: &'static str,
@@ -50,6 +55,7 @@ const fn directory(
         .with_auth_help("the credentials of a remote backend (a directory needs none)")
 }
 
+/// Parses the path in a `file:`, `car:` or `parquet:` URL. The settings start at their defaults.
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
     let scheme = url.scheme();
     // Only a `file:` URL can be converted to a path.
@@ -70,12 +76,13 @@ fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
     })
 }
 
+/// Returns the last component of `path`, in lower case.
 fn last_component(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().to_lowercase()
 }
 
 /// Wraps a directory in the pack layout, which stores many blocks in one file.
-fn with_packs(
+fn open_pack_layout(
     kind: &'static str,
     directory: Arc<DirBackend>,
     limits: pack::Limits,
@@ -107,8 +114,8 @@ impl BackendConfig for DirSettings {
         Some(&self.path)
     }
 
-    /// Requests to a directory cost no money, and the delay has a price: a file has one replica
-    /// fewer until it is uploaded, and metadata written in the meantime already refers to it.
+    /// Delaying uploads to combine them would save no fees on a directory. It would only leave a
+    /// file with one replica fewer for longer, while newer metadata already refers to it.
     fn delays_small_uploads(&self) -> bool {
         false
     }
@@ -128,7 +135,7 @@ impl BackendConfig for DirSettings {
         }
 
         let packs_leaves = writes_packs && allows_large_directories(&directory.blocks.root_dir.dir);
-        let backend = with_packs(KIND.name, directory, self.limits(), cache_dir)?;
+        let backend = open_pack_layout(KIND.name, directory, self.limits(), cache_dir)?;
         Ok(Arc::new(if packs_leaves { backend.with_leaf_packs() } else { backend }))
     }
 }
@@ -174,6 +181,6 @@ impl BackendConfig for ArchiveSettings {
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>> {
         let directory = Arc::new(DirBackend::open(&self.path, context.options, context.create)?);
         let limits = pack::Limits::archives(self.format, self.pack_size);
-        Ok(Arc::new(with_packs(self.format.name(), directory, limits, context.cache_dir)?))
+        Ok(Arc::new(open_pack_layout(self.format.name(), directory, limits, context.cache_dir)?))
     }
 }

@@ -1,4 +1,7 @@
 //! Maps errno values to backend errors.
+//!
+//! The error kind tells callers how to react, and the message tells the operator what to check. A
+//! failed read needs more than its errno, because one bad sector and a dead disk both yield `EIO`.
 
 use std::path::Path;
 
@@ -52,9 +55,9 @@ pub(super) fn errno_of(error: &std::io::Error) -> Errno {
 /// Classifies a failed block read as either a corrupt replica or a failed backend.
 ///
 /// A bad sector yields `EIO`; ext4 and XFS report damaged metadata as `EBADMSG` or `EUCLEAN`. For
-/// these errors, `probe` probes the backend with a small write or read. If the disk responds, the
+/// these errors, `probe` tests the backend with a small write or read. If the disk responds, the
 /// replica is `Corrupt`; otherwise the probe's error is returned.
-pub(super) fn of_block(
+pub(super) fn classify_read_error(
     error: BackendError,
     probe: impl FnOnce() -> Result<(), BackendError>,
 ) -> BackendError {
@@ -82,17 +85,18 @@ mod tests {
         let path = Path::new("/disk");
         for errno in [Errno::IO, Errno::BADMSG, Errno::UCLEAN] {
             let read = || explain(path, "read a block in", errno);
-            assert_eq!(of_block(read(), || Ok(())).kind, ErrorKind::Corrupt);
+            assert_eq!(classify_read_error(read(), || Ok(())).kind, ErrorKind::Corrupt);
             let full = || Err(explain(path, "write in", Errno::NOSPC));
-            assert_eq!(of_block(read(), full).kind, ErrorKind::Corrupt);
+            assert_eq!(classify_read_error(read(), full).kind, ErrorKind::Corrupt);
             let read_only = || Err(explain(path, "write in", Errno::ROFS));
-            assert_eq!(of_block(read(), read_only).kind, ErrorKind::Corrupt);
-            let dead = of_block(read(), || Err(explain(path, "write in", Errno::IO)));
-            assert_eq!(dead.kind, ErrorKind::Other);
-            assert!(dead.message.contains("write in"), "{dead}");
+            assert_eq!(classify_read_error(read(), read_only).kind, ErrorKind::Corrupt);
+            let disk_error =
+                classify_read_error(read(), || Err(explain(path, "write in", Errno::IO)));
+            assert_eq!(disk_error.kind, ErrorKind::Other);
+            assert!(disk_error.message.contains("write in"), "{disk_error}");
         }
 
-        let other = of_block(explain(path, "read a block in", Errno::MFILE), || Ok(()));
+        let other = classify_read_error(explain(path, "read a block in", Errno::MFILE), || Ok(()));
         assert_eq!(other.kind, ErrorKind::Other);
     }
 }

@@ -1,8 +1,8 @@
 //! The journal of a directory backend, with one file per segment in `journal/`.
 //!
-//! The journal holds recent small changes until a checkpoint has them, and is split into
-//! *segments*. A segment is opened by name for each write, so that no write is acknowledged after
-//! its file was removed.
+//! The journal is a write-ahead log. It holds recent small changes until a *checkpoint* (a saved
+//! version of the volume) includes them, and is split into *segments*. A segment is opened by name
+//! for each write, so that no write is acknowledged after its file was removed.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -24,6 +24,7 @@ use crate::runtime::failpoint;
 /// The maximum size of one write call. After a larger write, the kernel caches the segment in large
 /// folios, which every append and flush would then have to walk.
 const WRITE_BYTES: usize = 32 << 10;
+/// The unit in which a segment with bad sectors is read.
 const SECTOR_BYTES: usize = 4096;
 
 /// Maps a missing file to `None`.
@@ -34,7 +35,7 @@ fn none_if_missing<T>(result: Result<T, Errno>) -> Result<Option<T>, Errno> {
     }
 }
 
-fn open(root: &Root, name: &str, flags: OFlags) -> Result<File, Errno> {
+fn open_segment(root: &Root, name: &str, flags: OFlags) -> Result<File, Errno> {
     let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let path = format!("{FOLDER}/{name}");
     rustix::fs::openat(&root.dir, path, flags, Mode::RUSR | Mode::WUSR).map(File::from)
@@ -47,22 +48,24 @@ fn open_folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
 /// Creates a segment durably. Returns `false` if it already exists.
 fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     make_dir(&root.dir, FOLDER)?;
-    let file = match open(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
+    let file = match open_segment(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
         Err(Errno::EXIST) => return Ok(false),
         file => file?,
     };
     failpoint::reach("backend.journal.created");
 
     let dir = open_dir(&root.dir, FOLDER)?;
-    let written = write_and_close(file, data);
 
-    let durable =
-        written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));
-    if durable.is_err() {
+    // The root is synced too, because the journal's folder may be new.
+    let result = write_and_close(file, data)
+        .and_then(|()| root.sync.dir(&dir))
+        .and_then(|()| root.sync.dir(&root.dir));
+    if let Err(errno) = result {
         // A retry must not mistake this file for a durable one.
         rustix::fs::unlinkat(&dir, name, AtFlags::empty())?;
+        return Err(errno);
     }
-    durable.map(|()| true)
+    Ok(true)
 }
 
 /// Writes the content of a new segment, syncs it, and closes the file.
@@ -84,20 +87,23 @@ fn append(
     successor: &str,
 ) -> Result<bool, Errno> {
     let is_last =
-        || none_if_missing(open(root, successor, OFlags::PATH)).map(|file| file.is_none());
+        || none_if_missing(open_segment(root, successor, OFlags::PATH)).map(|file| file.is_none());
     if !is_last()? {
         return Ok(false);
     }
 
-    let file = open(root, name, OFlags::WRONLY)?;
+    let file = open_segment(root, name, OFlags::WRONLY)?;
     file.write_all_at(data, offset).map_err(|error| errno_of(&error))?;
     failpoint::reach("backend.journal.appended");
     rustix::fs::fdatasync(&file)?;
     is_last()
 }
 
+/// Reads up to `len` bytes from the start of a segment. Returns `None` if it does not exist.
 fn read(root: &Root, name: &str, len: u64) -> Result<Option<Bytes>, Errno> {
-    let Some(file) = none_if_missing(open(root, name, OFlags::RDONLY))? else { return Ok(None) };
+    let Some(file) = none_if_missing(open_segment(root, name, OFlags::RDONLY))? else {
+        return Ok(None);
+    };
     let mut data = Vec::new();
     match (&file).take(len).read_to_end(&mut data).map_err(|error| errno_of(&error)) {
         Ok(_) => Ok(Some(data.into())),
@@ -109,18 +115,19 @@ fn read(root: &Root, name: &str, len: u64) -> Result<Option<Bytes>, Errno> {
 /// Reads a segment that has bad sectors. Each bad sector is returned as damaged data rather than as
 /// zeros, because zeros would mark the end of the segment.
 fn read_by_sector(root: &Root, file: &File, len: u64) -> Result<Bytes, Errno> {
-    let stored = file.metadata().map_err(|error| errno_of(&error))?.len();
-    let mut data = vec![0; len.min(stored) as usize];
-    for (number, sector) in data.chunks_mut(SECTOR_BYTES).enumerate() {
-        let read = file.read_exact_at(sector, (number * SECTOR_BYTES) as u64);
-        match read.map_err(|error| errno_of(&error)) {
+    let file_len = file.metadata().map_err(|error| errno_of(&error))?.len();
+    let mut data = vec![0; len.min(file_len) as usize];
+    for (index, sector) in data.chunks_mut(SECTOR_BYTES).enumerate() {
+        let offset = (index * SECTOR_BYTES) as u64;
+        match file.read_exact_at(sector, offset).map_err(|error| errno_of(&error)) {
             Err(errno) if root.is_bad_sector(errno) => sector.fill(u8::MAX),
-            read => read?,
+            result => result?,
         }
     }
     Ok(data.into())
 }
 
+/// Returns the name and size of each segment, sorted by name.
 fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {
     let Some(dir) = open_folder(root)? else { return Ok(Vec::new()) };
     let mut segments = Vec::new();
@@ -139,9 +146,10 @@ fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {
 /// obsolete, and is deleted again.
 fn delete(root: &Root, names: &[String]) -> Result<(), Errno> {
     let Some(dir) = open_folder(root)? else { return Ok(()) };
-    let unlink =
-        |name| none_if_missing(rustix::fs::unlinkat(&dir, name, AtFlags::empty())).map(drop);
-    names.iter().try_for_each(unlink)
+    for name in names {
+        none_if_missing(rustix::fs::unlinkat(&dir, name, AtFlags::empty()))?;
+    }
+    Ok(())
 }
 
 impl DirBackend {
@@ -162,6 +170,8 @@ impl DirBackend {
 
 #[async_trait]
 impl JournalStore for DirBackend {
+    /// Appending relies on seeing a successor segment as soon as it exists. A network filesystem
+    /// may serve stale lookups, so only a local one is appended to.
     fn mode(&self) -> JournalMode {
         if self.blocks.root_dir.is_local { JournalMode::Append } else { JournalMode::Overwrite }
     }

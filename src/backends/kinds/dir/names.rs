@@ -74,8 +74,9 @@ fn walk(
 
     for entry in entries(&dir).map_err(fail)? {
         let name = if folder.is_empty() { entry } else { format!("{folder}/{entry}") };
-        // Skip entries that neither match the prefix nor are ancestors of a match.
-        if !name.starts_with(prefix) && !prefix.starts_with(&format!("{name}/")) {
+        let is_match = name.starts_with(prefix);
+        let can_lead_to_match = is_match || prefix.starts_with(&format!("{name}/"));
+        if !can_lead_to_match {
             continue;
         }
         if check::name(&name).is_err() {
@@ -92,8 +93,10 @@ fn walk(
             FileType::Directory if depth < DEPTH_MAX => {
                 walk(root_dir, &name, prefix, depth + 1, names)?;
             }
-            FileType::RegularFile if name.starts_with(prefix) => {
-                names.extend(read(root_dir, &name)?.map(|cid| (name, cid)));
+            FileType::RegularFile if is_match => {
+                if let Some(cid) = read(root_dir, &name)? {
+                    names.push((name, cid));
+                }
             }
             _ => {}
         }
@@ -105,19 +108,18 @@ fn walk(
 /// Reads the value of a name. Returns `None` if its file is missing. A name in a bad sector gets
 /// the placeholder [`cid::of_nothing`], so that it does not fail the whole listing.
 fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
+    let fail = |errno| root_dir.fail(&format!("read the name `{name}` of"), errno);
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(&root_dir.names, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
-        other => {
-            other.map_err(|errno| root_dir.fail(&format!("read the name `{name}` of"), errno))?
-        }
+        other => other.map_err(fail)?,
     };
 
     let mut text = Vec::new();
     match File::from(fd).take(FILE_MAX).read_to_end(&mut text).map_err(|error| errno_of(&error)) {
         Ok(_) => Ok(Some(check::name_value(&text))),
         Err(errno) if root_dir.is_bad_sector(errno) => Ok(Some(cid::of_nothing())),
-        Err(errno) => Err(root_dir.fail(&format!("read the name `{name}` of"), errno)),
+        Err(errno) => Err(fail(errno)),
     }
 }
 

@@ -2,7 +2,8 @@
 //! updated under a file lock.
 //!
 //! A pack is a file that holds many small blocks. The *head* is the one mutable file of the pack
-//! layout, and records deletions.
+//! layout, and records deletions. Its *tag* identifies its current version, so that a writer can
+//! replace it by compare-and-swap.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -22,7 +23,7 @@ use tokio::sync::Semaphore;
 use super::backend::DirBackend;
 use super::blocking::run;
 use super::blocks::Blocks;
-use super::errno::{errno_of, explain, of_block};
+use super::errno::{classify_read_error, errno_of, explain};
 use super::root::{FileIdentity, entries_after, make_dir, open_dir};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack, is_spare};
@@ -35,6 +36,9 @@ const HEAD: &str = "head";
 const LOCK: &str = "lock";
 /// The file that keeps free space for the head on a full disk.
 const RESERVE: &str = "reserve";
+const RESERVE_BYTES: u64 = 4 << 20;
+/// The free space that must remain after the reserve is allocated.
+const RESERVE_MARGIN_BYTES: u64 = 32 << 20;
 
 /// A [`PackStore`] on the `packs` directory of a backend.
 pub(crate) struct Packs {
@@ -50,7 +54,7 @@ struct Folder {
     identity: FileIdentity,
     writable: bool,
     /// Packs whose directory sync failed. They may not be durable, so they are reported as absent.
-    suspect: Mutex<BTreeSet<String>>,
+    unsynced_packs: Mutex<BTreeSet<String>>,
 }
 
 impl DirBackend {
@@ -81,7 +85,7 @@ impl DirBackend {
 
         let identity = FileIdentity::from(&rustix::fs::fstat(&dir).map_err(fail)?);
         let blocks = Arc::clone(&self.blocks);
-        let folder = Folder { blocks, dir, identity, writable, suspect: Mutex::default() };
+        let folder = Folder { blocks, dir, identity, writable, unsynced_packs: Mutex::default() };
         Ok(Packs { folder: Arc::new(folder), threads: Arc::clone(&self.threads) })
     }
 
@@ -120,7 +124,9 @@ impl Folder {
     /// the head does not fit.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.blocks.root_dir.path.join(RESERVE);
-        let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
+        let reserve =
+            SpaceReserve { path, bytes: RESERVE_BYTES, margin_bytes: RESERVE_MARGIN_BYTES };
+        // A spare is a copy of the first bytes of a pack.
         let is_data = is_pack(name) || is_index(name) || is_spare(name);
         match self.write_durably(name, bytes) {
             Ok(()) if is_data => {
@@ -130,7 +136,7 @@ impl Folder {
             Err(error) if error.kind == ErrorKind::Full && !is_data && reserve.release() => {
                 self.write_durably(name, bytes)
             }
-            written => written,
+            result => result,
         }
     }
 
@@ -148,11 +154,11 @@ impl Folder {
 
         match root_dir.sync.dir(&self.dir) {
             Ok(()) => {
-                self.suspect.lock().remove(name);
+                self.unsynced_packs.lock().remove(name);
                 Ok(())
             }
             Err(errno) => {
-                self.suspect.lock().insert(name.to_owned());
+                self.unsynced_packs.lock().insert(name.to_owned());
                 Err(root_dir.fail("sync", errno))
             }
         }
@@ -172,11 +178,12 @@ impl Folder {
     /// Reads the part of `range` that lies within the file. Returns `None` if the file is missing.
     fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         let Some(file) = self.open(name)? else { return Ok(None) };
+        let probe = || {
+            self.check()?;
+            self.blocks.root_dir.probe_disk(self.writable)
+        };
         let fail = |error: std::io::Error| {
-            let failed = self.fail("read a pack in", errno_of(&error));
-            of_block(failed, || {
-                self.check().and_then(|()| self.blocks.root_dir.probe_disk(self.writable))
-            })
+            classify_read_error(self.fail("read a pack in", errno_of(&error)), probe)
         };
 
         let len = file.metadata().map_err(fail)?.len();
@@ -197,8 +204,9 @@ impl Folder {
         }
     }
 
+    /// Returns the size of a file, or `None` if it is missing or may not be durable.
     fn length(&self, name: &str) -> Result<Option<u64>> {
-        if self.suspect.lock().contains(name) {
+        if self.unsynced_packs.lock().contains(name) {
             return Ok(None);
         }
 
@@ -211,6 +219,7 @@ impl Folder {
         }
     }
 
+    /// Returns the name and size of up to `limit` packs whose names sort after `after`.
     fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         // Open a new file description so that the directory is read from the start.
         let dir = open_dir(&self.dir, ".").map_err(|errno| self.fail("list", errno))?;
@@ -241,19 +250,20 @@ impl Folder {
     }
 
     /// Replaces the head if its tag is `expected`. Returns `false` if another writer changed it.
-    fn swap(&self, expected: Option<&Tag>, head: &[u8]) -> Result<bool> {
+    fn swap_head(&self, expected: Option<&Tag>, head: &[u8]) -> Result<bool> {
         let fail = |errno| self.fail("lock the head of", errno);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC;
         let lock = rustix::fs::openat(&self.dir, LOCK, flags, Mode::RUSR | Mode::WUSR);
         let lock = lock.map_err(fail)?;
         match rustix::fs::flock(&lock, FlockOperation::LockExclusive) {
-            // If the filesystem has no locks, rely on fencing through names alone.
+            // If the filesystem has no locks, the swap is not atomic. Concurrent writers are then
+            // kept apart only by the fencing that the backend's names provide.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK | Errno::INVAL) => {}
             Err(errno) => return Err(fail(errno)),
         }
 
-        let current = self.read_head()?.map(|bytes| Tag::of(&bytes));
-        if current.as_ref() != expected {
+        let current_tag = self.read_head()?.map(|bytes| Tag::of(&bytes));
+        if current_tag.as_ref() != expected {
             return Ok(false);
         }
         self.write(HEAD, head).map(|()| true)
@@ -314,7 +324,7 @@ impl PackStore for Packs {
 
     async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
         let expected = expected.cloned();
-        self.run(move |folder| folder.swap(expected.as_ref(), &head)).await
+        self.run(move |folder| folder.swap_head(expected.as_ref(), &head)).await
     }
 
     async fn repair_marker(&self) -> Result<bool> {
@@ -322,7 +332,7 @@ impl PackStore for Packs {
     }
 
     fn hold(&self, bytes: u64) {
-        self.folder.blocks.packed.store(bytes, Ordering::Relaxed);
+        self.folder.blocks.pack_bytes.store(bytes, Ordering::Relaxed);
     }
 
     async fn refuse_beyond_capacity(&self, additional_bytes: u64) -> Result<()> {

@@ -45,7 +45,11 @@ impl Removable {
     /// backend is not removable.
     pub fn of(url: &str) -> Option<Self> {
         let options = UrlOptions::of(url);
-        options.removable.then(|| Self {
+        if !options.removable {
+            return None;
+        }
+
+        Some(Self {
             max_away: options.max_away.unwrap_or(DEFAULT_MAX_AWAY),
             is_complete: options.complete.unwrap_or(true),
         })
@@ -85,16 +89,19 @@ pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<()>> {
 /// Fails with [`Condition::Unplugged`] if `url` names a removable or pinned disk that is not at
 /// `path`. With `create`, a URL without `disk=` accepts a blank disk.
 pub(crate) fn require_plugged_in(url: &str, path: &Path, create: bool) -> Result<(), BackendError> {
-    let pinned = pinned_disk(url);
-    if pinned.is_none() && (create || Removable::of(url).is_none()) {
+    let expected_disk = pinned_disk(url);
+    let needs_check = expected_disk.is_some() || (!create && Removable::of(url).is_some());
+    if !needs_check {
         return Ok(());
     }
 
-    let shown = path.display();
+    let location = path.display();
     match marker_at(path)? {
-        None => Err(Condition::Unplugged.error(format!("its disk is not plugged in at {shown}"))),
-        Some(found) if pinned.is_some_and(|disk| disk != disk_id(found)) => {
-            Err(Condition::Unplugged.error(format!("another disk is plugged in at {shown}")))
+        None => {
+            Err(Condition::Unplugged.error(format!("its disk is not plugged in at {location}")))
+        }
+        Some(marker) if expected_disk.is_some_and(|disk| disk != disk_id(marker)) => {
+            Err(Condition::Unplugged.error(format!("another disk is plugged in at {location}")))
         }
         Some(_) => Ok(()),
     }

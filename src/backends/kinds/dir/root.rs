@@ -17,7 +17,7 @@ use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, RenameFlags, Sta
 use rustix::io::Errno;
 use uuid::Uuid;
 
-use super::errno::{errno_of, explain, of_block};
+use super::errno::{classify_read_error, errno_of, explain};
 use super::sync::Syncer;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::marker::{
@@ -38,11 +38,15 @@ pub(super) struct Root {
     pub path: PathBuf,
     /// The backend's ID, from its marker.
     pub id: Uuid,
+    /// The device number of the filesystem.
     pub device: u64,
     /// Whether the filesystem is on this host, so that its lookups are never stale.
     pub is_local: bool,
+    /// The root directory itself.
     pub dir: OwnedFd,
+    /// The subdirectory of the block files.
     pub blocks: OwnedFd,
+    /// The subdirectory of the names, which are mutable pointers to CIDs.
     pub names: OwnedFd,
     pub sync: Syncer,
     tmp: OwnedFd,
@@ -148,19 +152,19 @@ impl Root {
         let root = rustix::fs::open(path, flags, Mode::empty()).map_err(fail("open"))?;
         let marker = match read_marker(path, &root)? {
             Some(marker) => marker,
-            None if create && writable => initialise(path, &root)?,
+            None if create && writable => initialize(path, &root)?,
             None => {
-                let check = "mount its disk if it is not mounted";
-                return Err(no_marker(&path.to_string_lossy(), check));
+                let hint = "mount its disk if it is not mounted";
+                return Err(no_marker(&path.to_string_lossy(), hint));
             }
         };
 
-        let folder = |name: &str| open_subdirectory(&root, name, writable);
-        let blocks = folder("blocks").map_err(fail("open the folder `blocks` of"))?;
-        let names = folder("names").map_err(fail("open the folder `names` of"))?;
+        let open_folder = |name: &str| open_subdirectory(&root, name, writable);
+        let blocks = open_folder("blocks").map_err(fail("open the folder `blocks` of"))?;
+        let names = open_folder("names").map_err(fail("open the folder `names` of"))?;
 
         // A read-only backend never uses `tmp`, so any descriptor will do.
-        let tmp = if writable { folder("tmp") } else { open_dir(&root, ".") };
+        let tmp = if writable { open_folder("tmp") } else { open_dir(&root, ".") };
         let tmp = tmp.map_err(fail("open the folder `tmp` of"))?;
 
         let stat = rustix::fs::fstat(&root).map_err(fail("stat"))?;
@@ -181,7 +185,7 @@ impl Root {
         };
 
         if writable {
-            root_dir.remove_stale();
+            root_dir.remove_stale_temporaries();
         }
         Ok(root_dir)
     }
@@ -221,9 +225,10 @@ impl Root {
         explain(&self.path, action, errno)
     }
 
-    /// Returns whether a read has failed for a bad sector, on a disk that works otherwise.
+    /// Returns whether the `errno` of a read means a bad sector on an otherwise working disk.
     pub(super) fn is_bad_sector(&self, errno: Errno) -> bool {
-        of_block(self.fail("read in", errno), || self.probe_read()).kind == ErrorKind::Corrupt
+        classify_read_error(self.fail("read in", errno), || self.probe_read()).kind
+            == ErrorKind::Corrupt
     }
 
     /// Rewrites each copy of the marker that is missing or damaged. Returns whether any was.
@@ -284,7 +289,7 @@ impl Root {
     }
 
     /// Removes files that a crash left in `tmp`. Files in use are locked and are kept.
-    fn remove_stale(&self) {
+    fn remove_stale_temporaries(&self) {
         let names = entries(&self.tmp).unwrap_or_else(|errno| {
             tracing::debug!(%errno, "cannot list tmp; skipping its cleanup");
             Vec::new()
@@ -306,7 +311,9 @@ impl Root {
         let file = File::from(open(OFlags::RDWR).or_else(|_| open(OFlags::RDONLY))?);
         if let Err(errno) = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             let age = file.metadata().ok().and_then(|meta| meta.modified().ok()?.elapsed().ok());
-            if errno == Errno::WOULDBLOCK || age.is_none_or(|age| age < STALE_AGE) {
+            let is_locked = errno == Errno::WOULDBLOCK;
+            let may_be_recent = age.is_none_or(|age| age < STALE_AGE);
+            if is_locked || may_be_recent {
                 return Err(errno);
             }
         }
@@ -323,13 +330,13 @@ impl Root {
             return self.probe_read();
         }
 
-        let written = self.probe_write();
-        if let Err(error) = &written
+        let result = self.probe_write();
+        if let Err(error) = &result
             && matches!(error.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied)
         {
             self.probe_read()?;
         }
-        written
+        result
     }
 
     /// Reads from the disk. One readable copy of the marker shows that the disk works.
@@ -357,13 +364,15 @@ impl Root {
         let fail = |errno| self.fail("write in", errno);
         let fd =
             rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?;
-        let written = rustix::io::write(&fd, b"probe").and_then(|_| rustix::fs::fdatasync(&fd));
-        let fd = File::from(fd);
-        let written = written.and_then(|()| flush(&fd));
+        let file = File::from(fd);
+        let result = rustix::io::write(&file, b"probe")
+            .and_then(|_| rustix::fs::fdatasync(&file))
+            .and_then(|()| flush(&file));
+
         // Some network shares cannot remove an open file.
-        drop(fd);
+        drop(file);
         rustix::fs::unlinkat(&self.tmp, &name, AtFlags::empty()).map_err(fail)?;
-        written.map_err(fail)
+        result.map_err(fail)
     }
 }
 
@@ -402,9 +411,9 @@ impl Temporary<'_> {
     /// Renames the file to `name` in `dir`, replacing any existing file. The rename is not durable
     /// until `dir` is synced.
     pub(super) fn move_to(self, dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
-        let Self { file, name: mut from } = self;
+        let Self { file, name: mut source } = self;
         flush(&file)?;
-        let rename = || rustix::fs::renameat(&from.root_dir.tmp, &from.name, dir, name);
+        let rename = || rustix::fs::renameat(&source.root_dir.tmp, &source.name, dir, name);
         match rename() {
             // Some network shares cannot rename an open file.
             Err(Errno::BUSY | Errno::TXTBSY | Errno::ACCESS) => {
@@ -414,7 +423,7 @@ impl Temporary<'_> {
             result => result?,
         }
 
-        from.moved = true;
+        source.moved = true;
         Ok(())
     }
 }
@@ -437,22 +446,18 @@ fn create_path(path: &Path) -> Result<()> {
     }
 
     let fail = |error: std::io::Error| explain(path, "make", errno_of(&error));
-    if let Some(parent) = path.parent() {
-        create_path(parent)?;
+    let Some(parent) = path.parent() else { return Ok(()) };
+    create_path(parent)?;
 
-        // Owner-only, because the backend holds the data of every file regardless of its mode.
-        match std::fs::DirBuilder::new().mode(0o700).create(path) {
-            Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
-                return Err(fail(error));
-            }
-            _ => {}
-        }
-
-        let parent = File::open(parent).map_err(fail)?;
-        Syncer::new(&parent).dir(&parent).map_err(|errno| explain(path, "make", errno))?;
+    // Owner-only, because the backend holds the data of every file regardless of its mode.
+    if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(path)
+        && error.kind() != std::io::ErrorKind::AlreadyExists
+    {
+        return Err(fail(error));
     }
 
-    Ok(())
+    let parent = File::open(parent).map_err(fail)?;
+    Syncer::new(&parent).dir(&parent).map_err(|errno| explain(path, "make", errno))
 }
 
 /// Returns the ID of the backend at `path`, or `None` if the directory or its marker is missing.
@@ -482,7 +487,7 @@ fn read_marker(path: &Path, root: &OwnedFd) -> MarkerCopy {
 /// Reads one copy of the marker. A bad sector counts as `Corrupt` without a probe of the disk,
 /// because [`read_marker`] goes on to try the other copy.
 fn read_marker_copy(path: &Path, root: &OwnedFd, name: &str) -> MarkerCopy {
-    let fail = |errno| of_block(explain(path, "read the marker of", errno), || Ok(()));
+    let fail = |errno| classify_read_error(explain(path, "read the marker of", errno), || Ok(()));
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let fd = match rustix::fs::openat(root, name, flags, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(None),
@@ -499,11 +504,11 @@ fn read_marker_copy(path: &Path, root: &OwnedFd, name: &str) -> MarkerCopy {
 
 /// Initializes a backend in an empty directory, or completes an interrupted initialization. The
 /// marker is written last.
-fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
+fn initialize(path: &Path, root: &OwnedFd) -> Result<Marker> {
     let fail = |errno| explain(path, "create a backend in", errno);
-    let foreign =
-        entries(root).map_err(fail)?.into_iter().find(|name| !OWN_ENTRIES.contains(&name.as_str()));
-    if let Some(name) = foreign {
+    let names = entries(root).map_err(fail)?;
+    let unrelated_entry = names.iter().find(|name| !OWN_ENTRIES.contains(&name.as_str()));
+    if let Some(name) = unrelated_entry {
         let message = format!(
             "{} is not a backend and not empty (it contains `{}`): choose an empty or new \
              directory",

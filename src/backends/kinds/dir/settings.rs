@@ -1,4 +1,7 @@
 //! The URL settings of a directory backend.
+//!
+//! They control the use of *packs*: files that hold many blocks, and so save a file and a sync per
+//! block. The settings of a removable disk are only validated here, and are read in `removable`.
 
 use std::path::PathBuf;
 
@@ -9,13 +12,14 @@ use crate::types::error::Result;
 /// Settings parsed from the URL of a directory backend.
 pub(crate) struct DirSettings {
     pub path: PathBuf,
-    /// Whether small blocks, and the leaves of a file, are grouped into packs.
+    /// Whether small blocks, and the data blocks of large files, are grouped into packs.
     pub packs: bool,
     /// Target size of a pack in bytes.
     pub pack_size: usize,
 }
 
 impl DirSettings {
+    /// Returns the default settings for the directory at `path`.
     pub fn of(path: PathBuf) -> Self {
         Self { path, packs: true, pack_size: pack::BYTES }
     }

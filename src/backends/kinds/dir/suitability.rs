@@ -19,7 +19,8 @@ use crate::backends::error::{BackendError, ErrorKind};
 
 /// Tests the required system calls in `tmp`, the temporary directory of the backend at `path`.
 pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {
-    let names = [(); 2].map(|()| Uuid::new_v4().simple().to_string());
+    let random_name = || Uuid::new_v4().simple().to_string();
+    let names = [random_name(), random_name()];
     let result = try_calls(path, tmp, &names);
     for name in &names {
         if let Err(errno) = rustix::fs::unlinkat(tmp, name, AtFlags::empty()) {
@@ -38,7 +39,8 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         Err(BackendError::new(ErrorKind::Unsupported, message))
     };
 
-    let use_another = "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";
+    let fallback_hint =
+        "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";
     let on_rclone = is_rclone(tmp);
     for name in names {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -59,32 +61,34 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
             Err(errno @ (Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS)) => {
                 return refuse(
                     &format!("its filesystem does not support fsync: {errno}"),
-                    use_another,
+                    fallback_hint,
                 );
             }
             result => result.and_then(|()| flush(&file)).map_err(fail)?,
         }
     }
 
-    match rustix::fs::renameat(tmp, &names[0], tmp, &names[1]) {
+    let [source, target] = names;
+    match rustix::fs::renameat(tmp, source, tmp, target) {
         // `NOENT` means that another process opened the backend and cleaned `tmp`.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
-        Err(errno @ (Errno::EXIST | Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS)) => {
-            refuse(&format!("its filesystem cannot replace a file by rename: {errno}"), use_another)
-        }
+        Err(errno @ (Errno::EXIST | Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS)) => refuse(
+            &format!("its filesystem cannot replace a file by rename: {errno}"),
+            fallback_hint,
+        ),
         Err(errno) => Err(fail(errno)),
     }
 }
 
 /// Returns whether the filesystem copes with very many files in one directory. FAT and exFAT do
-/// not: they search a directory linearly, and a FAT32 directory is full at about 9,000 packs.
+/// not: they search a directory linearly, and a FAT32 directory is full at about 9,000 pack files.
 pub(super) fn allows_large_directories(dir: &OwnedFd) -> bool {
     // Filesystem magic numbers, as reported by `statfs`.
     const FAT: u32 = 0x4d44;
     const EXFAT: u32 = 0x2011_bab0;
     const FUSE: u32 = 0x6573_5546;
 
-    // A FUSE driver of a block device does not tell which filesystem it serves.
+    // A FUSE driver on a block device does not report which filesystem it serves, so it may be FAT.
     let has_device = rustix::fs::fstat(dir).is_ok_and(|stat| rustix::fs::major(stat.st_dev) != 0);
     let is_unknown_disk = has_device && has_type(dir, &[FUSE]);
     !is_unknown_disk && !has_type(dir, &[FAT, EXFAT])

@@ -95,7 +95,7 @@ impl Syncer {
             }
         }
 
-        let result = in_parallel(files, sync_one);
+        let result = sync_in_parallel(files, sync_one);
         if files.len() >= SYNCFS_MIN_FILES {
             let costs = &mut *self.costs.lock();
             costs.fsync = moving_average(costs.fsync, start.elapsed() / count);
@@ -119,14 +119,14 @@ fn moving_average(average: Duration, sample: Duration) -> Duration {
 }
 
 /// Syncs every file on up to [`THREADS`] threads, even after a failure. Returns the last error.
-fn in_parallel(
+fn sync_in_parallel(
     files: &[BorrowedFd<'_>],
     sync_one: &(dyn Fn(BorrowedFd<'_>) -> Result<(), Errno> + Sync),
 ) -> Result<(), Errno> {
-    let next = AtomicUsize::new(0);
+    let next_index = AtomicUsize::new(0);
     let outcome = Mutex::new(Ok(()));
     let work = || {
-        while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some(file) = files.get(next_index.fetch_add(1, Ordering::Relaxed)) {
             if let Err(errno) = sync_one(*file) {
                 *outcome.lock() = Err(errno);
             }
@@ -151,7 +151,7 @@ pub(super) fn has_type(fd: impl AsFd, types: &[u32]) -> bool {
     rustix::fs::fstatfs(fd).is_ok_and(|stat| types.contains(&(stat.f_type.cast_unsigned() as u32)))
 }
 
-/// Returns whether the filesystem is known not to be a client of a remote one.
+/// Returns whether the filesystem is known to be local. An unknown type may be a network mount.
 pub(super) fn is_local(fd: impl AsFd) -> bool {
     const TMPFS: u32 = 0x0102_1994;
     const ZFS: u32 = 0x2fc1_2fc1;

@@ -1,17 +1,18 @@
 //! Counts the bytes in a directory while blocks are added and removed.
+//!
+//! Block files are spread over *shards*, the subdirectories of `blocks`. After the backend is
+//! opened, a background scan counts one shard at a time, concurrently with puts. A change to a
+//! shard that is already counted updates the total directly. Any other change is left to the scan.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 
-/// The total size of all block files.
-///
-/// After the backend is opened, a background scan counts one shard (a subdirectory of `blocks`) at
-/// a time, concurrently with puts. From then on, the total is updated incrementally. Blocks added
-/// by another process are counted at the next open.
+/// The total size of all block files. Blocks added by another process are counted at the next open.
 #[derive(Default)]
 pub(super) struct Counter {
+    /// The bytes in the shards that are counted so far.
     used: AtomicU64,
     /// Read-locked while a file is added or removed, and write-locked while a shard is scanned.
     /// Each file is therefore counted exactly once, either by the scan or by its own change.
@@ -23,8 +24,9 @@ pub(super) struct Counter {
 /// The shards whose files are included in the total.
 #[derive(Default)]
 struct CountedShards {
+    /// Whether the scan has completed. Every shard is then counted, and `names` is not consulted.
     is_complete: bool,
-    shards: HashSet<String>,
+    names: HashSet<String>,
 }
 
 /// The state of the background scan.
@@ -36,7 +38,7 @@ enum ScanState {
     Failed,
 }
 
-/// Guard held while a file is added to or removed from a shard.
+/// Keeps the scan from running while a file is added to or removed from a shard.
 pub(super) struct Change<'a> {
     counter: &'a Counter,
     /// Whether the scan has passed the shard. If not, the scan will count this change later.
@@ -62,7 +64,7 @@ impl Counter {
     /// Begins a change in `shard`, blocking the scan until the guard is dropped.
     pub(super) fn change(&self, shard: &str) -> Change<'_> {
         let guard = self.shards.read();
-        let is_counted = guard.is_complete || guard.shards.contains(shard);
+        let is_counted = guard.is_complete || guard.names.contains(shard);
         Change { counter: self, is_counted, _guard: guard }
     }
 
@@ -73,10 +75,10 @@ impl Counter {
         shard: &str,
         make: impl FnOnce() -> Result<bool, E>,
     ) -> Result<bool, E> {
-        let mut counted = self.shards.write();
+        let mut counted_shards = self.shards.write();
         let is_new = make()?;
         if is_new {
-            counted.shards.insert(shard.to_owned());
+            counted_shards.names.insert(shard.to_owned());
         }
         Ok(is_new)
     }
@@ -87,11 +89,11 @@ impl Counter {
         shard: &str,
         count: impl FnOnce() -> Result<u64, E>,
     ) -> Result<(), E> {
-        let mut counted = self.shards.write();
-        debug_assert!(!counted.is_complete, "a shard is counted after the scan has ended");
-        if !counted.shards.contains(shard) {
+        let mut counted_shards = self.shards.write();
+        debug_assert!(!counted_shards.is_complete, "a shard is counted after the scan has ended");
+        if !counted_shards.names.contains(shard) {
             self.used.fetch_add(count()?, Ordering::Relaxed);
-            counted.shards.insert(shard.to_owned());
+            counted_shards.names.insert(shard.to_owned());
         }
         Ok(())
     }
@@ -99,9 +101,9 @@ impl Counter {
     /// Records that the scan has counted every shard, and wakes any waiters.
     pub(super) fn complete_scan(&self) {
         {
-            let mut counted = self.shards.write();
-            counted.is_complete = true;
-            counted.shards = HashSet::new();
+            let mut counted_shards = self.shards.write();
+            counted_shards.is_complete = true;
+            counted_shards.names = HashSet::new();
         }
         self.end_scan(ScanState::Complete);
     }

@@ -1,7 +1,8 @@
 //! Combines concurrent requests into one transaction, because each transaction costs a fee.
 //!
 //! There is no background task. Each caller queues its item and then takes its turn to send a batch
-//! from the queue, until some batch has included its own item.
+//! from the queue, until some batch has included its own item. A caller that is still preparing its
+//! item can *announce* it, so that the next batch waits for it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use crate::backends::error::{BackendError, ErrorKind, Result};
 
-/// The time for which a batch waits for the items that are still being prepared.
+/// The longest time that a batch waits for announced items.
 const MAX_DELAY: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -22,11 +23,11 @@ type QueuedItem<T, R> = (T, oneshot::Sender<Result<R>>);
 pub(super) struct Batcher<T, R> {
     max_items: usize,
     /// The number of live [`Announcement`]s.
-    preparing: AtomicUsize,
+    announced_items: AtomicUsize,
     /// One entry for each call whose item has not been sent.
     queue: Mutex<Vec<QueuedItem<T, R>>>,
     /// Held by the caller whose turn it is to send.
-    sending: tokio::sync::Mutex<()>,
+    send_lock: tokio::sync::Mutex<()>,
 }
 
 /// Makes the next batch wait for an item that is being prepared.
@@ -34,8 +35,8 @@ pub(super) struct Announcement<'b>(&'b AtomicUsize);
 
 impl Drop for Announcement<'_> {
     fn drop(&mut self) {
-        let preparing = self.0.fetch_sub(1, Ordering::AcqRel);
-        debug_assert!(preparing > 0, "an announcement ended twice");
+        let previous_count = self.0.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(previous_count > 0, "an announcement ended twice");
     }
 }
 
@@ -44,17 +45,17 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         debug_assert!(max_items > 0, "a batch must have space for an item");
         Self {
             max_items,
-            preparing: AtomicUsize::new(0),
+            announced_items: AtomicUsize::new(0),
             queue: Mutex::default(),
-            sending: tokio::sync::Mutex::default(),
+            send_lock: tokio::sync::Mutex::default(),
         }
     }
 
     /// Announces that an item is about to be submitted. Until the guard is dropped, a batch that is
     /// not full waits for up to [`MAX_DELAY`].
     pub fn announce(&self) -> Announcement<'_> {
-        self.preparing.fetch_add(1, Ordering::AcqRel);
-        Announcement(&self.preparing)
+        self.announced_items.fetch_add(1, Ordering::AcqRel);
+        Announcement(&self.announced_items)
     }
 
     /// Queues `item` and returns the result of the batch that includes it. That batch may be sent
@@ -66,7 +67,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
     ) -> Result<R> {
         let (sender, mut receiver) = oneshot::channel();
         self.queue.lock().push((item, sender));
-        let _sending = self.sending.lock().await;
+        let _guard = self.send_lock.lock().await;
         loop {
             match receiver.try_recv() {
                 Ok(result) => return result,
@@ -83,7 +84,8 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
     async fn send_next<F: Future<Output = Result<R>>>(&self, send: &impl Fn(Vec<T>) -> F) {
         let start = Instant::now();
         let is_ready = || {
-            self.preparing.load(Ordering::Acquire) == 0 || self.queue.lock().len() >= self.max_items
+            self.announced_items.load(Ordering::Acquire) == 0
+                || self.queue.lock().len() >= self.max_items
         };
 
         // Calls that were started together with this one may not have been polled yet. Yield, so
@@ -95,6 +97,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
 
         let (mut items, senders): (Vec<T>, Vec<_>) = {
             let mut queue = self.queue.lock();
+            // Drop the items of cancelled callers.
             queue.retain(|(_, sender)| !sender.is_closed());
             let count = queue.len().min(self.max_items);
             queue.drain(..count).unzip()

@@ -33,7 +33,8 @@ pub(super) struct Submission {
     pub status_path: String,
     /// The lowest ID that the new piece can have. An older piece may have the same CID.
     pub first_id: u64,
-    pub sent: Instant,
+    pub sent_at: Instant,
+    /// Set once the chain lists the piece.
     pub is_confirmed: AtomicBool,
 }
 
@@ -44,27 +45,27 @@ pub(super) struct CatalogState {
     /// The data set's ID, once it has been found on the chain.
     pub data_set: Option<u64>,
     /// The status path of the data set's creation, until the provider has registered it.
-    pub creation: Option<String>,
+    pub creation_status_path: Option<String>,
     /// The ID after the last piece that was listed.
     pub next_id: u64,
     /// When the last update from the chain started.
-    pub updated: Option<Instant>,
+    pub updated_at: Option<Instant>,
     /// When the last full listing started.
-    pub listed: Option<Instant>,
+    pub fully_listed_at: Option<Instant>,
     /// The active pieces whose removal is not scheduled.
     pieces: BTreeMap<u64, Cid>,
     /// The pieces whose removal the chain has scheduled.
     scheduled_removals: HashSet<u64>,
     /// The pieces that this process has asked the provider to remove, and when.
-    removing: HashMap<u64, Instant>,
+    removal_requests: HashMap<u64, Instant>,
     /// The object key in the header of each piece.
     keys: HashMap<Cid, String>,
     /// The number of keys recorded since the cache file was written.
     unsaved_keys: usize,
     /// The pieces whose header the provider does not serve intact.
-    pub unreadable: HashSet<Cid>,
+    pub unreadable_pieces: HashSet<Cid>,
     /// The pieces that are not in `objects` yet.
-    unindexed: BTreeSet<u64>,
+    unindexed_ids: BTreeSet<u64>,
     /// The IDs of the pieces of each key. The highest one holds the current value.
     objects: BTreeMap<String, BTreeSet<u64>>,
     /// The unconfirmed transactions, by the piece that they add.
@@ -74,50 +75,57 @@ pub(super) struct CatalogState {
 impl CatalogState {
     /// Applies a listing of the pieces from ID `start` on, and confirms the submissions whose
     /// pieces it contains. A listing from 0 is complete, and replaces the earlier ones.
-    pub fn update(&mut self, start: u64, listed: &[ActivePiece], scheduled_removals: Vec<u64>) {
+    pub fn update(&mut self, start: u64, listing: &[ActivePiece], scheduled_removals: Vec<u64>) {
         if start == 0 {
-            self.reset_for_full_listing(listed);
+            self.reset_for_full_listing(listing);
         }
 
-        self.next_id = listed.last().map_or(start, |piece| piece.id.saturating_add(1));
+        self.next_id = listing.last().map_or(start, |piece| piece.id.saturating_add(1));
         for id in scheduled_removals {
             self.scheduled_removals.insert(id);
             self.forget(id);
         }
 
-        for &ActivePiece { id, cid } in listed {
-            if self.submissions.get(&cid).is_some_and(|pending| pending.first_id <= id)
-                && let Some(submission) = self.submissions.remove(&cid)
-            {
-                submission.is_confirmed.store(true, Ordering::Release);
-            }
+        for &ActivePiece { id, cid } in listing {
+            self.confirm_submission(id, &cid);
             if !self.scheduled_removals.contains(&id) {
                 self.pieces.insert(id, cid);
-                self.unindexed.insert(id);
+                self.unindexed_ids.insert(id);
             }
         }
-        self.submissions.retain(|_, submission| submission.sent.elapsed() < SUBMISSION_TTL);
+        self.submissions.retain(|_, submission| submission.sent_at.elapsed() < SUBMISSION_TTL);
     }
 
-    /// Empties the index of pieces, and drops the records of pieces that `listed` no longer has.
+    /// Confirms and removes the submission of `cid`, unless piece `id` predates that submission.
+    fn confirm_submission(&mut self, id: u64, cid: &Cid) {
+        let is_submitted_piece =
+            self.submissions.get(cid).is_some_and(|submission| submission.first_id <= id);
+        if is_submitted_piece && let Some(submission) = self.submissions.remove(cid) {
+            submission.is_confirmed.store(true, Ordering::Release);
+        }
+    }
+
+    /// Empties the index of pieces, and drops the records of pieces that `listing` no longer has.
     /// The keys of the other pieces are kept, because reading one costs a request.
-    fn reset_for_full_listing(&mut self, listed: &[ActivePiece]) {
-        let ids: HashSet<u64> = listed.iter().map(|piece| piece.id).collect();
-        let cids: HashSet<Cid> = listed.iter().map(|piece| piece.cid).collect();
+    fn reset_for_full_listing(&mut self, listing: &[ActivePiece]) {
+        let ids: HashSet<u64> = listing.iter().map(|piece| piece.id).collect();
+        let cids: HashSet<Cid> = listing.iter().map(|piece| piece.cid).collect();
         self.scheduled_removals.retain(|id| ids.contains(id));
-        self.removing.retain(|id, _| ids.contains(id));
+        self.removal_requests.retain(|id, _| ids.contains(id));
         self.keys.retain(|cid, _| cids.contains(cid) || self.submissions.contains_key(cid));
         self.pieces.clear();
         self.objects.clear();
-        self.unindexed.clear();
-        self.unreadable.clear();
+        self.unindexed_ids.clear();
+        self.unreadable_pieces.clear();
     }
 
     /// Removes a piece from the index, and its key too if no other piece has it.
     fn forget(&mut self, id: u64) {
-        self.unindexed.remove(&id);
-        self.removing.remove(&id);
-        let Some(key) = self.pieces.remove(&id).and_then(|cid| self.keys.get(&cid)) else { return };
+        self.unindexed_ids.remove(&id);
+        self.removal_requests.remove(&id);
+
+        let Some(cid) = self.pieces.remove(&id) else { return };
+        let Some(key) = self.keys.get(&cid) else { return };
         let Some(ids) = self.objects.get_mut(key) else { return };
         if ids.remove(&id) && ids.is_empty() {
             self.objects.remove(key);
@@ -134,19 +142,19 @@ impl CatalogState {
     /// Adds the pieces whose keys are known to the index of objects. Returns the pieces whose
     /// headers must still be read.
     pub fn index_pieces(&mut self) -> Vec<Cid> {
-        let mut unknown = Vec::new();
-        self.unindexed.retain(|id| {
+        let mut unread_headers = Vec::new();
+        self.unindexed_ids.retain(|id| {
             let Some(cid) = self.pieces.get(id) else { return false };
             if let Some(key) = self.keys.get(cid) {
                 self.objects.entry(key.clone()).or_default().insert(*id);
                 return false;
             }
-            if !self.unreadable.contains(cid) {
-                unknown.push(*cid);
+            if !self.unreadable_pieces.contains(cid) {
+                unread_headers.push(*cid);
             }
             true
         });
-        unknown
+        unread_headers
     }
 
     pub fn oldest_piece(&self) -> Option<Cid> {
@@ -169,18 +177,25 @@ impl CatalogState {
 
     /// Returns each key that starts with `folder`, in order, with its newest piece.
     pub fn objects_in(&self, folder: &str) -> Vec<(String, Cid)> {
-        let keys = self.objects.range(folder.to_owned()..).map(|(key, _)| key);
-        let keys = keys.take_while(|key| key.starts_with(folder));
-        keys.filter_map(|key| Some((key.clone(), self.current_piece(key)?))).collect()
+        let mut objects = Vec::new();
+        for (key, _) in self.objects.range(folder.to_owned()..) {
+            if !key.starts_with(folder) {
+                break;
+            }
+            if let Some(piece) = self.current_piece(key) {
+                objects.push((key.clone(), piece));
+            }
+        }
+        objects
     }
 
     /// Returns whether the removal of a piece has been requested and may still be confirmed.
     pub fn is_removing(&self, id: u64) -> bool {
-        self.removing.get(&id).is_some_and(|sent| sent.elapsed() < SUBMISSION_TTL)
+        self.removal_requests.get(&id).is_some_and(|sent_at| sent_at.elapsed() < SUBMISSION_TTL)
     }
 
     pub fn record_removal_request(&mut self, id: u64) {
-        self.removing.insert(id, Instant::now());
+        self.removal_requests.insert(id, Instant::now());
     }
 
     pub fn submission(&self, piece: &Cid) -> Option<Arc<Submission>> {
@@ -206,9 +221,9 @@ impl CatalogState {
 pub(super) struct Catalog {
     state: Mutex<CatalogState>,
     /// Held while the list of pieces is read from the chain.
-    pub updating: tokio::sync::Mutex<()>,
+    pub update_lock: tokio::sync::Mutex<()>,
     /// Held while the headers of new pieces are read.
-    pub indexing: tokio::sync::Mutex<()>,
+    pub index_lock: tokio::sync::Mutex<()>,
     /// Whole small pieces that matched their CID.
     pub small_pieces: Cache<Cid, Bytes>,
     /// The cache of the keys, which would otherwise cost a request per piece at every start. The
@@ -226,8 +241,8 @@ impl Catalog {
                 keys: keys.unwrap_or_default(),
                 ..CatalogState::default()
             }),
-            updating: tokio::sync::Mutex::default(),
-            indexing: tokio::sync::Mutex::default(),
+            update_lock: tokio::sync::Mutex::default(),
+            index_lock: tokio::sync::Mutex::default(),
             small_pieces: Cache::new(SMALL_PIECES_CACHED),
             file,
         }
@@ -240,7 +255,7 @@ impl Catalog {
     /// Rewrites the cache file if enough keys are new.
     pub async fn save(&self) {
         let Some(file) = self.file.clone() else { return };
-        let keys = {
+        let encoded_keys = {
             let mut state = self.state();
             if state.unsaved_keys < UNSAVED_MAX {
                 return;
@@ -249,9 +264,9 @@ impl Catalog {
             postcard::to_stdvec(&state.keys)
         };
 
-        let write = move || store_keys(&file, &keys.map_err(std::io::Error::other)?);
-        let saved = tokio::task::spawn_blocking(write).await;
-        if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
+        let write = move || store_keys(&file, &encoded_keys.map_err(std::io::Error::other)?);
+        let result = tokio::task::spawn_blocking(write).await;
+        if let Err(error) = result.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "cannot save the keys of the pieces");
         }
     }
@@ -285,8 +300,8 @@ mod tests {
         let mut state = CatalogState::default();
         let one = of_raw(b"1");
         let two = of_raw(b"2");
-        let listed = [ActivePiece { id: 0, cid: one }, ActivePiece { id: 1, cid: two }];
-        state.update(0, &listed, Vec::new());
+        let listing = [ActivePiece { id: 0, cid: one }, ActivePiece { id: 1, cid: two }];
+        state.update(0, &listing, Vec::new());
         assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![one, two], None));
 
         for piece in [one, two] {
@@ -297,7 +312,7 @@ mod tests {
         assert_eq!(state.objects_in(""), []);
 
         // The chain lists the pieces as active until the next proving period.
-        state.update(0, &listed, Vec::new());
+        state.update(0, &listing, Vec::new());
         assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![], None));
     }
 
@@ -305,17 +320,17 @@ mod tests {
     async fn keys_are_cached_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("places/a.listing");
-        let listed: Vec<_> =
+        let listing: Vec<_> =
             (0..40u8).map(|n| ActivePiece { id: n.into(), cid: of_raw(&[n]) }).collect();
         let catalog = Catalog::new(Some(file.clone()));
-        for piece in &listed {
+        for piece in &listing {
             catalog.state().record_key(piece.cid, piece.id.to_string());
         }
         catalog.save().await;
 
         let unknown_after_restart = || {
             let catalog = Catalog::new(Some(file.clone()));
-            catalog.state().update(0, &listed, Vec::new());
+            catalog.state().update(0, &listing, Vec::new());
             catalog.state().index_pieces().len()
         };
         assert_eq!(unknown_after_restart(), 0);

@@ -34,6 +34,7 @@ const PIECES_PER_PAGE: u64 = 500;
 const PIECES_MAX: usize = 1_000_000;
 /// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 8 << 20;
+/// The number of data sets that are queried at a time while searching for one.
 const CONCURRENCY: usize = 8;
 
 pub(super) static SCHEME: Scheme = Scheme {
@@ -164,6 +165,7 @@ impl Chain {
         }
 
         let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
+        // Reload the token if the node has rejected it.
         self.rpc.renew().await?;
         let response = self.rpc.post_json(&self.path, &request).await?;
         let Response { result, error } = response.json_of(RESPONSE_MAX).await?;
@@ -177,7 +179,7 @@ impl Chain {
     }
 
     /// Calls a method without parameters whose result is a hexadecimal number.
-    async fn quantity(&self, method: &str) -> Result<u64> {
+    async fn request_number(&self, method: &str) -> Result<u64> {
         let text = self.request(method, json!([])).await?;
         u64::from_str_radix(text.trim_start_matches("0x"), 16)
             .map_err(|_| self.invalid_response("number"))
@@ -198,7 +200,7 @@ impl Chain {
     }
 
     async fn read_contracts(&self) -> Result<Contracts> {
-        let chain_id = self.quantity("eth_chainId").await?;
+        let chain_id = self.request_number("eth_chainId").await?;
         let Some(network) = NETWORKS.iter().find(|network| network.chain_id == chain_id) else {
             let message = format!(
                 "{} serves chain {chain_id}, which is neither Filecoin (314) nor its \
@@ -219,11 +221,12 @@ impl Chain {
         Ok(Contracts { chain_id, service, view, verifier, payments, token, session_keys })
     }
 
+    /// Returns the current epoch.
     pub async fn epoch(&self) -> Result<u64> {
-        self.quantity("eth_blockNumber").await
+        self.request_number("eth_blockNumber").await
     }
 
-    /// Returns the ID of the wallet's data set with this client number.
+    /// Returns the ID of the wallet's data set for which the client chose the ID `client_id`.
     pub async fn find_data_set(&self, payer: Account, client_id: U256) -> Result<Option<u64>> {
         let view = self.contracts().await?.view;
         let ids = self.call(view, abi::clientDataSetsCall { payer }).await?;
@@ -245,7 +248,8 @@ impl Chain {
     /// Returns the epoch at which the service for a data set ends, if it has been terminated.
     pub async fn end_epoch(&self, data_set: u64) -> Result<Option<u64>> {
         let call = abi::getDataSetCall { id: U256::from(data_set) };
-        let end = saturating_u64(self.call(self.contracts().await?.view, call).await?.pdpEndEpoch);
+        let info = self.call(self.contracts().await?.view, call).await?;
+        let end = saturating_u64(info.pdpEndEpoch);
         Ok((end > 0).then_some(end))
     }
 
@@ -260,6 +264,8 @@ impl Chain {
         self.call(self.contracts().await?.verifier, call).await.map(saturating_u64)
     }
 
+    /// Returns the IDs of the pieces that are due to be removed. They are still listed as active
+    /// until the next proving period.
     pub async fn scheduled_removals(&self, data_set: u64) -> Result<Vec<u64>> {
         let call = abi::getScheduledRemovalsCall { id: U256::from(data_set) };
         let ids = self.call(self.contracts().await?.verifier, call).await?;
@@ -269,32 +275,32 @@ impl Chain {
     /// Returns the active pieces whose ID is at least `start`, in order.
     pub async fn pieces(&self, data_set: u64, mut start: u64) -> Result<Vec<ActivePiece>> {
         let verifier = self.contracts().await?.verifier;
-        let mut active = Vec::new();
+        let mut pieces = Vec::new();
         loop {
             let id = U256::from(data_set);
             let limit = U256::from(PIECES_PER_PAGE);
             let call = abi::getActivePiecesByCursorCall { id, start: U256::from(start), limit };
             let page = self.call(verifier, call).await?;
+            // Each page is progress, so that listing a large data set does not time out.
             restart_deadline(tokio::time::Instant::now());
 
             let is_last = !page.hasMore;
-            if page.ids.len() != page.pieces.len()
-                || !is_last && page.ids.is_empty()
-                || active.len() > PIECES_MAX
-            {
+            let has_mismatched_ids = page.ids.len() != page.pieces.len();
+            let makes_no_progress = !is_last && page.ids.is_empty();
+            if has_mismatched_ids || makes_no_progress || pieces.len() > PIECES_MAX {
                 return Err(self.invalid_response("list of pieces"));
             }
 
             for (id, piece) in page.ids.into_iter().map(saturating_u64).zip(page.pieces) {
                 match Cid::try_from(&piece.data[..]) {
-                    Ok(cid) if id >= start => active.push(ActivePiece { id, cid }),
+                    Ok(cid) if id >= start => pieces.push(ActivePiece { id, cid }),
                     _ => return Err(self.invalid_response("piece")),
                 }
                 start = id.saturating_add(1);
             }
 
             if is_last {
-                return Ok(active);
+                return Ok(pieces);
             }
         }
     }

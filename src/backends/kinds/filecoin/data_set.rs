@@ -22,7 +22,7 @@ use uuid::Uuid;
 use super::batch::Batcher;
 use super::catalog::{Catalog, Submission};
 use super::chain::Chain;
-use super::health::Standing;
+use super::health::Health;
 use super::piece::{self, HEADER_LEN, Piece};
 use super::provider::{Polling, Provider};
 use super::settings::FilecoinSettings;
@@ -43,10 +43,11 @@ const MAX_CATALOG_AGE: Duration = Duration::from_secs(10);
 const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 /// A piece up to this size is downloaded whole, checked against its CID and cached.
 const SMALL_PIECE_BYTES: u64 = 8 << 10;
+/// The number of piece headers that are read at a time.
 const CONCURRENCY: usize = 16;
 /// A second read of a header tells damage in transit from damage in storage.
 const HEADER_READ_ATTEMPTS: usize = 2;
-/// The most pieces that Curio adds, and removes, in one transaction.
+/// The most pieces that the provider's software (Curio) adds, and removes, in one transaction.
 const MAX_ADDITIONS: usize = 40;
 const MAX_REMOVALS: usize = 200;
 
@@ -55,7 +56,8 @@ pub(super) struct DataSet {
     settings: FilecoinSettings,
     provider: Provider,
     chain: Chain,
-    /// The session key. Without one, the data set can only be read.
+    /// The session key: a key that the paying wallet has authorized to sign for it. Without one,
+    /// the data set can only be read.
     signer: Option<Signer>,
     catalog: Arc<Catalog>,
     /// Batches the pieces to add. The result of a batch is the path of its transaction's status.
@@ -109,15 +111,16 @@ impl DataSet {
     }
 
     /// Reads the list of pieces from the chain, unless the catalog is at most `max_age` old.
-    async fn update(&self, max_age: Duration) -> Result<()> {
+    async fn update_listing(&self, max_age: Duration) -> Result<()> {
         let requested_at = Instant::now();
         let is_fresh =
-            || self.catalog.state().updated.is_some_and(|time| time + max_age >= requested_at);
+            || self.catalog.state().updated_at.is_some_and(|time| time + max_age >= requested_at);
         if is_fresh() {
             return Ok(());
         }
 
-        let _guard = self.catalog.updating.lock().await;
+        // Check again under the lock: another call may have updated the catalog in the meantime.
+        let _guard = self.catalog.update_lock.lock().await;
         if is_fresh() {
             return Ok(());
         }
@@ -126,7 +129,8 @@ impl DataSet {
         // List only the new pieces, unless a full listing (from ID 0) is due.
         let (known_id, start) = {
             let state = self.catalog.state();
-            let is_recent = state.listed.is_some_and(|time| time.elapsed() < RELIST_INTERVAL);
+            let is_recent =
+                state.fully_listed_at.is_some_and(|time| time.elapsed() < RELIST_INTERVAL);
             (state.data_set, if is_recent { state.next_id } else { 0 })
         };
         let data_set = if known_id.is_some() {
@@ -138,7 +142,7 @@ impl DataSet {
 
         let Some(id) = data_set else { return Ok(()) };
         // The other calls fail for a data set that is not live, and with a less useful message.
-        let (is_live, scheduled, listed) = tokio::join!(
+        let (is_live, scheduled_removals, listing) = tokio::join!(
             self.chain.is_live(id),
             self.chain.scheduled_removals(id),
             self.chain.pieces(id, start)
@@ -151,24 +155,24 @@ impl DataSet {
         }
 
         let mut state = self.catalog.state();
-        state.update(start, &listed?, scheduled?);
+        state.update(start, &listing?, scheduled_removals?);
         state.data_set = data_set;
-        state.updated = Some(now);
+        state.updated_at = Some(now);
         if start == 0 {
-            state.listed = Some(now);
+            state.fully_listed_at = Some(now);
         }
         Ok(())
     }
 
-    /// Like [`Self::update`], and reads the headers of the new pieces.
-    async fn refresh(&self, max_age: Duration) -> Result<()> {
-        self.update(max_age).await?;
+    /// Like [`Self::update_listing`], and reads the headers of the new pieces.
+    async fn update_index(&self, max_age: Duration) -> Result<()> {
+        self.update_listing(max_age).await?;
         if self.catalog.state().index_pieces().is_empty() {
             return Ok(());
         }
-        let _guard = self.catalog.indexing.lock().await;
-        let unknown = self.catalog.state().index_pieces();
-        let reads: Vec<_> = unknown.into_iter().map(|piece| self.read_header(piece)).collect();
+        let _guard = self.catalog.index_lock.lock().await;
+        let new_pieces = self.catalog.state().index_pieces();
+        let reads: Vec<_> = new_pieces.into_iter().map(|piece| self.read_header(piece)).collect();
         stream::iter(reads).buffer_unordered(CONCURRENCY).try_collect::<()>().await
     }
 
@@ -176,13 +180,14 @@ impl DataSet {
     async fn read_header(&self, piece: Cid) -> Result<()> {
         let key = self.read_key(&piece).await?;
 
+        // Each header is progress, so that indexing a large data set does not time out.
         restart_deadline(tokio::time::Instant::now());
         let mut state = self.catalog.state();
         if let Some(key) = key {
             state.record_key(piece, key);
         } else {
             tracing::warn!(%piece, "ignoring a piece that is not served intact");
-            state.unreadable.insert(piece);
+            state.unreadable_pieces.insert(piece);
         }
         Ok(())
     }
@@ -211,25 +216,28 @@ impl DataSet {
             return self.provider.read(piece, range).await;
         }
 
-        let mut whole = self.catalog.small_pieces.get(piece);
-        if whole.is_none()
-            && let Some(data) = self.provider.read(piece, 0..len).await?
-            && piece::cid_of(&data)? == *piece
-        {
-            self.catalog.small_pieces.insert(*piece, data.clone());
-            whole = Some(data);
+        let range = range.start as usize..range.end as usize;
+        if let Some(data) = self.catalog.small_pieces.get(piece) {
+            return Ok(Some(data.slice(range)));
         }
-        Ok(whole.map(|whole| whole.slice(range.start as usize..range.end as usize)))
+
+        let Some(data) = self.provider.read(piece, 0..len).await? else { return Ok(None) };
+        if piece::cid_of(&data)? != *piece {
+            return Ok(None);
+        }
+        self.catalog.small_pieces.insert(*piece, data.clone());
+        Ok(Some(data.slice(range)))
     }
 
     /// Returns the current piece of a key.
     async fn find_piece(&self, key: &str, max_age: Duration) -> Result<Option<Cid>> {
         if key == MARKER {
-            // The marker is the first piece, so opening the backend reads no other header.
-            self.update(max_age).await?;
+            // The marker, the object that identifies the backend, is always the first piece.
+            // Opening the backend therefore reads no other header.
+            self.update_listing(max_age).await?;
             return Ok(self.catalog.state().oldest_piece());
         }
-        self.refresh(max_age).await?;
+        self.update_index(max_age).await?;
         let mut state = self.catalog.state();
         state.index_pieces();
         Ok(state.current_piece(key))
@@ -241,9 +249,10 @@ impl DataSet {
         if signer.address == self.settings.wallet {
             return Ok(u64::MAX);
         }
-        let until =
+        let expires_at =
             self.chain.authorized_until(self.settings.wallet, signer.address, permission).await?;
-        Ok(until.saturating_sub(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()))
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        Ok(expires_at.saturating_sub(now))
     }
 
     /// Returns the signer and the scope for a signature, after checking that the signer has
@@ -297,7 +306,7 @@ impl DataSet {
 
         let sign = |pieces: &[Cid]| {
             let nonce: U256 = keccak256(Uuid::new_v4().as_bytes()).into();
-            signer.add(&scope, nonce, pieces)
+            signer.sign_addition(&scope, nonce, pieces)
         };
         let status_path = if let Some(id) = data_set {
             self.await_creation().await?;
@@ -307,17 +316,21 @@ impl DataSet {
             };
             self.additions.submit(piece, add).await?
         } else {
-            let signed =
-                signer.create(&scope, self.settings.wallet, self.settings.payee, sign(&[piece]));
+            let extra_data = signer.sign_creation(
+                &scope,
+                self.settings.wallet,
+                self.settings.payee,
+                sign(&[piece]),
+            );
             let service = self.chain.contracts().await?.service;
-            let path = self.provider.create(service, &piece, &signed).await?;
-            self.catalog.state().creation = Some(path.clone());
+            let path = self.provider.create(service, &piece, &extra_data).await?;
+            self.catalog.state().creation_status_path = Some(path.clone());
             path
         };
 
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let is_confirmed = AtomicBool::new(false);
-        let submission = Arc::new(Submission { status_path, first_id, sent, is_confirmed });
+        let submission = Arc::new(Submission { status_path, first_id, sent_at, is_confirmed });
         self.catalog.state().add_submission(piece, &submission);
         Ok(submission)
     }
@@ -328,12 +341,15 @@ impl DataSet {
         let mut polling = Polling::start();
         while !submission.is_confirmed.load(Ordering::Acquire) {
             polling.pause("the chain to confirm a piece").await?;
-            self.update(Duration::ZERO).await?;
+            self.update_listing(Duration::ZERO).await?;
             if !submission.is_confirmed.load(Ordering::Acquire)
                 && self.provider.is_rejected(&submission.status_path).await
             {
                 self.catalog.state().remove_submission(piece);
-                self.catalog.state().creation.take_if(|path| *path == submission.status_path);
+                self.catalog
+                    .state()
+                    .creation_status_path
+                    .take_if(|path| *path == submission.status_path);
                 let message =
                     "the chain rejected the transaction; check the wallet's funds and allowances";
                 return Err(BackendError::new(ErrorKind::Other, message));
@@ -345,9 +361,9 @@ impl DataSet {
 
     /// If this process has just created the data set, waits until the provider has registered it.
     async fn await_creation(&self) -> Result<()> {
-        let Some(path) = self.catalog.state().creation.clone() else { return Ok(()) };
+        let Some(path) = self.catalog.state().creation_status_path.clone() else { return Ok(()) };
         self.provider.await_creation(&path).await?;
-        self.catalog.state().creation = None;
+        self.catalog.state().creation_status_path = None;
         Ok(())
     }
 
@@ -372,10 +388,10 @@ impl DataSet {
 
         let Authorization { signer, scope } =
             self.authorize(Permission::SchedulePieceRemovals).await?;
-        let signed = signer.remove(&scope, &ids);
-        if let Err(error) = self.provider.schedule_removal(data_set, &ids, &signed).await {
+        let extra_data = signer.sign_removal(&scope, &ids);
+        if let Err(error) = self.provider.schedule_removal(data_set, &ids, &extra_data).await {
             // An earlier request may have succeeded without a response.
-            self.update(Duration::ZERO).await?;
+            self.update_listing(Duration::ZERO).await?;
             if ids.iter().any(|id| self.catalog.state().has_piece(*id)) {
                 return Err(error);
             }
@@ -393,7 +409,7 @@ impl DataSet {
         let mut polling = Polling::start();
         while ids.iter().any(|id| self.catalog.state().has_piece(*id)) {
             polling.pause("the chain to confirm a removal").await?;
-            self.update(Duration::ZERO).await?;
+            self.update_listing(Duration::ZERO).await?;
         }
         Ok(())
     }
@@ -420,8 +436,9 @@ impl Objects for DataSet {
             }
         }
 
-        // A pack that is not served counts as missing, so that its blocks are repaired. Any other
-        // object describes the backend's state, and must not be mistaken for an absent one.
+        // A pack (an object that holds many blocks) that is not served counts as missing, so that
+        // its blocks are repaired. Any other object describes the backend's state, and must not be
+        // mistaken for an absent one.
         if key.strip_prefix("packs/").is_some_and(is_pack) {
             return Ok(None);
         }
@@ -455,13 +472,14 @@ impl Objects for DataSet {
         }
         self.confirm(&piece, &submission).await?;
 
-        let mut older = {
+        let mut replaced_ids = {
             let mut state = self.catalog.state();
             state.index_pieces();
             state.versions(key)
         };
-        older.pop();
-        if let Err(error) = self.request_removal(&older).await {
+        // The last version is the current one, and stays.
+        replaced_ids.pop();
+        if let Err(error) = self.request_removal(&replaced_ids).await {
             tracing::warn!(%error, key, "cannot remove a replaced piece; retrying at the next write");
         }
 
@@ -481,20 +499,21 @@ impl Objects for DataSet {
     }
 
     async fn list(&self, folder: &str, _recursive: bool) -> Result<Vec<ObjectEntry>> {
-        self.refresh(Duration::ZERO).await?;
+        self.update_index(Duration::ZERO).await?;
         let objects = {
             let mut state = self.catalog.state();
             state.index_pieces();
 
-            // A larger piece is a pack, whose loss shows in the blocks that are missing.
+            // Only small pieces raise this notice. A larger piece is a pack, whose loss is detected
+            // through its missing blocks.
             let is_small =
                 |piece: &&Cid| data_size(piece).is_none_or(|len| len <= SMALL_PIECE_BYTES);
-            let unreadable = state.unreadable.iter().filter(is_small).count() as u64;
+            let unreadable_count = state.unreadable_pieces.iter().filter(is_small).count() as u64;
             let message = format!(
                 "the provider does not serve {}, which may name a newer checkpoint",
-                counted(unreadable, "small piece", "small pieces")
+                counted(unreadable_count, "small piece", "small pieces")
             );
-            self.notices.set(Topic::UnreadableNames, (unreadable > 0).then_some(message));
+            self.notices.set(Topic::UnreadableNames, (unreadable_count > 0).then_some(message));
             state.objects_in(folder)
         };
         self.catalog.save().await;
@@ -508,13 +527,13 @@ impl Objects for DataSet {
 #[async_trait]
 impl Extension for DataSet {
     async fn probe(&self) -> Result<()> {
-        self.update(Duration::ZERO).await?;
+        self.update_listing(Duration::ZERO).await?;
         let Some(id) = self.catalog.state().data_set else { return Ok(()) };
         let key_seconds_left = async {
             let Some(signer) = &self.signer else { return Ok(None) };
             self.key_seconds_left(signer, Permission::AddPieces).await.map(Some)
         };
-        let (epoch, last_proven, funded_until, ends, key_seconds_left) = tokio::try_join!(
+        let (epoch, last_proven, funded_until, end_epoch, key_seconds_left) = tokio::try_join!(
             self.chain.epoch(),
             self.chain.last_proven_epoch(id),
             self.chain.funded_until(self.settings.wallet),
@@ -522,19 +541,19 @@ impl Extension for DataSet {
             key_seconds_left,
         )?;
 
-        let unreadable_pieces = self.catalog.state().unreadable.len();
-        let standing = Standing {
+        let unreadable_pieces = self.catalog.state().unreadable_pieces.len();
+        let health = Health {
             epoch,
             last_proven,
             funded_until,
-            ends,
+            end_epoch,
             key_seconds_left,
             unreadable_pieces,
         };
-        standing.report(self.settings.funds_alarm, &self.notices);
+        health.report(self.settings.funds_alarm, &self.notices);
         self.provider.ping().await?;
 
-        // The probe writes nothing, so it must report what a write would meet.
+        // The probe writes nothing, so it runs the checks that would make a write fail.
         if self.signer.is_some() {
             self.authorize(Permission::AddPieces).await?;
             self.refuse_if_terminated(id).await?;

@@ -1,4 +1,8 @@
 //! The registry entry of the Filecoin kind.
+//!
+//! A backend is one *data set*: the collection of objects that a storage provider is paid to keep.
+//! Opening it presents the data set as an object store. Every write is a blockchain transaction
+//! with a fee, so blocks are always grouped into large objects, called *packs*.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -111,8 +115,8 @@ impl BackendConfig for FilecoinSettings {
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
         let location = self.provider.shown();
-        let source = if context.options.read_only { None } else { self.key.as_ref() };
-        let signer = source.map(|source| Signer::new(&source.read_token()?)).transpose();
+        let key_source = if context.options.read_only { None } else { self.key_source.as_ref() };
+        let signer = key_source.map(|source| Signer::new(&source.read_token()?)).transpose();
         let signer = signer.map_err(|reason| {
             let message = format!("{location}: cannot load the auth= key: {reason}");
             BackendError::new(ErrorKind::Denied, message)

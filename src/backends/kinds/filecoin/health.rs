@@ -1,8 +1,9 @@
-//! Turns the chain's view of a data set into notices: funds, proofs and the session key.
+//! Warns the operator about a data set's funds, proofs and session key.
 //!
-//! A provider keeps data only while it is paid, and shows that it has the data by submitting proofs
-//! to the chain. These notices warn the operator when either stops, or when the key that authorizes
-//! writes is about to expire.
+//! A *data set* is the collection of objects (*pieces*) that a Filecoin storage provider keeps. The
+//! provider keeps it only while the wallet pays, and shows that it has the data by submitting
+//! *proofs* to the blockchain. A *session key* signs writes for the wallet, for a limited time.
+//! Each probe reads the state of all three into a [`Health`], which raises or clears the notices.
 
 use std::time::Duration;
 
@@ -13,12 +14,13 @@ use crate::types::counted;
 const SECONDS_PER_DAY: u64 = 86_400;
 /// A data set is proven once a day, so this allows for one missed proof.
 const PROOF_OVERDUE_DAYS: u64 = 3;
+/// A session key that expires sooner than this raises a notice.
 const KEY_WARNING_DAYS: u64 = 14;
 
-/// The state of a data set's payments and proofs at one probe. Times are epochs of the chain,
-/// unless their name says seconds.
+/// The state of a data set's payments and proofs at one probe. Times are *epochs*, the chain's
+/// 30-second rounds, unless their name says seconds.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Standing {
+pub(super) struct Health {
     /// The current epoch.
     pub epoch: u64,
     /// The epoch of the last proof, or 0 before the first proving period.
@@ -26,18 +28,18 @@ pub(super) struct Standing {
     /// The epoch at which the wallet's deposit runs out.
     pub funded_until: u64,
     /// The epoch at which the service ends, if it has been terminated.
-    pub ends: Option<u64>,
+    pub end_epoch: Option<u64>,
     /// The remaining time for which the session key is authorized, if one is used.
     pub key_seconds_left: Option<u64>,
     /// The number of stored objects whose header the provider does not serve intact.
     pub unreadable_pieces: usize,
 }
 
-fn days(count: u64) -> String {
+fn format_days(count: u64) -> String {
     counted(count, "day", "days")
 }
 
-impl Standing {
+impl Health {
     /// Raises or clears each notice. Funds that last for less than `funds_alarm` raise one.
     pub fn report(&self, funds_alarm: Duration, notices: &Notices) {
         notices.set(Topic::Funds, self.funds_notice(funds_alarm));
@@ -55,25 +57,34 @@ impl Standing {
                 "the wallet's funds have run out, so the provider may end the service".into(),
             );
         }
-        let left = self.days_until(self.funded_until);
-        (left.saturating_mul(SECONDS_PER_DAY) < alarm.as_secs())
-            .then(|| format!("the wallet's funds last for {}", days(left)))
+
+        let days_left = self.days_until(self.funded_until);
+        if days_left.saturating_mul(SECONDS_PER_DAY) < alarm.as_secs() {
+            return Some(format!("the wallet's funds last for {}", format_days(days_left)));
+        }
+        None
     }
 
+    /// Returns the most serious sign that the provider may not keep the data, if there is one.
     fn proofs_notice(&self) -> Option<String> {
-        let days_since_proof = self.epoch.saturating_sub(self.last_proven) / EPOCHS_PER_DAY;
-        if let Some(end) = self.ends {
-            let left = days(self.days_until(end));
-            Some(format!(
-                "the service was terminated, and the provider may delete the data in {left}"
-            ))
-        } else if self.last_proven > 0 && days_since_proof >= PROOF_OVERDUE_DAYS {
-            Some(format!("the provider has not proven the data set for {}", days(days_since_proof)))
-        } else {
-            let pieces = counted(self.unreadable_pieces as u64, "piece", "pieces");
-            (self.unreadable_pieces > 0)
-                .then(|| format!("the provider does not serve {pieces} intact"))
+        if let Some(end) = self.end_epoch {
+            let time_left = format_days(self.days_until(end));
+            return Some(format!(
+                "the service was terminated, and the provider may delete the data in {time_left}"
+            ));
         }
+
+        let days_since_proof = self.epoch.saturating_sub(self.last_proven) / EPOCHS_PER_DAY;
+        if self.last_proven > 0 && days_since_proof >= PROOF_OVERDUE_DAYS {
+            let elapsed = format_days(days_since_proof);
+            return Some(format!("the provider has not proven the data set for {elapsed}"));
+        }
+
+        if self.unreadable_pieces > 0 {
+            let pieces = counted(self.unreadable_pieces as u64, "piece", "pieces");
+            return Some(format!("the provider does not serve {pieces} intact"));
+        }
+        None
     }
 
     fn key_notice(&self) -> Option<String> {
@@ -81,9 +92,10 @@ impl Standing {
             0 => Some(
                 "the session key is not authorized for the wallet, so nothing can be stored".into(),
             ),
-            left if left < KEY_WARNING_DAYS * SECONDS_PER_DAY => {
-                Some(format!("the session key expires in {}", days(left / SECONDS_PER_DAY)))
-            }
+            seconds if seconds < KEY_WARNING_DAYS * SECONDS_PER_DAY => Some(format!(
+                "the session key expires in {}",
+                format_days(seconds / SECONDS_PER_DAY)
+            )),
             _ => None,
         }
     }
@@ -96,30 +108,30 @@ mod tests {
     #[test]
     fn notices_follow_the_standing() {
         let day = |number: u64| number * EPOCHS_PER_DAY;
-        let good = Standing {
+        let good = Health {
             epoch: day(100),
             last_proven: day(98),
             funded_until: u64::MAX,
-            ends: None,
+            end_epoch: None,
             key_seconds_left: Some(14 * SECONDS_PER_DAY),
             unreadable_pieces: 0,
         };
 
         let notices = Notices::default();
-        for (standing, expected) in [
-            (Standing { funded_until: day(129), ..good }, "last for 29 days"),
-            (Standing { funded_until: day(99), ..good }, "have run out"),
-            (Standing { last_proven: day(97), ..good }, "not proven the data set for 3 days"),
-            (Standing { ends: Some(day(120)), ..good }, "delete the data in 20 days"),
-            (Standing { unreadable_pieces: 2, ..good }, "does not serve 2 pieces"),
-            (Standing { key_seconds_left: Some(90_000), ..good }, "expires in 1 day"),
+        for (health, expected) in [
+            (Health { funded_until: day(129), ..good }, "last for 29 days"),
+            (Health { funded_until: day(99), ..good }, "have run out"),
+            (Health { last_proven: day(97), ..good }, "not proven the data set for 3 days"),
+            (Health { end_epoch: Some(day(120)), ..good }, "delete the data in 20 days"),
+            (Health { unreadable_pieces: 2, ..good }, "does not serve 2 pieces"),
+            (Health { key_seconds_left: Some(90_000), ..good }, "expires in 1 day"),
         ] {
-            standing.report(Duration::from_hours(30 * 24), &notices);
+            health.report(Duration::from_hours(30 * 24), &notices);
             let all = notices.all();
             assert!(all.len() == 1 && all[0].text.contains(expected), "{all:?}");
         }
 
-        Standing { last_proven: 0, ..good }.report(Duration::from_hours(30 * 24), &notices);
+        Health { last_proven: 0, ..good }.report(Duration::from_hours(30 * 24), &notices);
         assert_eq!(notices.all(), []);
     }
 }

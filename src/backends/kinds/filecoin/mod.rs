@@ -1,5 +1,8 @@
-//! The experimental Filecoin kind: a data set of Filecoin Warm Storage, with a provider that serves
-//! Curio's PDP API.
+//! The experimental Filecoin kind, which stores objects with a provider of Filecoin Warm Storage.
+//!
+//! A *storage provider* is paid to keep a *data set*: a collection of immutable *pieces*, which the
+//! blockchain ("the chain") lists. The provider must serve the Proof of Data Possession (PDP) API
+//! of Curio, the providers' server software.
 //!
 //! The data set is used as an object store. Each object is one piece, whose header holds its key
 //! (`piece`). The chain decides what is stored (`catalog`): an object exists from the moment its

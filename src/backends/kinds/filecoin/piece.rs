@@ -17,7 +17,7 @@ pub(super) const HEADER_LEN: u64 = 512;
 const TITLE: &str = "cairn object 1";
 
 /// Encodes the header for `key`. Returns `None` if the key is too long.
-fn header(key: &str) -> Option<Vec<u8>> {
+fn encode_header(key: &str) -> Option<Vec<u8>> {
     let digest = HEXLOWER.encode(&cid::sha256(key.as_bytes()));
     let mut header = format!("{TITLE}\n{key}\n{digest}\n").into_bytes();
     if header.len() as u64 > HEADER_LEN {
@@ -29,9 +29,10 @@ fn header(key: &str) -> Option<Vec<u8>> {
 
 /// Returns the key in an intact header at the start of `piece`.
 pub(super) fn key_of(piece: &[u8]) -> Option<String> {
-    let stored = piece.get(..HEADER_LEN as usize)?;
-    let key = std::str::from_utf8(stored).ok()?.lines().nth(1)?;
-    (header(key)? == stored).then(|| key.to_owned())
+    let header = piece.get(..HEADER_LEN as usize)?;
+    let key = std::str::from_utf8(header).ok()?.lines().nth(1)?;
+    // Encoding the key again checks the title, the digest and the padding at once.
+    (encode_header(key)? == header).then(|| key.to_owned())
 }
 
 /// Computes the piece CID (version 2), by which the provider and the blockchain identify `piece`.
@@ -52,13 +53,13 @@ pub(super) struct Piece {
 /// Builds the piece for an object on the blocking pool, because its CID is costly to compute.
 pub(super) async fn build(key: &str, data: Bytes) -> Result<Piece, BackendError> {
     let too_long = || BackendError::new(ErrorKind::Invalid, "the key is too long");
-    let mut piece = header(key).ok_or_else(too_long)?;
+    let mut piece = encode_header(key).ok_or_else(too_long)?;
     let build = move || {
         piece.extend_from_slice(&data);
         Ok(Piece { cid: cid_of(&piece)?, data: piece.into() })
     };
-    let built = tokio::task::spawn_blocking(build).await;
-    built.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
+    let result = tokio::task::spawn_blocking(build).await;
+    result.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
 }
 
 #[cfg(test)]
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn header_holds_the_key_and_detects_damage() {
-        let mut piece = header("packs/head").unwrap();
+        let mut piece = encode_header("packs/head").unwrap();
         assert!(piece.starts_with(b"cairn object 1\npacks/head\n") && piece.len() == 512);
         assert_eq!(key_of(&piece).as_deref(), Some("packs/head"));
         piece[20] ^= 1;

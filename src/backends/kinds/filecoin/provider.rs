@@ -2,8 +2,8 @@
 //!
 //! PDP stands for Proof of Data Possession. A backend is one *data set*, and stores each object as
 //! one *piece* of it. The provider stores and serves the pieces, and sends the blockchain
-//! transactions that add them to a data set or remove them. Each such request carries `signed`: the
-//! wallet's authorization, which the provider passes on to the contract.
+//! transactions that add them to a data set or remove them. Each such request carries `extra_data`:
+//! the wallet's authorization, which the provider passes on to the contract.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ pub(super) static SCHEME: Scheme = Scheme {
 static HINTS: ErrorHints = ErrorHints {
     server: "a PDP provider",
     message: error::of_message,
-    response: of_response,
+    response: error_from_response,
     refused: "nothing is listening: check the provider's address",
     denied: "the provider refuses this client",
     other: "this is not a PDP service: check the provider's address",
@@ -54,23 +54,25 @@ static HINTS: ErrorHints = ErrorHints {
 
 /// Converts an unsuccessful response to an error. Its body holds the cause, such as the contract's
 /// reason for rejecting a transaction.
-fn of_response(
+fn error_from_response(
     location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    let mut failed = error::of_status(&HINTS, location, status, retry_after_ms);
+    let mut failure = error::of_status(&HINTS, location, status, retry_after_ms);
     if status == StatusCode::NOT_FOUND {
-        failed.kind = ErrorKind::NotFound;
+        failure.kind = ErrorKind::NotFound;
     }
     if !body.is_empty() {
-        failed.message = format!("{failed}: {}", printable_excerpt(&String::from_utf8_lossy(body)));
+        failure.message =
+            format!("{failure}: {}", printable_excerpt(&String::from_utf8_lossy(body)));
     }
-    failed
+    failure
 }
 
-/// A wait with growing pauses. It extends the call's deadline, up to [`SETTLE_TIMEOUT`].
+/// Paces a polling loop with exponential backoff. Each pause extends the deadline of the backend
+/// call, until [`SETTLE_TIMEOUT`] has passed.
 pub(super) struct Polling {
     started: Instant,
     backoff: Backoff,
@@ -81,7 +83,8 @@ impl Polling {
         Self { started: Instant::now(), backoff: POLL_INTERVALS }
     }
 
-    /// Sleeps, or fails if the time is up. `event` is the event that is awaited.
+    /// Sleeps until the next poll, or fails with `Timeout`. `event` names what is awaited, for the
+    /// error message.
     pub async fn pause(&mut self, event: &str) -> Result<()> {
         if self.started.elapsed() > SETTLE_TIMEOUT {
             let message = format!("still waiting for {event} after {SETTLE_TIMEOUT:?}; retrying");
@@ -132,6 +135,7 @@ impl Provider {
         }
     }
 
+    /// Checks that the provider responds. A server without the PDP API counts as `Unavailable`.
     pub async fn ping(&self) -> Result<()> {
         match self.get("pdp/ping", &[]).await {
             Err(error) if is_absent(&error) => {
@@ -165,22 +169,20 @@ impl Provider {
     }
 
     /// Asks for a new data set with one piece. Returns the path of the transaction's status.
-    pub async fn create(&self, service: Account, piece: &Cid, signed: &Hex) -> Result<String> {
-        let keeper = service.to_string();
-        let signed = signed.to_string();
+    pub async fn create(&self, service: Account, piece: &Cid, extra_data: &Hex) -> Result<String> {
         let request = json!({
-            "recordKeeper": keeper,
+            "recordKeeper": service.to_string(),
             "pieces": pieces_json(&[*piece]),
-            "extraData": signed,
+            "extraData": extra_data.to_string(),
         });
         let response = self.rpc.post_json("pdp/data-sets/create-and-add", &request).await?;
         Ok(format!("pdp/data-sets/created/{}", self.location_id(&response)?))
     }
 
     /// Asks for pieces to be added. Returns the path of the transaction's status.
-    pub async fn add(&self, data_set: u64, cids: &[Cid], signed: &Hex) -> Result<String> {
+    pub async fn add(&self, data_set: u64, cids: &[Cid], extra_data: &Hex) -> Result<String> {
         let path = format!("pdp/data-sets/{data_set}/pieces");
-        let request = json!({ "pieces": pieces_json(cids), "extraData": signed.to_string() });
+        let request = json!({ "pieces": pieces_json(cids), "extraData": extra_data.to_string() });
         let response = self.rpc.post_json(&path, &request).await?;
         Ok(format!("{path}/added/{}", self.location_id(&response)?))
     }
@@ -218,11 +220,11 @@ impl Provider {
         &self,
         data_set: u64,
         piece_ids: &[u64],
-        signed: &Hex,
+        extra_data: &Hex,
     ) -> Result<()> {
         let Some(first) = piece_ids.first() else { return Ok(()) };
         let path = format!("pdp/data-sets/{data_set}/pieces/{first}");
-        let mut request = json!({ "extraData": signed.to_string() });
+        let mut request = json!({ "extraData": extra_data.to_string() });
         if piece_ids.len() > 1 {
             request["pieceIds"] = json!(piece_ids);
         }

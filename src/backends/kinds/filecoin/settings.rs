@@ -17,7 +17,8 @@ use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 
 pub(super) const AUTH_HELP: &str = "the session key, as 64 hexadecimal digits";
-/// The default pack size. It is large because each piece costs a fee, whatever its size.
+/// The default pack size. It is large because each pack (an object that holds many blocks) costs a
+/// fee, whatever its size.
 const PACK_SIZE: usize = 32 << 20;
 const DEFAULT_FUNDS_ALARM: Duration = Duration::from_hours(30 * 24);
 
@@ -32,7 +33,7 @@ pub(super) struct FilecoinSettings {
     rpc: Option<Url>,
     rpc_auth: Option<SecretSource>,
     /// The source of the key that signs requests for the wallet (`auth=`).
-    pub key: Option<SecretSource>,
+    pub key_source: Option<SecretSource>,
     /// An alarm is raised when the wallet's funds last for less than this.
     pub funds_alarm: Duration,
     pub pack_size: usize,
@@ -60,15 +61,21 @@ fn parse_account(key: &str, value: &str) -> Result<Account> {
     Ok(account)
 }
 
+/// Parses and validates `rpc=`: an HTTP or HTTPS URL without a query or a fragment.
 fn parse_rpc_url(value: &str) -> Result<Url> {
-    let url = Url::parse(value).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-    let url = url.filter(|url| url.query().is_none() && url.fragment().is_none());
-    let url = url
-        .ok_or_else(|| usage("write rpc=https://HOST/rpc/v1, and supply a token with rpc_auth="))?;
-    Address::with_root(&chain::SCHEME, &url).map(|_| url)
+    let invalid = || usage("write rpc=https://HOST/rpc/v1, and supply a token with rpc_auth=");
+    let Ok(url) = Url::parse(value) else { return Err(invalid()) };
+    let is_http = matches!(url.scheme(), "http" | "https");
+    if !is_http || url.query().is_some() || url.fragment().is_some() {
+        return Err(invalid());
+    }
+
+    Address::with_root(&chain::SCHEME, &url)?;
+    Ok(url)
 }
 
 impl FilecoinSettings {
+    /// Parses the provider and the folder. Query parameters are applied with [`Self::set`].
     pub fn of(url: &Url) -> Result<Self> {
         let provider = Address::of(&provider::SCHEME, url)?;
         if provider.folder.is_empty() {
@@ -81,21 +88,22 @@ impl FilecoinSettings {
             payee: Account::ZERO,
             rpc: None,
             rpc_auth: None,
-            key: None,
+            key_source: None,
             funds_alarm: DEFAULT_FUNDS_ALARM,
             pack_size: PACK_SIZE,
         })
     }
 
+    /// Applies a URL parameter. Returns `None` if `key` is not a Filecoin setting.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
             "wallet" => parse_account(key, value).map(|account| self.wallet = account),
             "payee" => parse_account(key, value).map(|account| self.payee = account),
             "rpc" => parse_rpc_url(value).map(|url| self.rpc = Some(url)),
             "rpc_auth" => {
-                client::auth(value, "the RPC token").map(|from| self.rpc_auth = Some(from))
+                client::auth(value, "the RPC token").map(|source| self.rpc_auth = Some(source))
             }
-            "auth" => client::auth(value, AUTH_HELP).map(|source| self.key = Some(source)),
+            "auth" => client::auth(value, AUTH_HELP).map(|source| self.key_source = Some(source)),
             "funds_alarm" => parse_duration(value)
                 .map(|time| self.funds_alarm = time)
                 .map_err(|error| usage(format!("funds_alarm: {error}"))),
@@ -105,6 +113,7 @@ impl FilecoinSettings {
         })
     }
 
+    /// Fails unless `wallet=`, `payee=` and `rpc=` have all been applied.
     pub fn check(&self) -> Result<()> {
         if self.wallet.is_zero() {
             return Err(usage("add wallet=, the address that pays for the storage"));
@@ -130,8 +139,8 @@ impl FilecoinSettings {
         Ok(RpcEndpoint { server: address, path: url.path().to_owned() })
     }
 
-    /// Returns the client's number for the data set. The contract accepts each number once per
-    /// wallet, so the folder is found again without local state and is never created twice.
+    /// Derives the ID that the client chooses for the data set. The contract accepts each ID once
+    /// per wallet, so the data set is found again without local state and is never created twice.
     pub fn client_data_set_id(&self) -> U256 {
         keccak256(format!("cairn/{:x}/{}", self.payee, self.provider.folder)).into()
     }

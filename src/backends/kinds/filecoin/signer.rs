@@ -1,5 +1,10 @@
-//! Signs the EIP-712 messages of Filecoin Warm Storage, and encodes them as the `extraData` that
-//! the provider passes to the contract.
+//! Signs the requests that change a data set of Filecoin Warm Storage.
+//!
+//! A *data set* is the collection of *pieces* that a storage provider keeps for a wallet. The
+//! provider sends the transactions that change it, but the contract accepts them only with a
+//! signature by the wallet, or by a *session key* that the wallet has authorized. This module signs
+//! each request as an EIP-712 message (Ethereum's format for typed data), and encodes it as the
+//! `extraData` that the provider passes to the contract.
 
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_sol_types::{Eip712Domain, SolStruct, SolValue, eip712_domain};
@@ -35,18 +40,19 @@ pub(super) enum Permission {
 impl Permission {
     /// Returns the permission's ID in the session key registry: the hash of its message type.
     pub fn id(self) -> B256 {
-        keccak256(&*match self {
+        let message_type = match self {
             Self::CreateDataSet => message::CreateDataSet::eip712_encode_type(),
             Self::AddPieces => message::AddPieces::eip712_encode_type(),
             Self::SchedulePieceRemovals => message::SchedulePieceRemovals::eip712_encode_type(),
-        })
+        };
+        keccak256(message_type.as_bytes())
     }
 }
 
 /// The chain, contract and data set for which a signature is valid.
 pub(super) struct Scope {
     domain: Eip712Domain,
-    data_set: U256,
+    client_data_set_id: U256,
 }
 
 impl Scope {
@@ -57,7 +63,7 @@ impl Scope {
             chain_id: chain_id,
             verifying_contract: service,
         };
-        Self { domain, data_set: client_data_set_id }
+        Self { domain, client_data_set_id }
     }
 }
 
@@ -80,29 +86,42 @@ impl Signer {
         Ok(Self { address: Address::from_raw_public_key(&point.as_bytes()[1..]), key })
     }
 
+    /// Returns the signature of `message` in Ethereum's format: `r`, `s` and one recovery byte.
     fn sign(&self, scope: &Scope, message: &impl SolStruct) -> Bytes {
         let hash = message.eip712_signing_hash(&scope.domain);
         let (signature, recovery) = self.key.sign_prehash_recoverable(hash.as_slice());
         [&signature.to_bytes()[..], &[RECOVERY_ID_OFFSET + recovery.to_byte()]].concat().into()
     }
 
-    /// Returns the `extraData` that authorizes a new data set. `add` is the result of [`Self::add`]
-    /// for its first piece.
-    pub fn create(&self, scope: &Scope, payer: Address, payee: Address, add: Bytes) -> Bytes {
-        let message =
-            message::CreateDataSet { clientDataSetId: scope.data_set, payee, metadata: Vec::new() };
-        let no_metadata = Vec::<String>::new;
-        let create =
-            (payer, scope.data_set, no_metadata(), no_metadata(), self.sign(scope, &message));
-        (Bytes::from(create.abi_encode_params()), add).abi_encode_params().into()
+    /// Returns the `extraData` that authorizes a new data set. `addition` is the result of
+    /// [`Self::sign_addition`] for its first piece.
+    pub fn sign_creation(
+        &self,
+        scope: &Scope,
+        payer: Address,
+        payee: Address,
+        addition: Bytes,
+    ) -> Bytes {
+        let message = message::CreateDataSet {
+            clientDataSetId: scope.client_data_set_id,
+            payee,
+            metadata: Vec::new(),
+        };
+        let signature = self.sign(scope, &message);
+
+        let metadata_keys = Vec::<String>::new();
+        let metadata_values = Vec::<String>::new();
+        let creation = (payer, scope.client_data_set_id, metadata_keys, metadata_values, signature);
+        (Bytes::from(creation.abi_encode_params()), addition).abi_encode_params().into()
     }
 
-    /// Authorizes adding pieces. The contract accepts each `nonce` once.
-    pub fn add(&self, scope: &Scope, nonce: U256, pieces: &[Cid]) -> Bytes {
+    /// Returns the `extraData` that authorizes adding `pieces`. The contract accepts each `nonce`
+    /// once.
+    pub fn sign_addition(&self, scope: &Scope, nonce: U256, pieces: &[Cid]) -> Bytes {
         let metadata =
             |index| message::PieceMetadata { pieceIndex: U256::from(index), metadata: Vec::new() };
         let message = message::AddPieces {
-            clientDataSetId: scope.data_set,
+            clientDataSetId: scope.client_data_set_id,
             nonce,
             pieceData: pieces
                 .iter()
@@ -111,14 +130,18 @@ impl Signer {
             pieceMetadata: (0..pieces.len()).map(metadata).collect(),
         };
 
-        let no_metadata = || vec![Vec::<String>::new(); pieces.len()];
-        (nonce, no_metadata(), no_metadata(), self.sign(scope, &message)).abi_encode_params().into()
+        let signature = self.sign(scope, &message);
+
+        // The contract expects a list of keys and a list of values for each piece.
+        let metadata_keys = vec![Vec::<String>::new(); pieces.len()];
+        let metadata_values = metadata_keys.clone();
+        (nonce, metadata_keys, metadata_values, signature).abi_encode_params().into()
     }
 
-    /// Authorizes the removal of pieces.
-    pub fn remove(&self, scope: &Scope, piece_ids: &[u64]) -> Bytes {
+    /// Returns the `extraData` that authorizes the removal of pieces.
+    pub fn sign_removal(&self, scope: &Scope, piece_ids: &[u64]) -> Bytes {
         let message = message::SchedulePieceRemovals {
-            clientDataSetId: scope.data_set,
+            clientDataSetId: scope.client_data_set_id,
             pieceIds: piece_ids.iter().map(|id| U256::from(*id)).collect(),
         };
         (self.sign(scope, &message),).abi_encode_params().into()
@@ -139,7 +162,7 @@ mod tests {
         let service = address!("0x02925630df557F957f70E112bA06e50965417CA0");
         let piece = "bafkzcibccaczkwakmxi5yn4p4xwck5asr7qyawoizfdhjtakqqrg2tivrdlb2ny";
         let scope = Scope::new(314_159, service, U256::from(1));
-        let data = signer.add(&scope, U256::from(2), &[piece.parse().unwrap()]);
+        let data = signer.sign_addition(&scope, U256::from(2), &[piece.parse().unwrap()]);
         let hash = b256!("0x0ecd40c7b8bf3d3a8bdf28ef4a45af448175c0be7f5f8aa308d7bb63fd8f78cc");
         assert_eq!((data.len(), keccak256(&data)), (448, hash));
     }

@@ -36,7 +36,9 @@ const HOST: &str = "storage.googleapis.com";
 pub(crate) struct GoogleSettings {
     bucket: String,
     pub common: CommonSettings,
+    /// Whether requests are sent without credentials.
     anonymous: bool,
+    /// The storage class of blocks, or `None` for the bucket's default.
     storage_class: Option<String>,
 }
 
@@ -46,9 +48,10 @@ impl GoogleSettings {
         client::refuse_credentials(url, AUTH_HELP)?;
         let bucket = url.host_str().unwrap_or_default();
         // Names with dots may have up to 222 characters (see "About Cloud Storage buckets").
-        let has_valid_form = (3..=222).contains(&bucket.len()) && is_plain(bucket, "-_.");
-        if !has_valid_form || bucket.chars().any(|c| c.is_ascii_uppercase()) || url.port().is_some()
-        {
+        let has_valid_length = (3..=222).contains(&bucket.len());
+        let has_valid_characters =
+            is_plain(bucket, "-_.") && !bucket.chars().any(|c| c.is_ascii_uppercase());
+        if !has_valid_length || !has_valid_characters || url.port().is_some() {
             return Err(usage(format!(
                 "`{bucket}` is not a valid bucket name (a-z, 0-9, -, _ and .): write \
                  gcs://BUCKET/PREFIX"
@@ -74,7 +77,7 @@ impl GoogleSettings {
         self.common.location("gcs", &self.bucket, &self.host())
     }
 
-    /// Builds the operators without sending any request.
+    /// Builds the store and its operators (`opendal` clients) without sending any request.
     pub(crate) fn store(&self, key: Option<&Secret>) -> Result<Store, BackendError> {
         let build_operator = |class: Option<&str>| {
             let mut builder = Gcs::default()
@@ -86,8 +89,9 @@ impl GoogleSettings {
             }
 
             if let Some(key) = key {
-                let text = Base::Base64Pad.encode(key.expose());
-                builder = builder.credential(&text).disable_config_load().disable_vm_metadata();
+                let encoded_key = Base::Base64Pad.encode(key.expose());
+                builder =
+                    builder.credential(&encoded_key).disable_config_load().disable_vm_metadata();
             }
 
             if self.anonymous {
@@ -96,7 +100,8 @@ impl GoogleSettings {
             self.common.operator(builder, &self.location())
         };
 
-        // Names and the marker are accessed often, so only blocks use the configured storage class.
+        // Only blocks use the configured storage class. Small objects, such as the one that
+        // identifies the backend, are accessed too often for a cold class.
         let default_class = None;
         let small = build_operator(default_class)?.operator;
         let Client { operator: blocks, transport } = build_operator(self.storage_class.as_deref())?;
@@ -118,31 +123,30 @@ impl GoogleSettings {
     }
 
     /// Reads the service account key from the `auth=` source, if one is set. Performs blocking I/O.
-    pub(crate) fn key(&self) -> Result<Option<Secret>, BackendError> {
+    pub(crate) fn read_key(&self) -> Result<Option<Secret>, BackendError> {
         let denied = |reason: String| {
             BackendError::new(ErrorKind::Denied, format!("{}: {reason}", self.location()))
         };
-        match &self.common.auth {
-            Some(source) => {
-                let secret = source.read();
-                let secret = secret
-                    .map_err(|reason| denied(format!("cannot load the auth= key: {reason}")))?;
-                let cause = match serde_json::from_str::<serde_json::Value>(secret.expose()) {
-                    Ok(key) if key.get("private_key").is_some() => return Ok(Some(secret)),
-                    Ok(_) => "it has no private_key".to_owned(),
-                    Err(error) => format!("line {} is not valid JSON", error.line()),
-                };
-                Err(denied(format!("{source} is not {AUTH_HELP}: {cause}")))
-            }
+        let Some(source) = &self.common.auth else {
             // Never send Google instance credentials to another provider.
-            None if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) => {
-                Err(denied(format!(
+            if !self.anonymous && !self.common.is_at(&[".googleapis.com"]) {
+                return Err(denied(format!(
                     "no credentials: use auth=file:PATH to supply {AUTH_HELP}, or set \
                      anonymous=1 if the store needs none"
-                )))
+                )));
             }
-            None => Ok(None),
-        }
+            return Ok(None);
+        };
+
+        let secret = source
+            .read()
+            .map_err(|reason| denied(format!("cannot load the auth= key: {reason}")))?;
+        let cause = match serde_json::from_str::<serde_json::Value>(secret.expose()) {
+            Ok(key) if key.get("private_key").is_some() => return Ok(Some(secret)),
+            Ok(_) => "it has no private_key".to_owned(),
+            Err(error) => format!("line {} is not valid JSON", error.line()),
+        };
+        Err(denied(format!("{source} is not {AUTH_HELP}: {cause}")))
     }
 }
 
@@ -177,7 +181,7 @@ impl BackendConfig for GoogleSettings {
     object_store_config!();
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let key = self.key()?;
+        let key = self.read_key()?;
         let packs = self.common.packs;
         let pack_size = self.common.pack_size;
         open_store(move || self.store(key.as_ref()), packs, pack_size, context)
