@@ -1,10 +1,12 @@
 //! [`KuboBackend`]: checks the Kubo node and implements [`Backend`] over its RPC.
 //!
-//! Kubo's garbage collection removes the blocks that no pin reaches. Cairn never pins a block
-//! directly: it pins a *holder* that links to the block, or to an *inventory* of many blocks, so
-//! that its pins stay apart from the user's own. Names are stored as named pins. This file opens
-//! the backend and dispatches calls, `store` writes and deletes blocks, and `shared_pins` tracks
-//! the inventories.
+//! A *pin* protects a node and its descendants from Kubo's garbage collection. Cairn never pins a
+//! block directly, so that its pins stay apart from the user's own. It pins a *holder*, a small
+//! node that links either to one block or to an *inventory*, which is a stored list of blocks.
+//! Names, the backend's mutable pointers to CIDs, are stored as named pins.
+//!
+//! This file opens the backend and dispatches calls. `store` writes and deletes blocks, and
+//! `shared_pins` tracks the inventories.
 
 use std::ops::Range;
 use std::path::Path;
@@ -43,7 +45,7 @@ const BUFFERED_LISTING_MAX: usize = 512 << 20;
 
 /// Size limit of a response that only acknowledges a command, in bytes.
 pub(super) const ACKNOWLEDGEMENT_MAX: usize = 1 << 16;
-/// The smallest leaf that is streamed, in bytes.
+/// The smallest leaf (a block of file data) that is streamed, in bytes.
 const STREAMED_LEAF_MIN: u64 = 256 << 10;
 
 /// Timeout for the initial version and configuration check.
@@ -58,6 +60,7 @@ const ABSENT_CACHE_SIZE: usize = 16_384;
 /// Capacities of this many bytes or more mean "unlimited", which Kubo reports as a huge number.
 const NO_LIMIT: u64 = 1 << 62;
 
+/// The response to `version`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Version {
@@ -72,6 +75,7 @@ struct Size {
     storage_max: u64,
 }
 
+/// The response to `config`, which reads one key of the node's configuration.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Setting {
@@ -81,11 +85,11 @@ struct Setting {
 /// A backend that stores blocks in a Kubo node.
 pub struct KuboBackend {
     pub(super) rpc: Rpc,
+    /// Derives the CIDs of the holders, which are specific to the folder in the URL.
     pub(super) holders: Holders,
     pub(super) inventories: InventoryIndex,
     options: PlaceOptions,
-    /// The failure domain.
-    domain: String,
+    failure_domain: String,
     /// Whether stored blocks are expected to survive a crash, and so count as copies.
     pub(super) durable: bool,
     listings: Listings,
@@ -95,9 +99,9 @@ pub struct KuboBackend {
     /// Serializes puts of the same block, because creating a pin twice briefly removes it.
     put_locks: PutLocks,
     /// Negative cache: blocks that Kubo did not have, with the time of the check.
-    pub(super) absent: Cache<Cid, Instant>,
+    pub(super) absent_cache: Cache<Cid, Instant>,
     /// Set once the token is found to allow `dag/import` but not `dag/put`.
-    imports_only: AtomicBool,
+    is_streaming_denied: AtomicBool,
 }
 
 /// The major and minor version of a program. Older releases compare as less.
@@ -225,20 +229,20 @@ impl KuboBackend {
             tracing::warn!("{message}; its replicas are not counted");
         }
 
-        let domain = options.domain_or(&address.failure_domain());
+        let failure_domain = options.domain_or(&address.failure_domain());
         Ok(Self {
             holders: Holders::new(&address.folder),
             inventories: InventoryIndex::open(&address.folder, dir)?,
             rpc,
             options,
-            domain,
+            failure_domain,
             durable,
             listings: Listings::default(),
             locks_while_listing: is_too_old(&node.version, SNAPSHOT_LISTING_VERSION),
             free_space: FreeSpace::default(),
             put_locks: PutLocks::default(),
-            absent: Cache::new(ABSENT_CACHE_SIZE),
-            imports_only: AtomicBool::new(false),
+            absent_cache: Cache::new(ABSENT_CACHE_SIZE),
+            is_streaming_denied: AtomicBool::new(false),
         })
     }
 
@@ -268,7 +272,8 @@ impl KuboBackend {
             return Ok(());
         }
 
-        let usage = self.space().await?;
+        // The cached estimate may be out of date, so query the node before refusing.
+        let usage = self.refresh_usage().await?;
         if self.free_space.take(bytes) {
             return Ok(());
         }
@@ -284,11 +289,11 @@ impl KuboBackend {
     }
 
     /// Queries the node's free space, and updates the cached estimate that admits uploads.
-    async fn space(&self) -> Result<Usage> {
-        let size: Size = self.rpc.call_json("repo/stat", &[("size-only", "true")]).await?;
-        let max = self.options.capacity.unwrap_or(size.storage_max);
+    async fn refresh_usage(&self) -> Result<Usage> {
+        let stat: Size = self.rpc.call_json("repo/stat", &[("size-only", "true")]).await?;
+        let max = self.options.capacity.unwrap_or(stat.storage_max);
         let capacity = (max < NO_LIMIT).then_some(max);
-        let available = capacity.map(|capacity| capacity.saturating_sub(size.repo_size));
+        let available = capacity.map(|capacity| capacity.saturating_sub(stat.repo_size));
         self.free_space.found(available.unwrap_or(NO_LIMIT));
         // The repo may also hold the user's own data, so Cairn's share comes from the replica
         // records instead.
@@ -376,7 +381,7 @@ impl Backend for KuboBackend {
             durable: self.durable,
             // Kubo creates pins one at a time, but writes the blocks of other puts meanwhile.
             parallel_puts: 4,
-            ..self.options.capabilities(&self.domain)
+            ..self.options.capabilities(&self.failure_domain)
         }
     }
 
@@ -392,20 +397,20 @@ impl Backend for KuboBackend {
 
     /// Streaming does not help smaller leaves, whose cost is dominated by the flush.
     fn leaves_from(&self) -> Option<u64> {
-        (!self.imports_only.load(Ordering::Relaxed)).then_some(STREAMED_LEAF_MIN)
+        (!self.is_streaming_denied.load(Ordering::Relaxed)).then_some(STREAMED_LEAF_MIN)
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_writes()?;
-        let put_guard =
-            self.put_locks.lock_cids(leaves.rows().iter().map(|(id, _)| *id).collect()).await;
+        let cids = leaves.rows().iter().map(|(id, _)| *id).collect();
+        let put_guard = self.put_locks.lock_cids(cids).await;
         match self.put_streamed(leaves).await {
             // Streaming needs `dag/put`, which the token may not allow. Fall back to ordinary puts,
             // which take the locks themselves, and stop streaming if those succeed.
             Err(error) if error.kind == ErrorKind::Denied => {
                 drop(put_guard);
                 leaves.put_by_parts(self).await?;
-                self.imports_only.store(true, Ordering::Relaxed);
+                self.is_streaming_denied.store(true, Ordering::Relaxed);
                 Ok(())
             }
             result => result,
@@ -432,20 +437,21 @@ impl Backend for KuboBackend {
     /// Lists individually pinned blocks first, then the blocks pinned through inventories.
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         if from.is_none() || self.inventories.is_stale() {
-            self.refresh().await?;
+            self.refresh_inventories().await?;
         }
 
-        let mut from = from.map(str::to_owned);
+        // Filtering can empty a page, in which case the loop continues with the next one.
+        let mut cursor = from.map(str::to_owned);
         loop {
-            if let Some(after) =
-                from.as_deref().and_then(|from| from.strip_prefix(INVENTORY_CURSOR))
+            if let Some(cursor) = &cursor
+                && let Some(after) = cursor.strip_prefix(INVENTORY_CURSOR)
             {
                 let mut page = self.inventories.page(after, limit)?;
                 page.next = page.next.map(|next| format!("{INVENTORY_CURSOR}{next}"));
                 return Ok(page);
             }
 
-            let mut page = self.listings.page(self, from.as_deref(), limit).await?;
+            let mut page = self.listings.page(self, cursor.as_deref(), limit).await?;
             // A block that an inventory lists too appears in the second part only.
             let mut only_individual = Vec::with_capacity(page.blocks.len());
             for (cid, len) in page.blocks {
@@ -462,7 +468,7 @@ impl Backend for KuboBackend {
             if !page.blocks.is_empty() {
                 return Ok(page);
             }
-            from = page.next;
+            cursor = page.next;
         }
     }
 
@@ -481,7 +487,7 @@ impl Backend for KuboBackend {
     }
 
     async fn usage(&self) -> Result<Usage> {
-        self.space().await
+        self.refresh_usage().await
     }
 
     async fn probe(&self) -> Result<()> {

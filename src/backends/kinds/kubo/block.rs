@@ -1,4 +1,7 @@
 //! Single-block Kubo RPC calls: stat, read, and removal of corrupt data.
+//!
+//! These calls act on Kubo's block store, whether or not a block is pinned. Kubo stores a block
+//! under its hash alone, so a request may address it with any codec.
 
 use std::time::Duration;
 
@@ -54,16 +57,16 @@ impl Rpc {
         self.read(id, &[("arg", &argument), ("timeout", &timeout)]).await
     }
 
+    /// Runs `block/get`. Fails with `NotFound` if Kubo cannot find block `id`.
     async fn read(&self, id: &Cid, arguments: &[(&str, &str)]) -> Result<Bytes> {
-        let response = self.request(Method::POST, "block/get", arguments).await;
-        let response = response.map_err(|error| {
-            if is_absent(&error) {
+        match self.request(Method::POST, "block/get", arguments).await {
+            Ok(response) => response.whole(Block::MAX_LEN).await,
+            Err(error) if is_absent(&error) => {
                 let message = format!("{} has no block {id}", self.location());
-                return BackendError::new(ErrorKind::NotFound, message);
+                Err(BackendError::new(ErrorKind::NotFound, message))
             }
-            error
-        })?;
-        response.whole(Block::MAX_LEN).await
+            Err(error) => Err(error),
+        }
     }
 
     /// Removes Kubo's copy of `block` if it is corrupt, so that a put can replace it.
@@ -85,6 +88,7 @@ impl Rpc {
     /// Removes a corrupt block even if it is pinned, because Kubo never overwrites a block.
     async fn remove(&self, id: &Cid) -> Result<()> {
         tracing::warn!(backend = %self.location(), %id, "replacing a corrupt block");
+        // `block/rm` looks for pins only under the given CID, so use an alias that has none.
         let argument = unpinned(id).to_string();
         let mut response =
             self.command("block/rm", &[("arg", &argument), ("force", "true")]).await?;

@@ -15,7 +15,7 @@ use crate::backends::http::error::{ErrorHints, of_status};
 pub(crate) static HINTS: ErrorHints = ErrorHints {
     server: "a Kubo",
     message: of_message,
-    response: of_answer,
+    response: of_response,
     refused: "nothing is listening: start `ipfs daemon`, or use the address in its Addresses.API",
     denied: "access denied: use auth=file:/path to supply the secret of an API.Authorizations \
          entry whose AllowedPaths include /api/v0, or version, block, dag, pin and repo/stat",
@@ -47,22 +47,24 @@ pub(crate) fn is_not_pinned(error: &BackendError) -> bool {
 
 /// Classifies a Kubo error message taken from a response body, a streamed line or a trailer.
 pub(crate) fn of_message(location: &str, text: &str) -> BackendError {
-    let has = |pattern: &str| text.contains(pattern);
+    let mentions = |pattern: &str| text.contains(pattern);
     let (kind, advice) = if reports_missing_block(text) || reports_missing_pin(text) {
         (ErrorKind::NotFound, "")
-    } else if has("no space left on device") || has("disk quota exceeded") {
+    } else if mentions("no space left on device") || mentions("disk quota exceeded") {
         (ErrorKind::Full, ": free space on the disk of its repo, or run `ipfs repo gc` there")
-    } else if has("read-only file system") {
+    } else if mentions("read-only file system") {
         (ErrorKind::ReadOnly, ": the disk of its repo is mounted read-only")
-    } else if has("permission denied") {
+    } else if mentions("permission denied") {
         (ErrorKind::Denied, ": Kubo cannot write to its repo; check the owner of its files")
-    } else if has("block in storage has different hash") || has("mismatch in content integrity") {
+    } else if mentions("block in storage has different hash")
+        || mentions("mismatch in content integrity")
+    {
         (ErrorKind::Corrupt, ": its repo is damaged; `ipfs repo verify` lists the affected blocks")
-    } else if has("deadline exceeded") {
+    } else if mentions("deadline exceeded") {
         (ErrorKind::Timeout, "")
-    } else if has("too many open files") {
+    } else if mentions("too many open files") {
         (ErrorKind::Throttled, ": raise the daemon's open file limit (IPFS_FD_MAX)")
-    } else if has("closed") || has("shutting down") || has("context canceled") {
+    } else if mentions("closed") || mentions("shutting down") || mentions("context canceled") {
         (ErrorKind::Unavailable, ": it seems to be shutting down")
     } else {
         (ErrorKind::Other, "")
@@ -71,7 +73,7 @@ pub(crate) fn of_message(location: &str, text: &str) -> BackendError {
 }
 
 /// Converts a non-200 response to an error.
-pub(crate) fn of_answer(
+pub(crate) fn of_response(
     location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
@@ -119,7 +121,7 @@ mod tests {
             assert!(error.message.starts_with("ipfs://h reported: "), "{error}");
             let body = format!(r#"{{"Message":"{text}","Code":0,"Type":"error"}}"#);
             let reported =
-                of_answer("ipfs://h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
+                of_response("ipfs://h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
             assert_eq!(reported.kind, kind, "{text}");
         }
 
@@ -148,7 +150,7 @@ mod tests {
             (507, ErrorKind::Full, "out of space"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let error = of_answer("ipfs://h", status, Some(7000), b"<html>");
+            let error = of_response("ipfs://h", status, Some(7000), b"<html>");
             assert_eq!(error.kind, kind, "{status}");
             assert!(error.message.contains(hint), "{error}");
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
@@ -156,7 +158,7 @@ mod tests {
         }
 
         let body = br#"{"Message":"argument \"cid\" is required","Code":1,"Type":"error"}"#;
-        let error = of_answer("h", StatusCode::BAD_REQUEST, None, body);
+        let error = of_response("h", StatusCode::BAD_REQUEST, None, body);
         assert_eq!(error.kind, ErrorKind::Invalid);
     }
 }

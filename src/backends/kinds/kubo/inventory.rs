@@ -1,8 +1,8 @@
 //! Inventories: lists of blocks that share one pin.
 //!
-//! A pin costs Kubo about as much as a few small blocks, regardless of how much it covers. Blocks
-//! that are uploaded together therefore share one pin, through a dag-cbor node in Kubo's block
-//! store:
+//! A *pin* protects blocks from Kubo's garbage collection. Creating one costs about as much as
+//! storing a few small blocks, regardless of how much it covers. Blocks that are uploaded together
+//! therefore share one pin, through a dag-cbor node in Kubo's block store:
 //!
 //! ```text
 //! {"format": 1, "id": 16 bytes, "blocks": [[link, codec, length], ..]}
@@ -89,6 +89,7 @@ fn encode_row((cid, len): &Row) -> Option<Ipld> {
     Some(Ipld::List(vec![Ipld::Link(raw(cid)), Ipld::Integer(codec.into()), len]))
 }
 
+/// Decodes `[link, codec, length]`. Returns `None` if the row is malformed or out of range.
 fn decode_row(row: &Ipld) -> Option<Row> {
     let Ipld::List(row) = row else { return None };
     let [Ipld::Link(link), Ipld::Integer(codec), Ipld::Integer(len)] = row.as_slice() else {

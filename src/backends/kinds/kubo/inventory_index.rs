@@ -4,8 +4,9 @@
 //! which inventory lists a block, so this index caches that mapping. It is stale after opening, and
 //! after any pin change with an unknown outcome, until the pins are listed again.
 //!
-//! The index of the pack layout is reused for this. Each inventory is entered as a pack, whose name
-//! is the CID of the inventory's *holder* (the node that is pinned for it). Offsets are unused.
+//! Other backends combine blocks into files called *packs*, and need the same lookup, so their
+//! [`Index`] is reused. Each inventory is entered as a pack, whose name is the CID of the
+//! inventory's *holder* (the node that is pinned for it). Offsets are unused.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +25,7 @@ use crate::types::{Cid, cid};
 /// Cached contents of a folder's inventories, keyed by holder CID.
 pub(crate) struct InventoryIndex {
     pub(super) index: Index,
+    /// Identifies the saved index as this folder's. It is derived from the folder's name.
     backend_id: Uuid,
     /// When Kubo's pins were last listed. The lock is held while listing pins or rewriting
     /// inventories.
@@ -36,18 +38,19 @@ pub(crate) struct InventoryIndex {
 
 /// Guard for a pin change in progress. Dropping it without calling `confirm` marks the index stale,
 /// because the outcome is unknown.
-pub(crate) struct Change<'t> {
+pub(crate) struct PinChange<'t> {
     /// The counter to increment on drop, or `None` once the change is confirmed.
     invalidations: Option<&'t AtomicU64>,
 }
 
-impl Change<'_> {
+impl PinChange<'_> {
+    /// Records that the change succeeded and that the index reflects it.
     pub fn confirm(mut self) {
         self.invalidations = None;
     }
 }
 
-impl Drop for Change<'_> {
+impl Drop for PinChange<'_> {
     fn drop(&mut self) {
         if let Some(invalidations) = self.invalidations {
             invalidations.fetch_add(1, Ordering::AcqRel);
@@ -83,8 +86,8 @@ impl InventoryIndex {
     }
 
     /// Returns a guard for a pin change that is about to start.
-    pub fn change(&self) -> Change<'_> {
-        Change { invalidations: Some(&self.invalidations) }
+    pub fn begin_change(&self) -> PinChange<'_> {
+        PinChange { invalidations: Some(&self.invalidations) }
     }
 
     /// Returns whether Kubo may have pins that the index does not know about.
@@ -95,9 +98,10 @@ impl InventoryIndex {
 
     /// Adds a pinned inventory to the index.
     pub fn add(&self, holder: &Cid, rows: &[Row]) -> Result<()> {
-        let row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
+        // The index takes the contents of a pack as a `Label`, which is its table of blocks.
+        let to_label_row = |(id, len): &Row| label::Row { cid: *id, offset: 0, len: *len as u32 };
         let bytes = rows.iter().map(|(_, len)| len).sum();
-        let rows = rows.iter().map(row).collect();
+        let rows = rows.iter().map(to_label_row).collect();
         let label = label::Label { backend: self.backend_id, created: 0, rows, end: 0 };
         self.index.add(&holder.to_string(), bytes, &label).map_err(|error| index_error(&error))
     }

@@ -1,4 +1,8 @@
 //! Detects whether a Kubo node is private, that is, does not expose its blocks to other machines.
+//!
+//! By default Kubo serves every block to the IPFS network. The check reads the node's configuration
+//! whenever a backend is opened or probed. Its result is kept in a process-wide set, so that code
+//! that has only the backend's URL can look it up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,11 +35,11 @@ pub(crate) fn is_known_private(location: &str) -> bool {
 
 /// Checks the node and records the result. A node that rejects the query counts as public.
 pub(crate) async fn check(rpc: &Rpc) {
-    let Ok(response) = tokio::time::timeout(DEADLINE, query_privacy(rpc)).await else {
+    let Ok(result) = tokio::time::timeout(DEADLINE, query_privacy(rpc)).await else {
         tracing::debug!("the privacy check timed out; keeping the previous result");
         return;
     };
-    let is_private = response.unwrap_or_else(|error| {
+    let is_private = result.unwrap_or_else(|error| {
         tracing::debug!(%error, "cannot determine whether the Kubo node is private");
         false
     });

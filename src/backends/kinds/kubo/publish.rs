@@ -1,10 +1,12 @@
 //! Publishes a file tree to the IPFS network through Kubo.
 //!
-//! The blocks are stored as `ipfs add` would create them. One pin protects the tree: its holder
-//! (`ipfs::holder`) links to the root and thereby to every descendant. The holder's folder
-//! identifies a *publication* and never matches a volume's folder. Each publication has one pin,
-//! and the new pin is created before the old one is removed. Optionally, the root is also linked
-//! into Kubo's mutable file system (MFS) and published under an IPNS name.
+//! A *publication* is a named tree that Kubo serves to its peers. Its blocks are stored as
+//! `ipfs add` would create them. One pin protects them from Kubo's garbage collection. The pin is
+//! on a *holder* (`ipfs::holder`), a small node that links to the root and is derived from the
+//! publication's name, which keeps it apart from the pins of volumes and of the user.
+//!
+//! When a tree is replaced, the new pin is created before the old one is removed. Optionally, the
+//! root is also linked into Kubo's mutable file system (MFS) and published under an IPNS name.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,7 +23,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::backend::{execute, execute_on_pin};
-use super::store::all_pinned;
+use super::store::confirm_pins;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::address::Address;
 use crate::backends::http::error::is_absent;
@@ -43,12 +45,14 @@ pub struct Publisher {
     holders: Holders,
 }
 
+/// The response to `files/stat`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Stat {
     hash: String,
 }
 
+/// The response to `key/list`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Keys {
@@ -67,7 +71,7 @@ struct PinnedTree {
     root: Cid,
 }
 
-fn truncated(error: &io::Error) -> BackendError {
+fn truncation_error(error: &io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the archive of the tree is truncated: {error}"))
 }
 
@@ -78,14 +82,14 @@ async fn read_short_varint(archive: &mut pipe::Receiver, consumed: &mut Vec<u8>)
 
     let mut value = 0;
     for shift in [0, 7, 14] {
-        let byte = archive.read_u8().await.map_err(|error| truncated(&error))?;
+        let byte = archive.read_u8().await.map_err(|error| truncation_error(&error))?;
         consumed.push(byte);
         value |= u64::from(byte & !CONTINUES) << shift;
         if byte & CONTINUES == 0 {
             return Ok(value);
         }
     }
-    Err(truncated(&io::ErrorKind::InvalidData.into()))
+    Err(truncation_error(&io::ErrorKind::InvalidData.into()))
 }
 
 /// Reads only the header of a `CARv1` archive and returns its root.
@@ -94,17 +98,17 @@ async fn read_root(archive: &mut pipe::Receiver) -> Result<Cid> {
     let mut header = Vec::new();
     let len = read_short_varint(archive, &mut header).await?;
     if len > HEADER_MAX {
-        return Err(truncated(&io::ErrorKind::InvalidData.into()));
+        return Err(truncation_error(&io::ErrorKind::InvalidData.into()));
     }
 
     let start = header.len();
     header.resize(start + len as usize, 0);
-    archive.read_exact(&mut header[start..]).await.map_err(|error| truncated(&error))?;
+    archive.read_exact(&mut header[start..]).await.map_err(|error| truncation_error(&error))?;
     let reader = CarReader::new(&header[..]);
     let reader = reader.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
     match reader.header_of().roots.as_slice() {
         [root] => Ok(*root),
-        _ => Err(truncated(&io::ErrorKind::InvalidData.into())),
+        _ => Err(truncation_error(&io::ErrorKind::InvalidData.into())),
     }
 }
 
@@ -112,11 +116,11 @@ async fn read_root(archive: &mut pipe::Receiver) -> Result<Cid> {
 /// is complete, so the writer must confirm through `is_whole`.
 struct PipeBody {
     /// The start of the form and the archive's header, until they are sent.
-    head: Option<Bytes>,
+    prefix: Option<Bytes>,
     archive: pipe::Receiver,
     is_whole: oneshot::Receiver<()>,
     /// The end of the form, until it is sent.
-    end: Option<Bytes>,
+    suffix: Option<Bytes>,
     buffer: Vec<u8>,
 }
 
@@ -129,10 +133,10 @@ impl Body for PipeBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let this = &mut *self;
-        if let Some(head) = this.head.take() {
-            return Poll::Ready(Some(Ok(Frame::data(head))));
+        if let Some(prefix) = this.prefix.take() {
+            return Poll::Ready(Some(Ok(Frame::data(prefix))));
         }
-        if this.end.is_none() {
+        if this.suffix.is_none() {
             return Poll::Ready(None);
         }
 
@@ -143,14 +147,15 @@ impl Body for PipeBody {
             return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
 
+        // The pipe has ended. Fail the request unless the writer confirms that it has finished.
         let confirmation = ready!(Pin::new(&mut this.is_whole).poll(context));
-        let end = this.end.take().unwrap_or_default();
+        let suffix = this.suffix.take().unwrap_or_default();
         if confirmation.is_err() {
             let error =
                 io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
             return Poll::Ready(Some(Err(error)));
         }
-        Poll::Ready(Some(Ok(Frame::data(end))))
+        Poll::Ready(Some(Ok(Frame::data(suffix))))
     }
 }
 
@@ -172,31 +177,31 @@ impl Publisher {
     /// Fails if Kubo fails or the archive is truncated. Nothing is pinned in that case.
     pub async fn take_in(&self, archive: OwnedFd, is_whole: oneshot::Receiver<()>) -> Result<Cid> {
         let archive = pipe::Receiver::from_owned_fd(archive);
-        let mut archive = archive.map_err(|error| truncated(&error))?;
+        let mut archive = archive.map_err(|error| truncation_error(&error))?;
         // Kubo pins the root that the header names, so the header is replaced by one that names the
         // holder. The rest of the archive is passed on unchanged.
         let root = read_root(&mut archive).await?;
-        let holder = self.holder(&root)?;
+        let holder = self.holder_of(&root)?;
         let header = encode_header(&[holder]);
         let header =
             header.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-        let head = [form_head(&[]).into_bytes(), header].concat();
+        let prefix = [form_head(&[]).into_bytes(), header].concat();
         let pipe_body = PipeBody {
-            head: Some(head.into()),
+            prefix: Some(prefix.into()),
             archive,
             is_whole,
-            end: Some(form_end().into()),
+            suffix: Some(form_end().into()),
             buffer: vec![0; CHUNK_BYTES],
         };
 
         let arguments = [("pin-roots", "true"), ("stats", "false")];
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(pipe_body)));
         let response = self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
-        all_pinned(self.rpc.location(), response, &[holder]).await?;
+        confirm_pins(self.rpc.location(), response, &[holder]).await?;
         Ok(root)
     }
 
-    fn holder(&self, root: &Cid) -> Result<Cid> {
+    fn holder_of(&self, root: &Cid) -> Result<Cid> {
         self.holders.of_tree(root).ok_or_else(|| {
             let message = format!("{root} has a hash function that cannot be pinned here");
             BackendError::new(ErrorKind::Invalid, message)
@@ -221,10 +226,10 @@ impl Publisher {
     /// # Errors
     /// Fails if a Kubo request fails.
     pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize> {
-        let kept = root.map(|root| self.holder(root)).transpose()?;
+        let holder_to_keep = root.map(|root| self.holder_of(root)).transpose()?;
         let mut unpinned = 0;
         for tree in self.pinned_trees().await? {
-            if Some(tree.holder) == kept {
+            if Some(tree.holder) == holder_to_keep {
                 continue;
             }
             let holder = tree.holder.to_string();
@@ -252,6 +257,7 @@ impl Publisher {
             )));
         }
 
+        // Never replace or remove an entry that is not one of this publication's trees.
         match self.rpc.call_json::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
                 let pinned = self.pinned_trees().await?;

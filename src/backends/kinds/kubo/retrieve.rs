@@ -1,5 +1,9 @@
-//! Fetches trees from other IPFS peers through Kubo, on behalf of clients that request a pin. The
-//! Kubo backend's own requests, by contrast, are `offline`.
+//! Downloads file trees from other IPFS peers through Kubo.
+//!
+//! A client can request a *pin*, that is, ask Cairn to keep a tree that it names by CID. The
+//! request may list *origins*, the addresses of peers that have the tree. [`Retriever`] has Kubo
+//! dial them and export the tree as an archive. The Kubo backend's own requests, by contrast, never
+//! fetch from other peers.
 
 use std::io;
 use std::time::Duration;
@@ -53,15 +57,15 @@ impl Retriever {
     /// # Errors
     /// Fails if the Kubo request fails.
     pub async fn addresses(&self) -> Result<Vec<String>> {
-        let reported: Identity = self.rpc.call_json("id", &[]).await?;
-        let mut addresses = reported.addresses.unwrap_or_default();
+        let identity: Identity = self.rpc.call_json("id", &[]).await?;
+        let mut addresses = identity.addresses.unwrap_or_default();
         addresses.sort_by_key(|address| {
             address.starts_with("/ip4/127.") || address.starts_with("/ip6/::1/")
         });
         addresses.truncate(ADDRESSES_MAX);
         if addresses.is_empty() {
             // An offline node listens nowhere, but its peer ID is a valid multiaddress.
-            addresses.extend(reported.id.map(|id| format!("/p2p/{id}")));
+            addresses.extend(identity.id.map(|id| format!("/p2p/{id}")));
         }
         Ok(addresses)
     }
@@ -85,9 +89,9 @@ impl Retriever {
         };
 
         let arguments = [("arg", root.as_str()), ("progress", "false")];
-        let requested = self.rpc.request(Method::POST, "dag/export", &arguments);
+        let request = self.rpc.request(Method::POST, "dag/export", &arguments);
         let mut response =
-            tokio::time::timeout(IDLE_TIMEOUT, requested).await.map_err(no_provider)??;
+            tokio::time::timeout(IDLE_TIMEOUT, request).await.map_err(no_provider)??;
         while let Some(piece) =
             tokio::time::timeout(IDLE_TIMEOUT, response.piece()).await.map_err(no_provider)??
         {
@@ -100,8 +104,8 @@ impl Retriever {
     /// may provide the data.
     async fn connect_to(&self, origin: &str) {
         let arguments = [("arg", origin)];
-        let requested = self.rpc.request(Method::POST, "swarm/connect", &arguments);
-        if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, requested).await, Ok(Ok(_))) {
+        let request = self.rpc.request(Method::POST, "swarm/connect", &arguments);
+        if !matches!(tokio::time::timeout(CONNECT_TIMEOUT, request).await, Ok(Ok(_))) {
             tracing::debug!(origin, "Kubo cannot connect to an origin of the pin request");
         }
     }

@@ -1,7 +1,8 @@
 //! Tracks and updates the pins that several blocks share through an inventory.
 //!
-//! An *inventory* is a stored list of blocks. It is pinned through its *holder*, a small node that
-//! links to it, and the holder's CID is its key in the local index.
+//! A *pin* protects blocks from Kubo's garbage collection. An *inventory* is a stored list of
+//! blocks. It is pinned through its *holder*, a small node that links to it, and the holder's CID
+//! is its key in the local index.
 //!
 //! Kubo's pin set is the source of truth: it lists the inventories, and they list the blocks. An
 //! index in the volume directory caches this mapping. Before a block counts as pinned, its
@@ -55,18 +56,18 @@ fn parse_holder(key: &str) -> Result<Cid> {
 impl KuboBackend {
     /// Reloads the pinned inventories from Kubo, unless another task started a reload after this
     /// call began.
-    pub(crate) async fn refresh(&self) -> Result<()> {
+    pub(crate) async fn refresh_inventories(&self) -> Result<()> {
         let requested_at = Instant::now();
         let mut listed_at = self.inventories.listed_at.lock().await;
         if listed_at.is_some_and(|listed_at| listed_at >= requested_at) {
             return Ok(());
         }
-        self.read_pins(&mut listed_at).await
+        self.reload_index(&mut listed_at).await
     }
 
-    /// Brings the index in line with Kubo's pin set. `listed_at` is the content of the listing
-    /// lock, which the caller holds.
-    async fn read_pins(&self, listed_at: &mut Option<Instant>) -> Result<()> {
+    /// Brings the index in line with Kubo's pin set. The caller has locked the index's `listed_at`,
+    /// and passes its value.
+    async fn reload_index(&self, listed_at: &mut Option<Instant>) -> Result<()> {
         let inventories = &self.inventories;
         let now = Instant::now();
         let invalidations = inventories.invalidations.load(Ordering::Acquire);
@@ -84,7 +85,7 @@ impl KuboBackend {
         }
 
         let add_to_index = |(holder, id): (Cid, Cid)| async move {
-            match self.inventory(&id).await? {
+            match self.read_inventory(&id).await? {
                 Some(rows) => inventories.add(&holder, &rows),
                 None => Ok::<(), BackendError>(()),
             }
@@ -102,12 +103,12 @@ impl KuboBackend {
     }
 
     /// Returns the blocks that an inventory lists, or `None` if it is lost or corrupt.
-    async fn inventory(&self, id: &Cid) -> Result<Option<Vec<Row>>> {
-        let read = match self.rpc.bytes(id).await {
+    async fn read_inventory(&self, id: &Cid) -> Result<Option<Vec<Row>>> {
+        let decoded = match self.rpc.bytes(id).await {
             Ok(bytes) => inventory::decode(id, &bytes),
             Err(error) => Err(error),
         };
-        match read {
+        match decoded {
             Ok(rows) => Ok(Some(rows)),
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
                 tracing::warn!(
@@ -125,7 +126,7 @@ impl KuboBackend {
     async fn is_intact(&self, key: &str) -> Result<bool> {
         let holder = parse_holder(key)?;
         let Some(id) = self.holders.inventory_of(&holder) else { return Ok(false) };
-        Ok(self.is_pinned(&holder).await? && self.inventory(&id).await?.is_some())
+        Ok(self.is_pinned(&holder).await? && self.read_inventory(&id).await?.is_some())
     }
 
     /// Like [`Self::pinned_among`], but lists the pins again before it omits a block, so that the
@@ -133,7 +134,7 @@ impl KuboBackend {
     pub(crate) async fn currently_pinned_among(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
         let mut pinned = self.pinned_among(blocks).await?;
         if blocks.iter().any(|(id, _)| !pinned.contains(id)) {
-            self.refresh().await?;
+            self.refresh_inventories().await?;
             pinned.extend(self.pinned_by_inventory(blocks).await?);
         }
         Ok(pinned)
@@ -147,12 +148,12 @@ impl KuboBackend {
         }
 
         if self.inventories.is_stale() {
-            self.refresh().await?;
+            self.refresh_inventories().await?;
         }
 
         let mut pinned = self.pinned_by_inventory(blocks).await?;
-        let others = blocks.iter().filter(|(id, _)| !pinned.contains(id));
-        let requests: Vec<_> = others
+        let unlisted = blocks.iter().filter(|(id, _)| !pinned.contains(id));
+        let requests: Vec<_> = unlisted
             .map(|(id, len)| async move {
                 let is_pinned = self.is_pinned(&self.holders.of(id, *len)?).await?;
                 Ok::<_, BackendError>(is_pinned.then_some(*id))
@@ -182,17 +183,17 @@ impl KuboBackend {
 
             let checks: Vec<_> = keys.iter().map(|key| self.is_intact(key)).collect();
             let are_intact: Vec<bool> = iter(checks).buffered(CONCURRENCY).try_collect().await?;
-            let mut lost = Vec::new();
+            let mut lost_keys = Vec::new();
             for (key, is_intact) in keys.iter().zip(are_intact) {
                 if !is_intact {
-                    lost.push(key.as_str());
+                    lost_keys.push(key.as_str());
                 }
             }
 
-            if lost.is_empty() {
+            if lost_keys.is_empty() {
                 return Ok(pinned);
             }
-            self.inventories.index.forget(lost);
+            self.inventories.index.forget(lost_keys);
         }
     }
 
@@ -205,9 +206,11 @@ impl KuboBackend {
         let inventories = &self.inventories;
         let mut lengths = HashMap::new();
         let mut listed_at = inventories.listed_at.lock().await;
+        // Each pass shrinks the inventories that the index knows, and the next one checks that none
+        // is left. A conflict with another writer makes the index stale, so that it is reloaded.
         for _ in 0..ATTEMPTS_MAX {
             if inventories.is_stale() {
-                self.read_pins(&mut listed_at).await?;
+                self.reload_index(&mut listed_at).await?;
             }
 
             let mut keys = BTreeSet::new();
@@ -223,8 +226,8 @@ impl KuboBackend {
             }
 
             let keys: Vec<String> = keys.into_iter().collect();
-            for part in keys.chunks(CONCURRENCY) {
-                self.shrink(part, cids).await?;
+            for batch in keys.chunks(CONCURRENCY) {
+                self.shrink(batch, cids).await?;
             }
         }
 
@@ -234,14 +237,14 @@ impl KuboBackend {
 
     /// Replaces the inventories `keys` with ones that omit `cids`.
     async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<()> {
-        let pin_change = self.inventories.change();
+        let pin_change = self.inventories.begin_change();
         let reads: Vec<_> = keys.iter().map(|key| self.shrunk_inventory(key, cids)).collect();
         let changes: Vec<Option<ShrunkInventory>> =
             iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let changes: Vec<ShrunkInventory> = changes.into_iter().flatten().collect();
         self.store_inventories(&changes).await?;
 
-        let replacements: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
+        let replacements: Vec<_> = changes.iter().map(|change| self.replace_pin(change)).collect();
         let were_replaced: Vec<bool> =
             iter(replacements).buffered(CONCURRENCY).try_collect().await?;
         self.inventories.index.forget(keys.iter().map(String::as_str));
@@ -268,7 +271,7 @@ impl KuboBackend {
     ) -> Result<Option<ShrunkInventory>> {
         let old_holder = parse_holder(key)?;
         let Some(id) = self.holders.inventory_of(&old_holder) else { return Ok(None) };
-        let Some(mut rows) = self.inventory(&id).await? else { return Ok(None) };
+        let Some(mut rows) = self.read_inventory(&id).await? else { return Ok(None) };
         rows.retain(|(id, _)| !cids.contains(id));
         let new = if rows.is_empty() { None } else { Some(self.new_inventory(rows)?) };
         Ok(Some(ShrunkInventory { old_holder, new }))
@@ -283,15 +286,16 @@ impl KuboBackend {
         Ok(NewInventory { holder, block, rows })
     }
 
+    /// Uploads the replacement inventories, without pinning them yet.
     async fn store_inventories(&self, changes: &[ShrunkInventory]) -> Result<()> {
-        let new: Vec<&Block> =
+        let blocks: Vec<&Block> =
             changes.iter().filter_map(|change| change.new.as_ref()).map(|new| &new.block).collect();
-        self.import_unpinned(&new).await
+        self.import_unpinned(&blocks).await
     }
 
     /// Swaps in the new pin, or unpins an emptied inventory. Returns `false` if the old one was no
     /// longer pinned.
-    async fn replace(&self, change: &ShrunkInventory) -> Result<bool> {
+    async fn replace_pin(&self, change: &ShrunkInventory) -> Result<bool> {
         match &change.new {
             Some(new) => self.move_pin(&change.old_holder, &new.holder).await,
             None => self.unpin(&change.old_holder).await,

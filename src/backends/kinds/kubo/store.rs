@@ -1,8 +1,8 @@
 //! Block uploads, presence checks and deletion on Kubo.
 //!
-//! Cairn pins a *holder*: a small node that links either to one block, or to an *inventory* that
-//! lists many. A block is present only if Kubo has its data *and* such a holder is pinned. Data
-//! without that pin may disappear at the next garbage collection.
+//! Kubo's garbage collection may remove data that no *pin* protects. Cairn pins a *holder*: a
+//! small node that links either to one block, or to an *inventory* that lists many. A block is
+//! therefore present only if Kubo has its data *and* such a holder is pinned.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -34,6 +34,7 @@ struct Imported {
     root: Option<Root>,
 }
 
+/// The outcome of pinning one root of an imported archive. The message is empty on success.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Root {
@@ -50,7 +51,7 @@ pub(crate) struct Link {
 }
 
 /// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
-pub(crate) async fn all_pinned(
+pub(crate) async fn confirm_pins(
     location: &str,
     mut response: RpcResponse,
     holders: &[Cid],
@@ -80,6 +81,7 @@ pub(crate) async fn all_pinned(
 }
 
 impl KuboBackend {
+    /// Returns whether Kubo has a recursive pin on `holder`.
     pub(crate) async fn is_pinned(&self, holder: &Cid) -> Result<bool> {
         let argument = holder.to_string();
         let arguments = [("arg", argument.as_str()), ("type", "recursive")];
@@ -112,17 +114,17 @@ impl KuboBackend {
         let probes: Vec<_> = cids.iter().map(|id| self.data_presence(id)).collect();
         let mut presences: Vec<Presence> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
 
-        let mut with_data = Vec::new();
+        let mut stored_blocks = Vec::new();
         for (id, presence) in cids.iter().zip(&presences) {
             if let Presence::Present(len) = presence {
-                with_data.push((*id, *len));
+                stored_blocks.push((*id, *len));
             }
         }
-        let pinned = self.currently_pinned_among(&with_data).await?;
+        let pinned = self.currently_pinned_among(&stored_blocks).await?;
 
         for (id, presence) in cids.iter().zip(&mut presences) {
             match presence {
-                Presence::Absent => self.absent.insert(*id, Instant::now()),
+                Presence::Absent => self.absent_cache.insert(*id, Instant::now()),
                 Presence::Present(_) if !pinned.contains(id) => *presence = Presence::Absent,
                 Presence::Present(_) | Presence::Unknown => {}
             }
@@ -139,7 +141,7 @@ impl KuboBackend {
     pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
-            let missing = self.needing_upload(generation).await?;
+            let missing = self.prepare_upload(generation).await?;
             if !missing.is_empty() {
                 let bytes = missing.iter().map(|block| block.data.len() as u64).sum();
                 self.refuse_beyond_capacity(bytes).await?;
@@ -154,33 +156,34 @@ impl KuboBackend {
     ///
     /// Pinned blocks are skipped. Kubo removes an existing pin before recreating it, and a crash in
     /// between would unpin data that others rely on.
-    async fn needing_upload<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>> {
+    async fn prepare_upload<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>> {
         let mut seen = HashSet::new();
         blocks.retain(|block| seen.insert(block.cid));
 
         let presences = self.data_presence_for_upload(&blocks).await?;
-        let mut with_full_length = Vec::new();
+        let mut complete_blocks = Vec::new();
         for (block, data_presence) in blocks.iter().zip(&presences) {
             let len = block.data.len() as u64;
             if *data_presence == Presence::Present(len) {
-                with_full_length.push((block.cid, len));
+                complete_blocks.push((block.cid, len));
             }
         }
 
-        let pinned = self.pinned_among(&with_full_length).await?;
-        let missing: Vec<_> = blocks
-            .into_iter()
-            .zip(presences)
-            .filter(|(block, _)| !pinned.contains(&block.cid))
-            .map(|(block, data_presence)| async move {
+        let pinned = self.pinned_among(&complete_blocks).await?;
+        let mut preparations = Vec::new();
+        for (block, data_presence) in blocks.into_iter().zip(presences) {
+            if pinned.contains(&block.cid) {
+                continue;
+            }
+            preparations.push(async move {
                 if data_presence != Presence::Absent {
                     // Unpinned data, added by someone else or released by Cairn, may be corrupt.
                     self.rpc.remove_if_corrupt(block).await?;
                 }
                 Ok::<_, BackendError>(block)
-            })
-            .collect();
-        iter(missing).buffered(CONCURRENCY).try_collect().await
+            });
+        }
+        iter(preparations).buffered(CONCURRENCY).try_collect().await
     }
 
     /// Checks whether Kubo has data for each block. Uses and consumes the entries of the negative
@@ -188,14 +191,14 @@ impl KuboBackend {
     async fn data_presence_for_upload(&self, blocks: &[&Block]) -> Result<Vec<Presence>> {
         // A single block gets a holder derived from its CID, which must not be pinned twice, so
         // bypass the negative cache.
-        let is_alone = blocks.len() == 1;
+        let is_single_block = blocks.len() == 1;
         let mut probes = Vec::with_capacity(blocks.len());
         for block in blocks {
             let id = block.cid;
-            let cached = self.absent.remove(&id);
+            let cached = self.absent_cache.remove(&id);
             let is_absent = cached.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
             probes.push(async move {
-                if is_absent && !is_alone {
+                if is_absent && !is_single_block {
                     return Ok(Presence::Absent);
                 }
                 match self.rpc.length(&id).await {
@@ -213,8 +216,9 @@ impl KuboBackend {
     async fn import(&self, blocks: &[&Block]) -> Result<()> {
         let mut holders = Vec::new();
         let mut inventories = Vec::new();
-        for part in blocks.chunks(inventory::BLOCKS_MAX) {
-            let rows: Vec<Row> = part.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
+        for batch in blocks.chunks(inventory::BLOCKS_MAX) {
+            let rows: Vec<Row> =
+                batch.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
             // A single block needs no inventory, and gets a holder of its own.
             if let [(id, len)] = rows.as_slice() {
                 holders.push(self.holders.of(id, *len)?);
@@ -228,7 +232,7 @@ impl KuboBackend {
         let inventory_blocks = inventories.iter().map(|inventory| &inventory.block);
         let archive: Vec<&Block> = blocks.iter().copied().chain(inventory_blocks).collect();
 
-        let change = self.inventories.change();
+        let change = self.inventories.begin_change();
         self.import_pinned(&holders, &archive).await?;
         for inventory in &inventories {
             self.inventories.add(&inventory.holder, &inventory.rows)?;
@@ -248,7 +252,7 @@ impl KuboBackend {
         let body = form(holders, blocks)
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
         let response = self.rpc.command_with_form("dag/import", &arguments, body).await?;
-        all_pinned(self.rpc.location(), response, holders).await
+        confirm_pins(self.rpc.location(), response, holders).await
     }
 
     /// Unpins blocks. Kubo's garbage collector frees their data unless the user's own content still
@@ -260,9 +264,8 @@ impl KuboBackend {
         let lengths = self.remove_from_inventories(&cids).await?;
         let removals: Vec<_> =
             cids.iter().map(|id| self.unpin_block(id, lengths.get(id))).collect();
-        let unresolved: Vec<Option<Cid>> =
-            iter(removals).buffered(CONCURRENCY).try_collect().await?;
-        let unresolved: HashSet<Cid> = unresolved.into_iter().flatten().collect();
+        let outcomes: Vec<Option<Cid>> = iter(removals).buffered(CONCURRENCY).try_collect().await?;
+        let unresolved: HashSet<Cid> = outcomes.into_iter().flatten().collect();
         if unresolved.is_empty() {
             return Ok(());
         }
@@ -282,7 +285,8 @@ impl KuboBackend {
     /// scan. `len` is the length that an inventory listed for the block, if any.
     async fn unpin_block(&self, id: &Cid, len: Option<&u64>) -> Result<Option<Cid>> {
         if let Some(len) = len {
-            return self.unpin(&self.holders.of(id, *len)?).await.map(|_| None);
+            self.unpin(&self.holders.of(id, *len)?).await?;
+            return Ok(None);
         }
 
         let len = match self.rpc.length(id).await {

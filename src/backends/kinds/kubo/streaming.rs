@@ -1,8 +1,8 @@
 //! Streaming upload: reads leaf blocks while they are being sent to Kubo. See
 //! `src/docs/design/ipfs.md`.
 //!
-//! *Leaves* are the raw data blocks of a file. They are listed in an *inventory*, which is pinned
-//! through a *holder*, a small node that links to it.
+//! *Leaves* are the raw data blocks of a file. They are listed in an *inventory*, which is *pinned*
+//! (protected from garbage collection) through a *holder*, a small node that links to it.
 //!
 //! The inventory is pinned before its leaves arrive. Raw blocks have no links, so Kubo's garbage
 //! collector skips the missing ones and retains each as soon as it is stored. The pin is created
@@ -66,14 +66,17 @@ impl KuboBackend {
     pub(crate) async fn put_streamed(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_beyond_capacity(leaves.bytes()).await?;
         for rows in leaves.rows().chunks(inventory::BLOCKS_MAX) {
-            let change = self.inventories.change();
+            let change = self.inventories.begin_change();
             let NewInventory { holder, block: inventory, .. } =
                 self.new_inventory(rows.to_vec())?;
             self.pin_inventory(&holder, &inventory).await?;
             if let Err(error) = self.import_streamed(&inventory.cid, rows, leaves).await {
                 // Unpin the partial upload so that Kubo can garbage-collect it.
-                if let Err(left) = self.unpin(&holder).await {
-                    tracing::debug!(%left, %holder, "cannot remove the pin of a failed upload");
+                if let Err(unpin_error) = self.unpin(&holder).await {
+                    tracing::debug!(
+                        left = %unpin_error, %holder,
+                        "cannot remove the pin of a failed upload"
+                    );
                 }
                 return Err(error);
             }
@@ -148,17 +151,17 @@ impl KuboBackend {
             [&UNPINNED_IMPORT_ARGUMENTS[..], &[("stats", "true"), ("offline", "true")]].concat();
         let mut response =
             self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
-        let mut count = 0;
+        let mut acknowledged = 0;
         while let Some(line) = response.line::<Imported>().await? {
-            count += line.stats.map_or(0, |stats| stats.block_count);
+            acknowledged += line.stats.map_or(0, |stats| stats.block_count);
         }
 
-        if count == rows.len() as u64 {
+        if acknowledged == rows.len() as u64 {
             return Ok(());
         }
 
         let message =
-            format!("{} acknowledged {count} of {} blocks", self.rpc.location(), rows.len());
+            format!("{} acknowledged {acknowledged} of {} blocks", self.rpc.location(), rows.len());
         Err(BackendError::new(ErrorKind::Other, message))
     }
 }
@@ -175,7 +178,7 @@ enum Part {
 struct Archive {
     parts: VecDeque<Part>,
     /// The leaves whose reads have not started.
-    rows: VecDeque<Row>,
+    unread_rows: VecDeque<Row>,
     /// The reads in progress, in archive order.
     reads: VecDeque<JoinHandle<Result<Bytes>>>,
     leaves: Leaves,
@@ -184,6 +187,7 @@ struct Archive {
 }
 
 impl Archive {
+    /// Lays out an archive of the leaves `rows`. No leaf is read until the body is polled.
     fn new(root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<Self> {
         let encoding_error =
             |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
@@ -205,7 +209,7 @@ impl Archive {
 
         Ok(Self {
             parts,
-            rows: rows.iter().copied().collect(),
+            unread_rows: rows.iter().copied().collect(),
             reads: VecDeque::new(),
             leaves: leaves.clone(),
             remaining_bytes,
@@ -222,7 +226,7 @@ impl Body for Archive {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>>>> {
         while self.reads.len() < READAHEAD
-            && let Some((id, len)) = self.rows.pop_front()
+            && let Some((id, len)) = self.unread_rows.pop_front()
         {
             let read = self.leaves.begin(id, len);
             self.reads.push_back(read);
@@ -234,12 +238,12 @@ impl Body for Archive {
             Some(Part::Leaf) => {
                 // Every `Part::Leaf` has a matching read.
                 let Some(read) = self.reads.front_mut() else { return Poll::Ready(None) };
-                let Poll::Ready(read) = Pin::new(read).poll(context) else {
+                let Poll::Ready(result) = Pin::new(read).poll(context) else {
                     self.parts.push_front(Part::Leaf);
                     return Poll::Pending;
                 };
                 self.reads.pop_front();
-                join_read(read)?
+                join_read(result)?
             }
         };
 

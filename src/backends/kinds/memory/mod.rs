@@ -1,8 +1,8 @@
 //! An in-memory backend with fault injection, for tests.
 //!
-//! [`MemoryBackend`] keeps blocks and names in maps. Every call is first counted, then delayed and
-//! failed as the test has configured. Other methods change the stored data behind the caller's
-//! back, to simulate a disk that loses or corrupts blocks.
+//! [`MemoryBackend`] keeps blocks and names (mutable pointers to CIDs) in maps. Every call is first
+//! counted, then delayed and failed as the test has configured. Other methods change the stored
+//! data directly, to simulate a disk that loses or corrupts blocks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
@@ -35,17 +35,17 @@ struct State {
     insertion_order: Vec<Cid>,
     capacity: Option<u64>,
     /// Bytes that count as used in addition to the blocks.
-    packed: u64,
+    extra_used_bytes: u64,
     read_only: bool,
     durable: bool,
     domain: Option<String>,
-    /// The smallest leaf, in bytes, for which streaming uploads are offered.
+    /// The smallest leaf (a block of file data), in bytes, for which streaming uploads are offered.
     leaves_from: Option<u64>,
     delay: Option<Duration>,
     faults: HashMap<Operation, Fault>,
     calls: HashMap<Operation, u64>,
     /// If set, selects the entries that listings omit.
-    omissions: Option<fastrand::Rng>,
+    omission_rng: Option<fastrand::Rng>,
 }
 
 /// An error that is injected into the calls of one operation.
@@ -58,13 +58,15 @@ struct Fault {
 }
 
 impl State {
-    /// Decides whether a listing includes the next entry.
+    /// Decides whether a listing includes the next entry. While omissions are enabled, one entry in
+    /// three is dropped at random.
     fn includes_next_entry(&mut self) -> bool {
-        self.omissions.as_mut().is_none_or(|random| random.u8(0..3) > 0)
+        self.omission_rng.as_mut().is_none_or(|random| random.u8(0..3) > 0)
     }
 
-    fn used(&self) -> u64 {
-        self.packed + self.blocks.values().map(|block| block.data.len() as u64).sum::<u64>()
+    fn used_bytes(&self) -> u64 {
+        self.extra_used_bytes
+            + self.blocks.values().map(|block| block.data.len() as u64).sum::<u64>()
     }
 }
 
@@ -102,14 +104,14 @@ impl MemoryBackend {
 
     /// Makes listings silently omit a random third of their entries, different on each call.
     pub fn leave_out(&self, seed: u64) {
-        self.state.lock().omissions = Some(fastrand::Rng::with_seed(seed));
+        self.state.lock().omission_rng = Some(fastrand::Rng::with_seed(seed));
     }
 
     /// Clears all faults, delays and limits. Does not restore lost or corrupt blocks.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.faults.clear();
-        state.omissions = None;
+        state.omission_rng = None;
         state.delay = None;
         state.capacity = None;
         state.read_only = false;
@@ -123,14 +125,14 @@ impl MemoryBackend {
     /// Counts `bytes` as used in addition to the stored blocks.
     #[cfg(test)]
     pub(crate) fn hold(&self, bytes: u64) {
-        self.state.lock().packed = bytes;
+        self.state.lock().extra_used_bytes = bytes;
     }
 
     /// Returns the free space in bytes, or `None` if the capacity is unlimited.
     #[cfg(test)]
     pub(crate) fn room(&self) -> Option<u64> {
         let state = self.state.lock();
-        state.capacity.map(|capacity| capacity.saturating_sub(state.used()))
+        state.capacity.map(|capacity| capacity.saturating_sub(state.used_bytes()))
     }
 
     /// Sets the capacity in bytes. Puts that would exceed it fail with `Full`.
@@ -251,6 +253,7 @@ impl MemoryBackend {
         BackendError::new(kind, message)
     }
 
+    /// Stores a block, unless one of the same length is already stored under its CID.
     fn store(&self, block: &Block) -> Result<()> {
         check::block(block)?;
         let mut state = self.state.lock();
@@ -260,7 +263,7 @@ impl MemoryBackend {
         }
 
         let len = block.data.len() as u64;
-        if state.capacity.is_some_and(|capacity| state.used() + len > capacity) {
+        if state.capacity.is_some_and(|capacity| state.used_bytes() + len > capacity) {
             let message = format!("memory:{} is full", self.name);
             return Err(BackendError::new(ErrorKind::Full, message));
         }
@@ -325,11 +328,11 @@ impl Backend for MemoryBackend {
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         self.begin_call(Operation::Presence).await?;
         let state = self.state.lock();
-        let find = |cid: &Cid| match state.blocks.get(&cid.to_string()) {
+        let presence_of = |cid: &Cid| match state.blocks.get(&cid.to_string()) {
             Some(block) => Presence::Present(block.data.len() as u64),
             None => Presence::Absent,
         };
-        Ok(cids.iter().map(find).collect())
+        Ok(cids.iter().map(presence_of).collect())
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
@@ -394,7 +397,7 @@ impl Backend for MemoryBackend {
     async fn usage(&self) -> Result<Usage> {
         self.begin_call(Operation::Usage).await?;
         let state = self.state.lock();
-        let used = state.used();
+        let used = state.used_bytes();
         Ok(Usage {
             used_bytes: Some(used),
             capacity_bytes: state.capacity,

@@ -49,6 +49,7 @@ impl ObjectEntry {
 /// A store of objects by key. `None` means that the object certainly does not exist.
 #[async_trait]
 pub(crate) trait Objects: Send + Sync + 'static {
+    /// Returns the length of an object in bytes.
     async fn length(&self, key: &str) -> Result<Option<u64>, BackendError>;
 
     /// Reads an object, or the part of a non-empty range that is within it.
@@ -76,7 +77,7 @@ pub(crate) fn store_of(
     description: Description,
     notices: Arc<Notices>,
 ) -> Result<Store, BackendError> {
-    let operator = Operator::new(Adapter { objects: Some(objects) })
+    let operator = Operator::new(ObjectsBuilder { objects: Some(objects) })
         .map_err(|error| super::error::explain(&description.location, "open", error))?;
     Ok(Store {
         conditional: false,
@@ -88,11 +89,11 @@ pub(crate) fn store_of(
 /// The opendal builder for an [`Objects`] store. opendal requires a builder to have a default
 /// value, which holds no store.
 #[derive(Default)]
-struct Adapter {
+struct ObjectsBuilder {
     objects: Option<Arc<dyn Objects>>,
 }
 
-impl Builder for Adapter {
+impl Builder for ObjectsBuilder {
     type Config = ();
 
     fn build(self) -> Result<impl Service> {
@@ -126,13 +127,13 @@ fn unsupported() -> Error {
     Error::new(ErrorKind::Unsupported, "unsupported operation")
 }
 
-/// One read, write or delete operation.
-struct Call {
+/// The target of one read, write or delete. A delete ignores `key`, and is given its own.
+struct ObjectHandle {
     objects: Arc<dyn Objects>,
     key: String,
 }
 
-impl oio::StreamRead for Call {
+impl oio::StreamRead for ObjectHandle {
     async fn open(&self, range: BytesRange) -> Result<(RpRead, Box<dyn oio::ReadStreamDyn>)> {
         let end = range.size().map_or(u64::MAX, |size| range.offset().saturating_add(size));
         let range = (!range.is_full()).then(|| range.offset()..end);
@@ -141,14 +142,14 @@ impl oio::StreamRead for Call {
     }
 }
 
-impl oio::OneShotWrite for Call {
+impl oio::OneShotWrite for ObjectHandle {
     async fn write_once(&self, data: Buffer) -> Result<Metadata> {
         self.objects.write(&self.key, data.to_bytes()).await.map_err(failed)?;
         Ok(MetadataBuilder::file(data.len() as u64).build())
     }
 }
 
-impl oio::OneShotDelete for Call {
+impl oio::OneShotDelete for ObjectHandle {
     async fn delete_once(&self, key: String, _: OpDelete) -> Result<()> {
         self.objects.delete(&key).await.map_err(failed)
     }
@@ -160,7 +161,7 @@ struct Listing {
     /// Whether the caller asked for a recursive listing. The store may return one by itself.
     recursive: bool,
     /// The folder to list first, until it has been listed.
-    top: Option<String>,
+    root: Option<String>,
     /// Whether subfolders are replaced by their entries.
     descends: bool,
     /// The entries that have been fetched but not returned, in key order.
@@ -176,8 +177,9 @@ impl Listing {
             folders.map(|folder| self.objects.list(&folder.key, self.recursive)).collect();
         let mut children = try_join_all(requests).await.map_err(failed)?.concat();
         // A store may list a folder as its own child.
-        children
-            .retain(|child| self.entries.iter().take(count).all(|folder| child.key != folder.key));
+        for folder in self.entries.iter().take(count) {
+            children.retain(|child| child.key != folder.key);
+        }
         children.sort_unstable();
 
         self.entries.drain(..count);
@@ -190,19 +192,20 @@ impl Listing {
 
 impl oio::List for Listing {
     async fn next(&mut self) -> Result<Option<oio::Entry>> {
-        if let Some(top) = self.top.take() {
-            self.entries.push_front(ObjectEntry::folder(top));
+        if let Some(root) = self.root.take() {
+            self.entries.push_front(ObjectEntry::folder(root));
             self.expand(1).await?;
         }
 
         // Expand the folders at the front of the queue, several at once, until an object is first.
         loop {
             let upcoming = self.entries.iter().take(CONCURRENCY);
-            let folders = upcoming.take_while(|entry| self.descends && entry.is_folder()).count();
-            if folders == 0 {
+            let folder_count =
+                upcoming.take_while(|entry| self.descends && entry.is_folder()).count();
+            if folder_count == 0 {
                 break;
             }
-            self.expand(folders).await?;
+            self.expand(folder_count).await?;
         }
 
         let Some(entry) = self.entries.pop_front() else { return Ok(None) };
@@ -216,16 +219,19 @@ impl oio::List for Listing {
 }
 
 impl Adapted {
-    fn call(&self, path: &str) -> Call {
-        Call { objects: Arc::clone(&self.objects), key: path.trim_start_matches('/').to_owned() }
+    fn handle(&self, path: &str) -> ObjectHandle {
+        ObjectHandle {
+            objects: Arc::clone(&self.objects),
+            key: path.trim_start_matches('/').to_owned(),
+        }
     }
 }
 
 impl Service for Adapted {
-    type Reader = oio::StreamReader<Call>;
-    type Writer = oio::OneShotWriter<Call>;
+    type Reader = oio::StreamReader<ObjectHandle>;
+    type Writer = oio::OneShotWriter<ObjectHandle>;
     type Lister = Listing;
-    type Deleter = oio::OneShotDeleter<Call>;
+    type Deleter = oio::OneShotDeleter<ObjectHandle>;
     type Copier = ();
     type Composer = ();
 
@@ -253,25 +259,25 @@ impl Service for Adapted {
     }
 
     fn read(&self, _: &OperationContext, path: &str, _: OpRead) -> Result<Self::Reader> {
-        Ok(oio::StreamReader::new(self.call(path)))
+        Ok(oio::StreamReader::new(self.handle(path)))
     }
 
     fn write(&self, _: &OperationContext, path: &str, args: OpWrite) -> Result<Self::Writer> {
         if args.if_not_exists() {
             return Err(unsupported());
         }
-        Ok(oio::OneShotWriter::new(self.call(path)))
+        Ok(oio::OneShotWriter::new(self.handle(path)))
     }
 
     fn delete(&self, _: &OperationContext) -> Result<Self::Deleter> {
-        Ok(oio::OneShotDeleter::new(self.call("")))
+        Ok(oio::OneShotDeleter::new(self.handle("")))
     }
 
     fn list(&self, _: &OperationContext, path: &str, args: OpList) -> Result<Self::Lister> {
-        let Call { objects, key } = self.call(path);
+        let ObjectHandle { objects, key } = self.handle(path);
         let recursive = args.recursive();
         let descends = recursive && !key.is_empty();
-        Ok(Listing { objects, recursive, top: Some(key), descends, entries: VecDeque::new() })
+        Ok(Listing { objects, recursive, root: Some(key), descends, entries: VecDeque::new() })
     }
 
     async fn create_dir(
@@ -352,7 +358,8 @@ mod tests {
     #[tokio::test]
     async fn subfolders_are_listed_in_order_and_on_demand() {
         let shards = Arc::new(Shards::default());
-        let operator = Operator::new(Adapter { objects: Some(Arc::clone(&shards) as _) }).unwrap();
+        let operator =
+            Operator::new(ObjectsBuilder { objects: Some(Arc::clone(&shards) as _) }).unwrap();
         let mut lister = operator.lister_with("top/").recursive(true).await.unwrap();
         let mut keys = vec![lister.try_next().await.unwrap().unwrap().path().to_owned()];
         assert_eq!(shards.0.load(Ordering::Relaxed), 1 + CONCURRENCY);

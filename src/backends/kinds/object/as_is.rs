@@ -47,7 +47,7 @@ impl Objects {
 /// Maps a missing or truncated object to `None`.
 fn none_if_absent<T>(result: Result<T, opendal::Error>) -> Result<Option<T>, opendal::Error> {
     match result {
-        Ok(found) => Ok(Some(found)),
+        Ok(value) => Ok(Some(value)),
         // The range is out of bounds, so the object's length has changed.
         Err(error) if status_of(&error) == Some(RANGE_NOT_SATISFIABLE) => Ok(None),
         Err(error) if error.kind() == opendal::ErrorKind::NotFound => Ok(None),
@@ -82,9 +82,9 @@ impl Files for Objects {
     }
 
     async fn length(&self, path: &str) -> Result<Option<u64>> {
-        let found = none_if_absent(self.store.small.stat(path).await);
-        let found = found.map_err(|error| self.fail(&format!("stat {path} in"), error))?;
-        Ok(found.map(|found| found.content_length()))
+        let result = none_if_absent(self.store.small.stat(path).await);
+        let metadata = result.map_err(|error| self.fail(&format!("stat {path} in"), error))?;
+        Ok(metadata.map(|metadata| metadata.content_length()))
     }
 
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>> {
@@ -92,10 +92,15 @@ impl Files for Objects {
         if len == 0 {
             return Ok(Some(Bytes::new()));
         }
+
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
-        let found = none_if_absent(self.store.small.read_options(path, options).await);
-        let found = found.map_err(|error| self.fail(&format!("read {path} in"), error))?;
-        Ok(found.map(|data| data.to_bytes()).filter(|data| data.len() as u64 == len))
+        let result = none_if_absent(self.store.small.read_options(path, options).await);
+        let buffer = result.map_err(|error| self.fail(&format!("read {path} in"), error))?;
+        let Some(buffer) = buffer else { return Ok(None) };
+
+        // An object that no longer covers the whole range counts as missing.
+        let data = buffer.to_bytes();
+        Ok((data.len() as u64 == len).then_some(data))
     }
 
     async fn check(&self) -> Result<()> {

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::bucket::{Bucket, open_or_create};
 use super::capacity;
-use super::capacity::Counter;
+use super::capacity::UsageCounter;
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
@@ -65,7 +65,8 @@ impl ObjectBackend {
         let handshake = move || async move {
             let store = make_store()?;
             let id = open_or_create(&store, create && writable).await?;
-            Ok(Handshake { id, ignores_conditions: writable && ignores_conditions(&store).await })
+            let ignores_conditions = writable && ignores_conditions(&store).await;
+            Ok(Handshake { id, ignores_conditions })
         };
 
         let Handshake { id, ignores_conditions } =
@@ -79,7 +80,10 @@ impl ObjectBackend {
 
     /// Uses a store whose marker has the ID `id`.
     pub fn new(store: Store, id: Uuid, options: PlaceOptions) -> Self {
-        Self { bucket: Arc::new(Bucket::new(store, id, Counter::new(options.capacity))), options }
+        Self {
+            bucket: Arc::new(Bucket::new(store, id, UsageCounter::new(options.capacity))),
+            options,
+        }
     }
 
     /// Adds the pack layout, which groups blocks into shared objects.
@@ -121,6 +125,7 @@ impl Backend for ObjectBackend {
     }
 
     fn journal(&self) -> Option<&dyn JournalStore> {
+        // A blockchain transaction is too slow and costly for a journal write.
         (!self.bucket.store.is_on_chain).then_some(self)
     }
 
@@ -147,19 +152,20 @@ impl Backend for ObjectBackend {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
-        self.bucket.check_disk().await?;
+        self.bucket.check_marker_if_filesystem().await?;
         self.bucket.delete_all(cids).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let page = self.bucket.list(from, limit).await?;
+        // A bucket that was emptied or recreated must not pass for one that has no blocks.
         self.bucket.check().await?;
         Ok(page)
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
-        self.bucket.check_disk().await?;
+        self.bucket.check_marker_if_filesystem().await?;
         self.bucket.put_name(name, cid).await
     }
 
@@ -171,7 +177,7 @@ impl Backend for ObjectBackend {
 
     async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
-        self.bucket.check_disk().await?;
+        self.bucket.check_marker_if_filesystem().await?;
         self.bucket.delete_name(name).await
     }
 
@@ -191,13 +197,14 @@ impl Backend for ObjectBackend {
         if self.options.read_only || store.is_on_chain {
             Ok(())
         } else {
-            self.bucket.try_write().await
+            self.bucket.write_probe().await
         }
     }
 
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let presences = self.bucket.look_up(cids).await?;
-        self.bucket.check_disk().await.map(|()| presences)
+        let presences = self.bucket.presence_without_marker_check(cids).await?;
+        self.bucket.check_marker_if_filesystem().await?;
+        Ok(presences)
     }
 
     fn confirms_checksums(&self) -> bool {

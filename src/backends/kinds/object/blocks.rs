@@ -16,10 +16,8 @@ use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
 use super::capacity::check_capacity;
-use super::error::http_status::{
-    BAD_REQUEST, CONFLICT, METHOD_NOT_ALLOWED, NOT_IMPLEMENTED, PRECONDITION_FAILED,
-};
-use super::error::{is_archived, is_broken, status_of};
+use super::error::http_status::{CONFLICT, NOT_IMPLEMENTED, PRECONDITION_FAILED};
+use super::error::{is_archived, is_broken, may_be_unsupported, status_of};
 use super::keys::{BLOCKS, key_of, key_of_cid};
 use super::store::{CONCURRENCY, VersionTags};
 use crate::backends::backend::{ListPage, Presence};
@@ -43,14 +41,16 @@ fn parse_block_key(key: &str) -> Option<Cid> {
 }
 
 impl Bucket {
-    /// Returns whether no block is a separate object, so that looking for one needs no request.
+    /// Returns whether every block is known to be in a pack (an object that holds many blocks), so
+    /// that the lookup of a separate object can be skipped. Lists the `blocks` folder if needed.
     async fn has_only_packs(&self) -> Result<bool> {
-        if !self.store.packs_only || self.wrote_blocks.load(Ordering::Acquire) {
+        if !self.store.packs_only || self.wrote_block_objects.load(Ordering::Acquire) {
             return Ok(false);
         }
         let list = || async { Ok(!self.store.blocks.list(BLOCKS).await?.is_empty()) };
-        let had_blocks = self.had_blocks.get_or_try_init(list).await;
-        Ok(!*had_blocks.map_err(|error| self.fail("list the blocks of", error))?)
+        let result = self.had_block_objects.get_or_try_init(list).await;
+        let had_block_objects = result.map_err(|error| self.fail("list the blocks of", error))?;
+        Ok(!*had_block_objects)
     }
 
     /// Uploads `blocks`. Consecutive raw blocks are uploaded concurrently, and a node only after
@@ -79,14 +79,13 @@ impl Bucket {
     async fn put_one(&self, block: &Block) -> Result<()> {
         let cid_text = block.cid.to_string();
         let key = key_of(&cid_text);
-        self.wrote_blocks.store(true, Ordering::Release);
+        self.wrote_block_objects.store(true, Ordering::Release);
 
         let fail = |error| self.fail_to_write(&format!("block {cid_text}"), error);
-        // Not every store reveals in a HEAD response that an existing object is archived.
-        if self.is_conditional()
-            && !self.store.notices.has(Topic::Archived)
-            && self.put_if_absent(&key, block).await.map_err(fail)?
-        {
+        // Once archived objects have been seen, always overwrite: not every store reveals in a HEAD
+        // response that an existing object is archived.
+        let may_keep_existing = self.is_conditional() && !self.store.notices.has(Topic::Archived);
+        if may_keep_existing && self.put_if_absent(&key, block).await.map_err(fail)? {
             return Ok(());
         }
 
@@ -96,9 +95,9 @@ impl Bucket {
             if self.counter.is_enabled() { self.length(&key).await.map_err(fail)? } else { None };
         self.store.blocks.write(&key, block.data.clone()).await.map_err(fail)?;
         if let Some(replaced_len) = replaced_len {
-            self.counter.removed(&key, replaced_len);
+            self.counter.record_delete(&key, replaced_len);
         }
-        self.counter.added(&key, block.data.len() as u64);
+        self.counter.record_write(&key, block.data.len() as u64);
         Ok(())
     }
 
@@ -108,7 +107,7 @@ impl Bucket {
         let options = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
         let Err(error) = self.store.blocks.write_options(key, block.data.clone(), options).await
         else {
-            self.counter.added(key, block.data.len() as u64);
+            self.counter.record_write(key, block.data.len() as u64);
             return Ok(true);
         };
 
@@ -181,15 +180,15 @@ impl Bucket {
                 return Err(self.not_found_error(cid).await);
             }
             Err(error) => {
-                let failed = self.fail(&action, error);
+                let error = self.fail(&action, error);
                 // Either the response was truncated, or the object is shorter than the range.
-                if failed.kind == ErrorKind::Corrupt
+                if error.kind == ErrorKind::Corrupt
                     && let Some(range) = range
                 {
                     let len = self.existing_length(cid, &key, &action).await?;
                     check::range(cid, Some(range), len)?;
                 }
-                return Err(failed);
+                return Err(error);
             }
         };
 
@@ -199,12 +198,10 @@ impl Bucket {
         };
 
         let Some(range) = range else {
-            let is_within_limit = data.len() <= Block::MAX_LEN;
-            return if is_within_limit {
-                Ok(data)
-            } else {
-                Err(corrupt("exceeds the maximum block size"))
-            };
+            if data.len() > Block::MAX_LEN {
+                return Err(corrupt("exceeds the maximum block size"));
+            }
+            return Ok(data);
         };
         if data.len() as u64 == range.end - range.start {
             return Ok(data);
@@ -265,8 +262,12 @@ impl Bucket {
         }
     }
 
-    /// Returns whether each block's object exists.
-    pub(crate) async fn look_up(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
+    /// Returns whether each block's object exists. A block is also `Absent` if the whole bucket is
+    /// gone.
+    pub(crate) async fn presence_without_marker_check(
+        &self,
+        cids: &[Cid],
+    ) -> Result<Vec<Presence>> {
         if self.has_only_packs().await? {
             return Ok(vec![Presence::Absent; cids.len()]);
         }
@@ -274,9 +275,9 @@ impl Bucket {
         stream::iter(requests).buffered(CONCURRENCY).try_collect().await
     }
 
-    /// Returns whether each block is stored.
+    /// Returns whether each block is stored. Reports none as `Absent` unless the marker is intact.
     pub(crate) async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        let presence = self.look_up(cids).await?;
+        let presence = self.presence_without_marker_check(cids).await?;
         // Check after the lookups: `Absent` is valid only if the backend still exists.
         if self.store.is_filesystem || presence.contains(&Presence::Absent) {
             self.check().await?;
@@ -307,7 +308,7 @@ impl Bucket {
         }
 
         for (key, len) in keys.iter().zip(lengths) {
-            self.counter.removed(key, len.unwrap_or(0));
+            self.counter.record_delete(key, len.unwrap_or(0));
         }
         Ok(())
     }
@@ -318,23 +319,19 @@ impl Bucket {
         if self.store.tags == VersionTags::Etags {
             match operator.delete_iter(keys.clone()).await {
                 // Not every store, or type of Azure account, accepts batches.
-                Err(error)
-                    if matches!(
-                        status_of(&error),
-                        Some(BAD_REQUEST | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
-                    ) => {}
+                Err(error) if may_be_unsupported(&error) => {}
                 result => return result,
             }
         }
 
         // GCS counts each call in a batch separately, and fake-gcs-server does not support batches.
-        let removed: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
-        let results: Vec<_> = stream::iter(removed).buffer_unordered(CONCURRENCY).collect().await;
-        let (missing, failed): (Vec<_>, Vec<_>) =
+        let requests: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
+        let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
+        let (not_found_errors, other_errors): (Vec<_>, Vec<_>) =
             results.into_iter().filter_map(Result::err).partition(is_missing);
         // Every delete was attempted. Report other errors first, then `NotFound`, which may mean
         // that the whole backend is gone.
-        match failed.into_iter().chain(missing).next() {
+        match other_errors.into_iter().chain(not_found_errors).next() {
             Some(error) => Err(error),
             None => Ok(()),
         }
@@ -352,7 +349,8 @@ impl Bucket {
         }
 
         let mut page = ListPage::default();
-        let listing = self.paused.after(&self.store.blocks, BLOCKS, from.map(key_of), limit);
+        let listing =
+            self.paused_listings.list_after(&self.store.blocks, BLOCKS, from.map(key_of), limit);
         let mut listing = listing.await.map_err(fail)?;
         while let Some(entry) = listing.next().await.map_err(fail)? {
             let key = entry.path();

@@ -1,7 +1,7 @@
 //! An open bucket prefix, identified by its marker.
 //!
 //! The *marker* is a small object that holds the backend's ID. It is written when the backend is
-//! created, and read again whenever an answer could come from a bucket that was emptied or
+//! created, and read again whenever a response could come from a bucket that was emptied or
 //! recreated. [`Bucket`] holds the state that all operations on one prefix share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,11 +13,9 @@ use opendal::options::{ListOptions, WriteOptions};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use super::capacity::Counter;
-use super::error::http_status::{
-    BAD_REQUEST, CONFLICT, METHOD_NOT_ALLOWED, NOT_IMPLEMENTED, PRECONDITION_FAILED,
-};
-use super::error::{already_exists, explain, status_of};
+use super::capacity::UsageCounter;
+use super::error::http_status::{CONFLICT, PRECONDITION_FAILED};
+use super::error::{already_exists, explain, may_be_unsupported, status_of};
 use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
@@ -39,16 +37,16 @@ pub(super) struct Bucket {
     pub(super) id: Uuid,
     /// Whether writes use preconditions. It is cleared if the store turns out to lack them.
     conditional: AtomicBool,
-    /// Set once the store has rejected a quoted `ETag` and accepted the bare one.
-    pub(super) wants_bare_etags: AtomicBool,
+    /// Set once the store has rejected a quoted `ETag` and accepted the unquoted one.
+    pub(super) needs_unquoted_etags: AtomicBool,
     /// Whether the `blocks` folder had any objects when it was first checked. It is used only for a
     /// store that packs every block.
-    pub(super) had_blocks: OnceCell<bool>,
+    pub(super) had_block_objects: OnceCell<bool>,
     /// Whether this process has tried to write a block as a separate object.
-    pub(super) wrote_blocks: AtomicBool,
+    pub(super) wrote_block_objects: AtomicBool,
     pub(super) name_cache: NameCache,
-    pub(super) paused: PausedListings,
-    pub(super) counter: Counter,
+    pub(super) paused_listings: PausedListings,
+    pub(super) counter: UsageCounter,
 }
 
 /// The space of the storage behind a bucket, in bytes, as far as the store reports it.
@@ -84,16 +82,10 @@ async fn create_marker(store: &Store) -> Result<Uuid> {
     let location = store.description.location.as_str();
     reject_foreign_objects(operator, location).await?;
     let text = Marker::new().encode()?;
-    let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-    let written = match operator.write_options(MARKER, text.clone(), if_new).await {
+    let if_absent = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+    let written = match operator.write_options(MARKER, text.clone(), if_absent).await {
         // Without conditional writes the last writer wins. The marker is read back below.
-        Err(error)
-            if !store.conditional
-                || matches!(
-                    status_of(&error),
-                    Some(BAD_REQUEST | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
-                ) =>
-        {
+        Err(error) if !store.conditional || may_be_unsupported(&error) => {
             operator.write(MARKER, text).await.map(drop)
         }
         other => other.map(drop),
@@ -143,7 +135,8 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
     Ok(())
 }
 
-/// Returns the ID in the marker, or `None` if there is no marker.
+/// Returns the ID in the marker, or `None` if there is no marker. Unless the store is on a
+/// blockchain, a second copy is read if the first is missing or damaged.
 async fn read_marker_id(store: &Store) -> Result<Option<Uuid>> {
     let mut copy = read_marker_copy(store, MARKER).await;
     if is_lost(&copy) && !store.is_on_chain {
@@ -162,6 +155,20 @@ async fn read_marker_copy(store: &Store, name: &str) -> MarkerCopy {
 }
 
 impl Bucket {
+    pub(super) fn new(store: Store, id: Uuid, counter: UsageCounter) -> Self {
+        Self {
+            conditional: AtomicBool::new(store.conditional),
+            store,
+            id,
+            needs_unquoted_etags: AtomicBool::new(false),
+            had_block_objects: OnceCell::new(),
+            wrote_block_objects: AtomicBool::new(false),
+            name_cache: NameCache::default(),
+            paused_listings: PausedListings::default(),
+            counter,
+        }
+    }
+
     /// Rewrites each copy of the marker that is missing or damaged. Returns whether any was.
     pub(super) async fn repair_marker(&self) -> Result<bool> {
         let store = &self.store;
@@ -193,13 +200,14 @@ impl Bucket {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    /// Runs [`Self::check`] on a filesystem, where a request may succeed on the wrong disk.
-    pub(super) async fn check_disk(&self) -> Result<()> {
+    /// Runs [`Self::check`] if the objects are files on a disk. There a request may succeed
+    /// although another disk, or none, is mounted.
+    pub(super) async fn check_marker_if_filesystem(&self) -> Result<()> {
         if self.store.is_filesystem { self.check().await } else { Ok(()) }
     }
 
     /// Writes a small probe object to check that the store accepts writes.
-    pub(crate) async fn try_write(&self) -> Result<()> {
+    pub(crate) async fn write_probe(&self) -> Result<()> {
         // In a versioned bucket, each probe would add a billed version. A create-only write avoids
         // that and still tests the permissions, because a store checks those before preconditions.
         let if_not_exists = self.is_conditional() && self.store.notices.has(Topic::Versioned);
@@ -207,20 +215,6 @@ impl Bucket {
         match self.overwrite(PROBE, &Bytes::from_static(b"probe\n"), options).await {
             Err(error) if !already_exists(&error) => Err(self.fail("write in", error)),
             _ => Ok(()),
-        }
-    }
-
-    pub(super) fn new(store: Store, id: Uuid, counter: Counter) -> Self {
-        Self {
-            conditional: AtomicBool::new(store.conditional),
-            store,
-            id,
-            wants_bare_etags: AtomicBool::new(false),
-            had_blocks: OnceCell::new(),
-            wrote_blocks: AtomicBool::new(false),
-            name_cache: NameCache::default(),
-            paused: PausedListings::default(),
-            counter,
         }
     }
 
@@ -244,16 +238,18 @@ impl Bucket {
     /// Returns the total and free space in bytes, if the store reports them.
     pub(super) async fn space(&self) -> Result<StorageSpace> {
         let Some(extension) = &self.store.extension else { return Ok(StorageSpace::default()) };
-        let reported = extension.space(self.store.small.context()).await;
-        let space = reported.map_err(|error| self.fail("query the free space of", error))?;
+        let result = extension.space(self.store.small.context()).await;
+        let space = result.map_err(|error| self.fail("query the free space of", error))?;
         let total = space.used.zip(space.available).map(|(used, free)| used.saturating_add(free));
         Ok(StorageSpace { total, free: space.available })
     }
 
+    /// Converts an opendal error to a backend error that reads `cannot ACTION LOCATION: ...`.
     pub(super) fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
         super::error::explain(&self.store.description.location, action, error)
     }
 
+    /// Like [`Self::fail`], for a write of `subject`. Turns `NotFound` into a retryable error.
     pub(super) fn fail_to_write(&self, subject: &str, error: opendal::Error) -> BackendError {
         super::error::of_write(self.fail(&format!("write {subject} in"), error))
     }

@@ -1,8 +1,9 @@
 //! Enforces `capacity=` on backends that do not report their own usage.
 //!
-//! The size of all blocks and packs is computed once after opening, by a background listing of
-//! 1,000 blocks per page, and is then updated on every put and delete. Writes by other processes
-//! are not counted until the backend is reopened.
+//! The usage has two parts. The size of the *packs*, the objects that hold many blocks, is reported
+//! by the pack index. The size of the separate block objects is computed once after opening, by a
+//! background listing, and is then updated on every put and delete. Blocks that other processes
+//! write after the listing are not counted until the backend is reopened.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,21 +26,21 @@ use crate::types::Block;
 const BLOCKS_PER_PAGE: usize = 1000;
 
 /// Running total of the bytes stored on a backend.
-pub(super) struct Counter {
+pub(super) struct UsageCounter {
     capacity: Option<u64>,
     /// Bytes in packs, as reported by the pack index.
-    packed: AtomicU64,
+    packed_bytes: AtomicU64,
     state: Mutex<State>,
     /// Whether the listing has ended, in success or failure.
-    ended: watch::Sender<bool>,
+    listing_ended: watch::Sender<bool>,
 }
 
 #[derive(Default)]
 struct State {
     /// The total size of the separate block objects counted so far, in bytes.
-    used: u64,
+    object_bytes: u64,
     /// Whether the listing is running or has finished.
-    started: bool,
+    listing_started: bool,
     phase: Phase,
 }
 
@@ -56,10 +57,10 @@ enum Phase {
     Complete,
 }
 
-impl Counter {
+impl UsageCounter {
     pub fn new(capacity: Option<u64>) -> Self {
-        let ended = watch::Sender::new(false);
-        Self { capacity, packed: AtomicU64::new(0), state: Mutex::default(), ended }
+        let listing_ended = watch::Sender::new(false);
+        Self { capacity, packed_bytes: AtomicU64::new(0), state: Mutex::default(), listing_ended }
     }
 
     /// Returns whether a capacity is set. Without one, nothing is counted.
@@ -70,40 +71,40 @@ impl Counter {
     /// Returns the bytes used, or `None` until the listing has finished.
     pub fn used_bytes(&self) -> Option<u64> {
         let state = self.state.lock();
-        let used = state.used.saturating_add(self.packed.load(Ordering::Relaxed));
+        let used = state.object_bytes.saturating_add(self.packed_bytes.load(Ordering::Relaxed));
         matches!(state.phase, Phase::Complete).then_some(used)
     }
 
     /// Sets the number of bytes stored in packs.
-    pub fn hold(&self, bytes: u64) {
-        self.packed.store(bytes, Ordering::Relaxed);
+    pub fn set_packed_bytes(&self, bytes: u64) {
+        self.packed_bytes.store(bytes, Ordering::Relaxed);
     }
 
     /// Applies `change` to the total, if the listing has already counted `key`.
-    fn change(&self, key: &str, change: impl FnOnce(u64) -> u64) {
+    fn adjust(&self, key: &str, change: impl FnOnce(u64) -> u64) {
         if !self.is_enabled() {
             return;
         }
 
         let mut state = self.state.lock();
-        let listed = match &state.phase {
+        let is_counted = match &state.phase {
             Phase::NotStarted => false,
             Phase::UpTo(last) => key <= last.as_str(),
             Phase::Complete => true,
         };
-        if listed {
-            state.used = change(state.used);
+        if is_counted {
+            state.object_bytes = change(state.object_bytes);
         }
     }
 
     /// Records that an object was written.
-    pub fn added(&self, key: &str, bytes: u64) {
-        self.change(key, |used| used.saturating_add(bytes));
+    pub fn record_write(&self, key: &str, bytes: u64) {
+        self.adjust(key, |used| used.saturating_add(bytes));
     }
 
     /// Records that an object was deleted.
-    pub fn removed(&self, key: &str, bytes: u64) {
-        self.change(key, |used| used.saturating_sub(bytes));
+    pub fn record_delete(&self, key: &str, bytes: u64) {
+        self.adjust(key, |used| used.saturating_sub(bytes));
     }
 
     /// Adds a page of the listing. `last` is its last key, or `None` if it is the final page.
@@ -113,15 +114,18 @@ impl Counter {
             !matches!(state.phase, Phase::Complete),
             "a page follows the end of the listing"
         );
-        state.used = state.used.saturating_add(bytes);
-        state.phase = last.map_or(Phase::Complete, Phase::UpTo);
+        state.object_bytes = state.object_bytes.saturating_add(bytes);
+        state.phase = match last {
+            Some(key) => Phase::UpTo(key),
+            None => Phase::Complete,
+        };
     }
 
     /// Marks the listing as started. Returns `false` if another caller has already done so.
     fn mark_started(&self) -> bool {
         let mut state = self.state.lock();
-        let is_first = !state.started;
-        state.started = true;
+        let is_first = !state.listing_started;
+        state.listing_started = true;
         is_first
     }
 
@@ -133,20 +137,23 @@ impl Counter {
 
 /// Returns the usage of a backend within its `capacity=`, on storage that reports `space`.
 pub(super) fn usage(bucket: &Arc<Bucket>, capacity: Option<u64>, space: StorageSpace) -> Usage {
-    let StorageSpace { total: size, free } = space;
+    let StorageSpace { total, free } = space;
     let Some(capacity) = capacity else {
         // The storage may be shared, so Cairn's own usage is taken from the replica records.
-        return Usage { used_bytes: None, capacity_bytes: size, available_bytes: free };
+        return Usage { used_bytes: None, capacity_bytes: total, available_bytes: free };
     };
-    start(bucket);
+
+    start_listing(bucket);
     let used_bytes = bucket.counter.used_bytes();
+
+    // The tighter of the two limits applies: the setting, or the space that the storage reports.
     let available = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
-    let capacity_bytes = Some(capacity.min(size.unwrap_or(u64::MAX)));
+    let capacity_bytes = Some(capacity.min(total.unwrap_or(u64::MAX)));
     Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(available) }
 }
 
 /// Starts the background listing if it is needed and has not started yet.
-pub(super) fn start(bucket: &Arc<Bucket>) {
+pub(super) fn start_listing(bucket: &Arc<Bucket>) {
     let counter = &bucket.counter;
     if !counter.is_enabled() {
         return;
@@ -155,7 +162,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
         return;
     }
 
-    counter.ended.send_replace(false);
+    counter.listing_ended.send_replace(false);
     let weak = Arc::downgrade(bucket);
     let rate = request_rate();
     tokio::spawn(async move {
@@ -168,7 +175,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
         }
 
         if let Some(bucket) = weak.upgrade() {
-            bucket.counter.ended.send_replace(true);
+            bucket.counter.listing_ended.send_replace(true);
         }
     });
 }
@@ -243,8 +250,8 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
         return Ok(());
     }
 
-    start(bucket);
-    let mut ended = counter.ended.subscribe();
+    start_listing(bucket);
+    let mut ended = counter.listing_ended.subscribe();
     while counter.used_bytes().is_none() && !*ended.borrow_and_update() {
         // The wait ends when the listing does, or at the caller's deadline.
         ended.changed().await.map_err(|error| {
@@ -275,25 +282,25 @@ mod tests {
 
     #[test]
     fn what_comes_while_blocks_are_counted_is_counted_once() {
-        let counter = Counter::new(Some(100));
-        counter.added("b", 1);
+        let counter = UsageCounter::new(Some(100));
+        counter.record_write("b", 1);
         assert_eq!(counter.used_bytes(), None);
 
         // The listing has seen `a` and `b`, but not yet `z`.
         counter.add_page(2, Some("m".into()));
-        counter.added("c", 10);
-        counter.added("z", 10);
-        counter.removed("a", 1);
+        counter.record_write("c", 10);
+        counter.record_write("z", 10);
+        counter.record_delete("a", 1);
         counter.add_page(10, None);
         assert_eq!(counter.used_bytes(), Some(21));
-        counter.removed("z", 10);
-        counter.removed("z", 100);
+        counter.record_delete("z", 10);
+        counter.record_delete("z", 100);
         assert_eq!(counter.used_bytes(), Some(0));
 
-        let none = Counter::new(None);
-        counter.hold(7);
+        let none = UsageCounter::new(None);
+        counter.set_packed_bytes(7);
         assert_eq!(counter.used_bytes(), Some(7));
-        none.added("a", 1);
+        none.record_write("a", 1);
         assert!(!none.is_enabled() && none.used_bytes().is_none());
     }
 }

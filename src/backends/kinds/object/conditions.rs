@@ -29,8 +29,8 @@ pub(super) async fn ignores_conditions(store: &Store) -> bool {
     // The first write succeeds on any store if the probe object does not exist yet. The second one
     // must fail.
     for _ in 0..2 {
-        let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-        if let Err(error) = store.small.write_options(PROBE, "probe\n", if_new).await {
+        let if_absent = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+        if let Err(error) = store.small.write_options(PROBE, "probe\n", if_absent).await {
             return status_of(&error) == Some(NOT_IMPLEMENTED);
         }
     }
@@ -72,7 +72,7 @@ impl Bucket {
         let tags = self.store.tags;
         let unquoted_tag = tag.trim_matches('"');
         let first_tag =
-            if self.wants_bare_etags.load(Ordering::Relaxed) { unquoted_tag } else { tag };
+            if self.needs_unquoted_etags.load(Ordering::Relaxed) { unquoted_tag } else { tag };
         let written = self.overwrite(key, data, tags.write(first_tag.to_owned())).await;
         let is_rejected =
             written.as_ref().is_err_and(|error| status_of(error) == Some(PRECONDITION_FAILED));
@@ -86,7 +86,7 @@ impl Bucket {
         }
 
         self.overwrite(key, data, tags.write(unquoted_tag.to_owned())).await?;
-        self.wants_bare_etags.store(true, Ordering::Relaxed);
+        self.needs_unquoted_etags.store(true, Ordering::Relaxed);
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Maps object store failures to backend errors, each with a hint for the operator.
 //!
+//! Requests are built by the opendal library and sent by Cairn's own HTTP client, the *transport*.
 //! The transport records a [`Failure`] as the source of an opendal error. [`explain`] recovers it
 //! and classifies it by the store's error code and HTTP status.
 
@@ -25,6 +26,7 @@ pub(crate) mod http_status {
     pub(crate) const CONFLICT: u16 = 409;
     pub(crate) const PRECONDITION_FAILED: u16 = 412;
     pub(crate) const RANGE_NOT_SATISFIABLE: u16 = 416;
+    pub(crate) const TOO_MANY_REQUESTS: u16 = 429;
     pub(crate) const NOT_IMPLEMENTED: u16 = 501;
 }
 
@@ -51,6 +53,7 @@ pub(crate) struct Failure {
     pub cause: Cause,
     /// The message from the store or the operating system, on one line and without secrets.
     pub text: String,
+    /// How long to wait before a retry, if the store asked for a delay or responded with 429.
     pub retry_after_ms: Option<u64>,
 }
 
@@ -98,29 +101,29 @@ impl Failure {
     /// Parses an error response. `body` may be XML, JSON or empty.
     pub fn of_status(status: u16, body: &[u8], headers: &HeaderMap) -> Self {
         let body = String::from_utf8_lossy(body);
-        let code = element(&body, "Code").or_else(|| {
-            // Azure sends its error code in a header, even if the response has no body.
-            headers.get("x-ms-error-code").and_then(|v| v.to_str().ok()).map(str::to_owned)
-        });
+        // Azure sends its error code in a header, even if the response has no body.
+        let code = element(&body, "Code").or_else(|| header_text(headers, "x-ms-error-code"));
 
         let mut code = code.unwrap_or_default();
         let mut text = element(&body, "Message").or_else(|| gcs_message(&body)).unwrap_or_default();
         // Garage and Backblaze B2 report an exhausted quota as a missing permission.
-        if status == 403
-            && ["quota is reached", "storage cap exceeded"].iter().any(|s| text.contains(s))
-        {
+        let mentions_quota =
+            text.contains("quota is reached") || text.contains("storage cap exceeded");
+        if status == http_status::FORBIDDEN && mentions_quota {
             "QuotaExceeded".clone_into(&mut code);
         }
 
-        if let Some(region) = headers.get("x-amz-bucket-region").and_then(|v| v.to_str().ok()) {
+        if let Some(region) = header_text(headers, "x-amz-bucket-region") {
             text = format!("{text} (the bucket is in region {region})");
         }
 
         // Keep the first line only: Azure appends details that are meant for its support staff.
-        let first = text.trim().lines().next().unwrap_or_default();
-        let mut failure = Self::new(Cause::Status(status, printable_excerpt(&code)), first);
-        failure.retry_after_ms =
-            client::retry_after_ms(headers).or((status == 429).then_some(THROTTLED_DELAY_MS));
+        let first_line = text.trim().lines().next().unwrap_or_default();
+        let mut failure = Self::new(Cause::Status(status, printable_excerpt(&code)), first_line);
+        failure.retry_after_ms = client::retry_after_ms(headers);
+        if status == http_status::TOO_MANY_REQUESTS {
+            failure.retry_after_ms.get_or_insert(THROTTLED_DELAY_MS);
+        }
         failure
     }
 
@@ -151,6 +154,7 @@ impl Failure {
             && self.text.replace(' ', "").contains("ObjectLock")
     }
 
+    /// Returns whether the object is in cold storage, and must be restored before it can be read.
     pub fn is_archived(&self) -> bool {
         let Cause::Status(_, code) = &self.cause else { return false };
         matches!(code.as_str(), ARCHIVED | "BlobArchived" | "BlobBeingRehydrated")
@@ -216,6 +220,12 @@ impl Failure {
             Cause::TooLong => "not an object store response: check the endpoint",
         }
     }
+}
+
+/// Returns the value of the header `name`, if it is present and is valid text.
+fn header_text(headers: &HeaderMap, name: &str) -> Option<String> {
+    let text = headers.get(name)?.to_str().ok()?;
+    Some(text.to_owned())
 }
 
 /// Returns the text of the first element called `name` in a small XML document.
@@ -408,10 +418,17 @@ pub(crate) fn already_exists(error: &opendal::Error) -> bool {
     })
 }
 
+/// Returns whether the status is one with which stores reject a feature that they lack.
+pub(super) fn may_be_unsupported(error: &opendal::Error) -> bool {
+    use http_status::{BAD_REQUEST, METHOD_NOT_ALLOWED, NOT_IMPLEMENTED};
+
+    matches!(status_of(error), Some(BAD_REQUEST | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED))
+}
+
 /// Returns whether the store responded with 429 and asked for at most a second's delay.
 pub(super) fn is_briefly_throttled(error: &opendal::Error) -> bool {
     let delay = failure_of(error).and_then(|failure| failure.retry_after_ms);
-    status_of(error) == Some(429) && delay <= Some(THROTTLED_DELAY_MS)
+    status_of(error) == Some(http_status::TOO_MANY_REQUESTS) && delay <= Some(THROTTLED_DELAY_MS)
 }
 
 pub(crate) fn is_archived(error: &opendal::Error) -> bool {
@@ -486,12 +503,12 @@ const MISSING_CREDENTIALS_HINTS: [(&str, &str); 2] = [
 /// The only resource that a write can miss is the upload itself. If the final response of a
 /// multi-request upload is lost, GCS has already closed the session and returns 404 or 410. The
 /// upload must then be restarted (see "Resumable uploads").
-pub(crate) fn of_write(failed: BackendError) -> BackendError {
-    if failed.kind != ErrorKind::NotFound {
-        return failed;
+pub(crate) fn of_write(error: BackendError) -> BackendError {
+    if error.kind != ErrorKind::NotFound {
+        return error;
     }
-    let message = format!("{}: the store aborted the upload", failed.message);
-    BackendError { kind: ErrorKind::Unavailable, message, ..failed }
+    let message = format!("{}: the store aborted the upload", error.message);
+    BackendError { kind: ErrorKind::Unavailable, message, ..error }
 }
 
 /// Returns the kind and hint for an error that opendal raised itself, or whose source it dropped.

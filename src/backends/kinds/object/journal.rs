@@ -17,7 +17,7 @@ use super::store::VersionTags;
 use crate::backends::error::Result;
 use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
 
-fn key(name: &str) -> String {
+fn segment_key(name: &str) -> String {
     format!("{FOLDER}/{name}")
 }
 
@@ -34,11 +34,11 @@ impl JournalStore for ObjectBackend {
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         self.refuse_writes()?;
         let bucket = &self.bucket;
-        let key = key(name);
+        let key = segment_key(name);
         let fail = |error| bucket.fail_to_write("the journal", error);
         if bucket.is_conditional() {
-            let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-            match bucket.overwrite(&key, &data, if_new).await {
+            let if_absent = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+            match bucket.overwrite(&key, &data, if_absent).await {
                 Ok(()) => return Ok(true),
                 Err(error) if already_exists(&error) => return Ok(false),
                 Err(error) if status_of(&error) == Some(NOT_IMPLEMENTED) => {
@@ -48,12 +48,15 @@ impl JournalStore for ObjectBackend {
             }
         }
 
-        bucket.store.small.write(&key, data).await.map(|_| true).map_err(fail)
+        // Without conditional writes, an existing segment cannot be detected and is overwritten.
+        bucket.store.small.write(&key, data).await.map_err(fail)?;
+        Ok(true)
     }
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
-        let key = key(name);
+        let key = segment_key(name);
         let mut data = Vec::new();
+        // Responses are limited in size, so a large segment is read in parts.
         for start in (0..len).step_by(READ_PART_BYTES as usize) {
             let mut options = ReadOptions::default();
             if len > READ_PART_BYTES {
@@ -63,7 +66,9 @@ impl JournalStore for ObjectBackend {
             match self.bucket.store.small.read_options(&key, options).await {
                 Ok(part) => data.extend_from_slice(&part.to_bytes()),
                 Err(error) if is_missing(&error) => {
-                    return self.bucket.check().await.map(|()| None);
+                    // A deleted bucket produces the same response.
+                    self.bucket.check().await?;
+                    return Ok(None);
                 }
                 Err(error) => return Err(self.bucket.fail("read the journal of", error)),
             }
@@ -74,22 +79,25 @@ impl JournalStore for ObjectBackend {
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
         let fail = |error| self.bucket.fail("list the journal of", error);
-        let mut lister = self.bucket.store.small.lister(&key("")).await.map_err(fail)?;
+        let mut lister = self.bucket.store.small.lister(&segment_key("")).await.map_err(fail)?;
         let mut segments = Vec::new();
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             if entry.metadata().is_file() {
                 segments.push((entry.name().to_owned(), entry.metadata().content_length()));
             }
         }
-        self.bucket.check_disk().await.map(|()| segments)
+        self.bucket.check_marker_if_filesystem().await?;
+        Ok(segments)
     }
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
-        self.bucket.check_disk().await?;
-        match self.bucket.remove(names.iter().map(|name| key(name)).collect()).await {
+        self.bucket.check_marker_if_filesystem().await?;
+        let keys = names.iter().map(|name| segment_key(name)).collect();
+        match self.bucket.remove(keys).await {
+            // A missing segment counts as deleted, but a missing bucket is an error.
             Err(error) if is_missing(&error) => self.bucket.check().await,
-            removed => removed.map_err(|error| self.bucket.fail("trim the journal of", error)),
+            result => result.map_err(|error| self.bucket.fail("trim the journal of", error)),
         }
     }
 }

@@ -11,7 +11,7 @@ use opendal::{Entry, Lister, Operator};
 use parking_lot::Mutex;
 
 /// Maximum number of objects requested from the store per page.
-const STORE_PAGE: usize = 1000;
+const STORE_PAGE_MAX: usize = 1000;
 /// Maximum number of paused listings. The oldest is dropped first.
 const PAUSED_MAX: usize = 4;
 /// A listing paused for longer than this is too stale to resume.
@@ -28,6 +28,7 @@ struct PausedListing {
 }
 
 impl PausedListings {
+    /// Removes and returns the lister that was paused at `key`, unless it has expired.
     fn take(&self, key: &str) -> Option<Lister> {
         let mut paused = self.0.lock();
         paused.retain(|listing| listing.paused_at.elapsed() < PAUSED_TTL);
@@ -49,7 +50,7 @@ impl PausedListings {
 pub(crate) struct Listing<'p> {
     lister: Lister,
     /// Keys up to and including this one were returned on earlier pages and are skipped.
-    skip: Option<String>,
+    skip_through: Option<String>,
     /// Where to keep the lister between pages. It is `None` if the store supports `start_after`.
     paused: Option<&'p PausedListings>,
 }
@@ -58,7 +59,9 @@ impl Listing<'_> {
     pub async fn next(&mut self) -> Result<Option<Entry>, opendal::Error> {
         loop {
             let Some(entry) = self.lister.try_next().await? else { return Ok(None) };
-            if self.skip.as_ref().is_none_or(|skip| entry.path() > skip.as_str()) {
+            let was_returned =
+                self.skip_through.as_deref().is_some_and(|last| entry.path() <= last);
+            if !was_returned {
                 return Ok(Some(entry));
             }
         }
@@ -73,14 +76,14 @@ impl Listing<'_> {
 }
 
 impl PausedListings {
-    /// Lists the objects under `folder` whose keys sort after `key`, fetching about `page` per
-    /// request.
-    pub(crate) async fn after(
+    /// Lists the objects under `folder` whose keys sort after `key`, fetching about `page_size`
+    /// per request.
+    pub(crate) async fn list_after(
         &self,
         operator: &Operator,
         folder: &str,
         key: Option<String>,
-        page: usize,
+        page_size: usize,
     ) -> Result<Listing<'_>, opendal::Error> {
         let supports_start_after = operator.info().capability().list_with_start_after;
         let paused = (!supports_start_after).then_some(self);
@@ -88,13 +91,14 @@ impl PausedListings {
             && let Some(key) = &key
             && let Some(lister) = paused.take(key)
         {
-            return Ok(Listing { lister, skip: None, paused: Some(paused) });
+            return Ok(Listing { lister, skip_through: None, paused: Some(paused) });
         }
 
-        let (start_after, skip) = if supports_start_after { (key, None) } else { (None, key) };
-        let limit = Some(page.min(STORE_PAGE));
+        let (start_after, skip_through) =
+            if supports_start_after { (key, None) } else { (None, key) };
+        let limit = Some(page_size.min(STORE_PAGE_MAX));
         let options = ListOptions { limit, start_after, recursive: true, ..ListOptions::default() };
         let lister = operator.lister_options(folder, options).await?;
-        Ok(Listing { lister, skip, paused })
+        Ok(Listing { lister, skip_through, paused })
     }
 }

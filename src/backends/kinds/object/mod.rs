@@ -1,8 +1,12 @@
-//! The backend shared by all object stores. Each block that is not in a pack is one object.
+//! The backend shared by all object stores.
+//!
+//! A block is stored either as an object of its own, or together with others in a *pack*. A *name*
+//! is a mutable pointer to a CID. The *marker*, `cairn-backend.json`, identifies the backend.
 //!
 //! ```text
 //! <prefix>/cairn-backend.json    {"format":1,"id":UUID,"created":SECONDS}
 //! <prefix>/blocks/<xx>/<cid>     a block; <xx> as in the directory backend
+//! <prefix>/packs/<name>          a pack
 //! <prefix>/names/<name>          the CID as text, followed by a newline
 //! <prefix>/journal/<name>        a segment of the replicated journal
 //! <prefix>/tmp/probe             written by health probes

@@ -2,7 +2,11 @@
 //!
 //! A name is a mutable pointer to a CID. It is stored as `names/<name>`, with the CID as text.
 //! Where the store supports it, an existing name is replaced only if it has not changed since it
-//! was read. A listing has to read every object, and caches the values by version tag.
+//! was read. A listing has to read every object, and caches the values by *version tag*, the
+//! store's identifier for one version of an object (such as an `ETag`).
+//!
+//! A volume writes some names as a numbered *series*, in which each name supersedes the earlier
+//! ones. A listing returns only the newest names of each series.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -25,7 +29,7 @@ const OBJECT_MAX: u64 = 4096;
 const NAMES_MAX: usize = 100_000;
 /// The prefixes that mark a name as part of a *series*. A number of [`SERIES_DIGITS`] digits
 /// follows the prefix, and the name with the highest number is the current one.
-const SERIES: [&str; 2] = ["/manifest-", "/life-"];
+const SERIES_PREFIXES: [&str; 2] = ["/manifest-", "/life-"];
 const SERIES_DIGITS: usize = 20;
 /// The maximum number of names of one series that a listing returns. If the credentials cannot
 /// delete, a series grows without end, and each name would cost a request.
@@ -75,22 +79,22 @@ struct ListedName {
 #[derive(Default)]
 struct Listing {
     /// The names that belong to no series.
-    single: Vec<ListedName>,
+    standalone: Vec<ListedName>,
     /// For each series, its newest names and their tags.
     series: HashMap<String, BTreeMap<String, String>>,
-    /// The number of names in `single` and `series`.
+    /// The number of names in `standalone` and `series`.
     len: usize,
 }
 
 impl Listing {
     fn add(&mut self, name: &str, tag: String) {
         self.len += 1;
-        let Some(start) = series_of(name) else {
-            self.single.push(ListedName { name: name.to_owned(), tag });
+        let Some(stem) = series_of(name) else {
+            self.standalone.push(ListedName { name: name.to_owned(), tag });
             return;
         };
 
-        let series = self.series.entry(start.to_owned()).or_default();
+        let series = self.series.entry(stem.to_owned()).or_default();
         series.insert(name.to_owned(), tag);
         if series.len() > MAX_LISTED_PER_SERIES {
             series.pop_first();
@@ -100,7 +104,7 @@ impl Listing {
 
     fn into_names(self) -> impl Iterator<Item = ListedName> {
         let series = self.series.into_values().flatten();
-        self.single.into_iter().chain(series.map(|(name, tag)| ListedName { name, tag }))
+        self.standalone.into_iter().chain(series.map(|(name, tag)| ListedName { name, tag }))
     }
 }
 
@@ -114,10 +118,12 @@ struct NameObjects {
 
 /// Returns the part of a name before its number, if it belongs to a series.
 fn series_of(name: &str) -> Option<&str> {
-    let end = SERIES.iter().find_map(|word| Some(name.rfind(word)? + word.len()))?;
-    let number = name.get(end..end + SERIES_DIGITS)?;
-    let is_series = name.starts_with("volumes/") && number.bytes().all(|b| b.is_ascii_digit());
-    is_series.then(|| &name[..end])
+    let number_start =
+        SERIES_PREFIXES.iter().find_map(|prefix| Some(name.rfind(prefix)? + prefix.len()))?;
+    let number = name.get(number_start..number_start + SERIES_DIGITS)?;
+    let is_series =
+        name.starts_with("volumes/") && number.bytes().all(|byte| byte.is_ascii_digit());
+    is_series.then(|| &name[..number_start])
 }
 
 impl Bucket {
@@ -136,8 +142,8 @@ impl Bucket {
             match status_of(&error) {
                 Some(CONFLICT | PRECONDITION_FAILED) if already_exists(&error) => {
                     match self.replace_name(name, &key, cid).await? {
-                        Replaced::Done => return Ok(()),
-                        Replaced::NeedsPlainWrite => {}
+                        ReplaceOutcome::Done => return Ok(()),
+                        ReplaceOutcome::NeedsPlainWrite => {}
                     }
                 }
                 Some(NOT_IMPLEMENTED) => self.disable_conditions(),
@@ -149,26 +155,28 @@ impl Bucket {
     }
 
     /// Overwrites an existing name, on condition that it does not change in the meantime.
-    async fn replace_name(&self, name: &str, key: &str, cid: &Cid) -> Result<Replaced> {
+    async fn replace_name(&self, name: &str, key: &str, cid: &Cid) -> Result<ReplaceOutcome> {
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
-        let current = match self.store.small.stat(key).await {
+        let metadata = match self.store.small.stat(key).await {
             // The name was deleted concurrently.
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
-                return Ok(Replaced::NeedsPlainWrite);
+                return Ok(ReplaceOutcome::NeedsPlainWrite);
             }
             other => other.map_err(fail)?,
         };
 
         // This also covers an earlier attempt that succeeded but whose response was lost.
         if self.read_name(name, ANY_VERSION).await? == Some(*cid) {
-            return Ok(Replaced::Done);
+            return Ok(ReplaceOutcome::Done);
         }
 
-        let Some(tag) = self.store.tags.of(&current) else { return Ok(Replaced::NeedsPlainWrite) };
+        let Some(tag) = self.store.tags.of(&metadata) else {
+            return Ok(ReplaceOutcome::NeedsPlainWrite);
+        };
         match self.replace_if_unchanged(key, &format!("{cid}\n").into(), &tag).await {
-            Ok(()) => Ok(Replaced::Done),
+            Ok(()) => Ok(ReplaceOutcome::Done),
             Err(error) if status_of(&error) == Some(NOT_IMPLEMENTED) => {
-                Ok(Replaced::NeedsPlainWrite)
+                Ok(ReplaceOutcome::NeedsPlainWrite)
             }
             Err(error) => Err(fail(error)),
         }
@@ -195,9 +203,9 @@ impl Bucket {
             Ok::<_, BackendError>(value.map(|cid| (name, cid)))
         });
         let reads: Vec<_> = reads.collect();
-        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
+        let values: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
 
-        let mut names: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
+        let mut names: Vec<(String, Cid)> = values.into_iter().flatten().chain(oversized).collect();
         names.sort();
         Ok(names)
     }
@@ -217,7 +225,7 @@ impl Bucket {
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             let name = entry.path().strip_prefix(NAMES).unwrap_or_default();
             let is_empty = entry.metadata().content_length() == 0;
-            let is_folder = name.ends_with('/') || self.store.lists_folders && is_empty;
+            let is_folder = name.ends_with('/') || (self.store.lists_folders && is_empty);
             if !name.starts_with(prefix) || name.is_empty() || is_folder {
                 continue;
             }
@@ -261,6 +269,7 @@ impl Bucket {
                 self.name_cache.put(name, tag, cid);
                 Ok(Some(cid))
             }
+            // The name may have changed since the listing, so read its current value.
             Err(error) if error.kind == ErrorKind::Other => self.read_name(name, ANY_VERSION).await,
             other => other,
         }
@@ -271,13 +280,15 @@ impl Bucket {
         check::name(name)?;
         match self.store.small.delete(&format!("{NAMES}{name}")).await {
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => self.check().await,
-            other => other.map_err(|e| self.fail(&format!("remove the name `{name}` of"), e)),
+            other => {
+                other.map_err(|error| self.fail(&format!("remove the name `{name}` of"), error))
+            }
         }
     }
 }
 
 /// The outcome of a conditional overwrite of a name.
-enum Replaced {
+enum ReplaceOutcome {
     Done,
     /// The write cannot be made conditional: the name was deleted, or the store has no version tags
     /// or does not support the condition.

@@ -1,11 +1,16 @@
-//! The pack store of an object store backend. Packs are stored as `packs/<name>`, and the head is
-//! updated with a conditional write (`If-Match`).
+//! Stores packs in an object store, as `packs/<name>`.
 //!
 //! A *pack* is an object that holds many blocks. It never changes, so it is written without
 //! preconditions. The *head* is the one mutable object, and records which packed blocks have been
-//! deleted. On a store without version tags or conditional writes, it is compared and then
+//! deleted. It is replaced with a conditional write (`If-Match`), which succeeds only if the head
+//! still has the *version tag* that the writer read.
+//!
+//! On a store without version tags or conditional writes, the head is compared and then
 //! overwritten. Two writers could race between those steps, which is left to fencing: a writer
-//! learns from the backend's names that another has replaced it.
+//! learns from the backend's names (mutable pointers to CIDs) that another has replaced it.
+//!
+//! A deleted bucket responds like a missing object. A read therefore reports a missing pack or head
+//! only after checking the *marker*, the object that holds the backend's ID.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -58,6 +63,7 @@ impl PackStore for Packs {
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let len = bytes.len() as u64;
         let store = &self.bucket.store;
+        // The storage class of `blocks` would bill a small pack as a larger one.
         let operator = if len < store.min_class_bytes { &store.small } else { &store.blocks };
         // No precondition is needed: a pack with this name always has the same content.
         match operator.write(&format!("{PACKS}{name}"), bytes).await {
@@ -65,7 +71,7 @@ impl PackStore for Packs {
             // The upload may have succeeded before the response was lost.
             Err(error) if status_of(&error).is_none() && is_broken(&error) => {
                 match self.length(name).await? {
-                    Some(stored) if stored == len => Ok(()),
+                    Some(stored_len) if stored_len == len => Ok(()),
                     _ => Err(self.fail("write", name, error)),
                 }
             }
@@ -107,7 +113,8 @@ impl PackStore for Packs {
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
         let fail = |error| self.bucket.fail("list the packs of", error);
         let start = Some(format!("{PACKS}{after}"));
-        let listing = self.bucket.paused.after(&self.bucket.store.blocks, PACKS, start, limit);
+        let listing =
+            self.bucket.paused_listings.list_after(&self.bucket.store.blocks, PACKS, start, limit);
         let mut listing = listing.await.map_err(fail)?;
         let mut page = Vec::new();
         while let Some(entry) = listing.next().await.map_err(fail)? {
@@ -122,7 +129,8 @@ impl PackStore for Packs {
             }
         }
 
-        // A deleted bucket may look empty. Every listing ends with a short page.
+        // A deleted bucket may look empty, so check the marker at the end of the listing, which is
+        // always a short page. On a filesystem, any page could come from the wrong disk.
         if page.len() < limit || self.bucket.store.is_filesystem {
             self.bucket.check().await?;
         }
@@ -134,7 +142,7 @@ impl PackStore for Packs {
             return Ok(());
         }
         let keys: Vec<String> = names.iter().map(|name| format!("{PACKS}{name}")).collect();
-        self.bucket.check_disk().await?;
+        self.bucket.check_marker_if_filesystem().await?;
         match self.bucket.remove(keys).await {
             Err(error) if is_missing(&error) => self.bucket.check().await,
             other => other.map_err(|error| self.bucket.fail("remove packs from", error)),
@@ -143,7 +151,7 @@ impl PackStore for Packs {
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState> {
         if self.bucket.store.tags == VersionTags::None {
-            return Ok(HeadState::of(self.head_or_next().await?, known));
+            return Ok(HeadState::of(self.read_head_or_copy().await?, known));
         }
 
         // The tag and the data must belong to the same version. Retry if the head changes between
@@ -158,7 +166,9 @@ impl PackStore for Packs {
 
             let tags = self.bucket.store.tags;
             let tag = tags.of(&metadata);
-            if tag.is_some() && known.map(|Tag(known)| known) == tag.as_ref() {
+            if let Some(Tag(known_tag)) = known
+                && tag.as_ref() == Some(known_tag)
+            {
                 return Ok(HeadState::Same);
             }
 
@@ -180,6 +190,7 @@ impl PackStore for Packs {
                 Ok(data) => {
                     return Ok(HeadState::Is(data.to_bytes(), Tag(tag.unwrap_or_default())));
                 }
+                // The head has changed since the `stat`.
                 Err(error)
                     if is_missing(&error) || status_of(&error) == Some(PRECONDITION_FAILED) => {}
                 Err(error) => return Err(self.fail("read", "head", error)),
@@ -193,15 +204,15 @@ impl PackStore for Packs {
     async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
         let bucket = &self.bucket;
         if bucket.store.tags == VersionTags::None && expected.is_some() {
-            return self.replace_head(expected, head).await;
+            return self.compare_and_overwrite_head(expected, head).await;
         }
 
         // An empty tag means that the store returned the head without a version.
         let can_compare = expected.is_none_or(|Tag(tag)| !tag.is_empty());
         if bucket.is_conditional() && can_compare {
-            let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
+            let if_absent = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
             let written = match expected {
-                None => bucket.overwrite(HEAD, &head, if_new).await,
+                None => bucket.overwrite(HEAD, &head, if_absent).await,
                 Some(Tag(tag)) => bucket.replace_if_unchanged(HEAD, &head, tag).await,
             };
             let Err(error) = written else { return Ok(true) };
@@ -210,9 +221,11 @@ impl PackStore for Packs {
                 // The head may already be ours, if an earlier attempt succeeded but its response
                 // was lost.
                 Some(NOT_FOUND | CONFLICT | PRECONDITION_FAILED) => {
-                    return self.is_head(&head).await;
+                    return self.stored_head_equals(&head).await;
                 }
-                None if is_broken(&error) && self.is_head(&head).await? => return Ok(true),
+                None if is_broken(&error) && self.stored_head_equals(&head).await? => {
+                    return Ok(true);
+                }
                 _ => return Err(self.fail("write", "head", error)),
             }
         }
@@ -232,7 +245,7 @@ impl PackStore for Packs {
     }
 
     fn hold(&self, bytes: u64) {
-        self.bucket.counter.hold(bytes);
+        self.bucket.counter.set_packed_bytes(bytes);
     }
 
     async fn refuse_beyond_capacity(&self, additional_bytes: u64) -> Result<()> {
@@ -243,7 +256,7 @@ impl PackStore for Packs {
 impl Packs {
     /// Reads the head, falling back to [`NEXT_HEAD`]. On stores without atomic replacement, the
     /// head is briefly missing during an overwrite, and stays missing after a crash.
-    async fn head_or_next(&self) -> Result<Option<Bytes>> {
+    async fn read_head_or_copy(&self) -> Result<Option<Bytes>> {
         // Read the head a second time, in case a concurrent writer was replacing it.
         let keys: &[&str] =
             if self.bucket.store.is_filesystem { &[HEAD] } else { &[HEAD, NEXT_HEAD, HEAD] };
@@ -259,9 +272,15 @@ impl Packs {
 
     /// Compares and replaces the head non-atomically. In a race the last writer wins, so this
     /// relies on fencing through names.
-    async fn replace_head(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
-        let stored = self.head_or_next().await?;
-        if stored.as_deref().map(Tag::of).as_ref() != expected {
+    async fn compare_and_overwrite_head(
+        &self,
+        expected: Option<&Tag>,
+        head: Bytes,
+    ) -> Result<bool> {
+        let stored = self.read_head_or_copy().await?;
+        let stored_tag = stored.as_deref().map(Tag::of);
+        if stored_tag.as_ref() != expected {
+            // An earlier attempt may have stored this very head, which counts as success.
             return Ok(stored == Some(head));
         }
 
@@ -289,7 +308,7 @@ impl Packs {
     }
 
     /// Returns whether the stored head equals `candidate`.
-    async fn is_head(&self, candidate: &Bytes) -> Result<bool> {
+    async fn stored_head_equals(&self, candidate: &Bytes) -> Result<bool> {
         let known_tag = None;
         Ok(matches!(self.head(known_tag).await?, HeadState::Is(stored, _) if stored == *candidate))
     }

@@ -1,4 +1,8 @@
 //! The objects below a prefix as a [`PlainFolder`].
+//!
+//! A plain folder gives access to objects by path, without the layout of a backend. It serves
+//! folders that are not backends, such as a copied backup. It also finds *archived* objects, which
+//! are in cold storage and cannot be read until they are restored.
 
 use std::ops::Range;
 
@@ -28,7 +32,10 @@ impl ObjectFolder {
 
     /// Returns the path of a listed object if it is archived. Not every store says so in the
     /// response to a HEAD request, so this reads a byte.
-    async fn if_archived(&self, entry: opendal::Result<opendal::Entry>) -> Result<Option<String>> {
+    async fn path_if_archived(
+        &self,
+        entry: opendal::Result<opendal::Entry>,
+    ) -> Result<Option<String>> {
         let entry = entry.map_err(|error| self.fail("list", "the objects", error))?;
         if entry.metadata().content_length() == 0 {
             return Ok(None);
@@ -69,7 +76,7 @@ impl PlainFolder for ObjectFolder {
 
     async fn length(&self, path: &str) -> Result<Option<u64>> {
         match self.operator().stat(path).await {
-            Ok(found) => Ok(Some(found.content_length())),
+            Ok(metadata) => Ok(Some(metadata.content_length())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(self.fail("stat", path, error)),
         }
@@ -98,7 +105,7 @@ impl PlainFolder for ObjectFolder {
         let entries = self.operator().lister_options("", options).await;
         let entries = entries.map_err(|error| self.fail("list", "the objects", error))?;
 
-        let mut checks = entries.map(|entry| self.if_archived(entry)).buffered(CONCURRENCY);
+        let mut checks = entries.map(|entry| self.path_if_archived(entry)).buffered(CONCURRENCY);
         while let Some(archived) = checks.try_next().await? {
             if let Some(path) = archived {
                 visit(path)?;

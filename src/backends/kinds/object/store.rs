@@ -36,7 +36,8 @@ pub(crate) struct Description {
 pub(crate) struct Store {
     /// Operator for blocks. Uses the storage class set in the URL.
     pub blocks: Operator,
-    /// Operator for the marker, names and probes.
+    /// Operator for everything else, such as the marker (the object that holds the backend's ID),
+    /// names and probes. Uses the default storage class.
     pub small: Operator,
     /// The smallest size for which the storage class of `blocks` bills an object. A smaller pack is
     /// written with `small` instead.
@@ -44,6 +45,7 @@ pub(crate) struct Store {
     pub description: Description,
     /// Whether writes use preconditions (create if absent, replace if unchanged).
     pub conditional: bool,
+    /// How conditional requests identify the version of an object.
     pub tags: VersionTags,
     /// The upload checksums that `blocks` has seen.
     pub checksums: Arc<Checksums>,
@@ -54,7 +56,8 @@ pub(crate) struct Store {
     /// Whether a listing can show directories as empty objects, as Azure does for an account with a
     /// hierarchical namespace.
     pub lists_folders: bool,
-    /// Whether every block goes into a pack, because each object is expensive.
+    /// Whether every block goes into a pack (an object that holds many blocks), because each object
+    /// is expensive.
     pub packs_only: bool,
     /// Whether a write is a blockchain transaction: atomic, but too slow and costly for a journal
     /// or a probe.
@@ -62,6 +65,7 @@ pub(crate) struct Store {
     /// Whether objects are files on a disk. They are replaced atomically, but another disk, or
     /// none, may be mounted there at any time.
     pub is_filesystem: bool,
+    /// Findings about the store to report to the user, such as a lack of conditional writes.
     pub notices: Arc<Notices>,
     pub extension: Option<Arc<dyn Extension>>,
 }
