@@ -23,7 +23,7 @@ impl Bucket {
     /// not apply to this store. See [`crate::backends::Backend::run_trial`].
     pub(super) async fn run_trial(&self, trial: Trial) -> Result<bool> {
         match trial {
-            // Each of its writes costs a fee.
+            // Each write to a blockchain store costs a fee.
             _ if self.store.is_on_chain => Ok(false),
             _ if self.store.is_filesystem => Ok(false),
             Trial::FullPack(0) => Ok(false),
@@ -41,9 +41,10 @@ impl Bucket {
         )
     }
 
+    /// Returns the length of the object at `key`, or `None` if it does not exist.
     async fn scratch_length(&self, key: &str) -> Result<Option<u64>> {
         match self.store.small.stat(key).await {
-            Ok(found) => Ok(Some(found.content_length())),
+            Ok(metadata) => Ok(Some(metadata.content_length())),
             Err(error) if is_missing(&error) => Ok(None),
             Err(error) => Err(self.fail("look for a test object in", error)),
         }
@@ -52,17 +53,18 @@ impl Bucket {
     async fn remove_scratch(&self, keys: Vec<String>) -> Result<()> {
         match self.remove(keys).await {
             Err(error) if is_missing(&error) => self.check().await,
-            removed => removed.map_err(|error| self.fail("delete test objects from", error)),
+            result => result.map_err(|error| self.fail("delete test objects from", error)),
         }
     }
 
+    /// Checks that the store keeps all of an object of `bytes` bytes.
     async fn try_large_upload(&self, bytes: usize) -> Result<()> {
         let key = scratch_key();
         let written = self.store.small.write(&key, vec![0; bytes]).await;
         written.map_err(|error| self.fail_to_write("a pack of full size", error))?;
-        let stored = self.scratch_length(&key).await;
+        let stored_len = self.scratch_length(&key).await;
         self.remove_scratch(vec![key]).await?;
-        if stored? == Some(bytes as u64) {
+        if stored_len? == Some(bytes as u64) {
             Ok(())
         } else {
             Err(self.defect_error("has truncated a pack"))
@@ -84,6 +86,8 @@ impl Bucket {
         }
     }
 
+    /// Uploads an object that does not match its checksum, and raises a notice if the store accepts
+    /// it.
     async fn try_damaged_upload(&self) -> Result<()> {
         let key = scratch_key();
         let data = Bytes::from_static(b"test\n");
@@ -94,8 +98,8 @@ impl Bucket {
                             damage in transit can lose the latest synced changes";
                 self.store.notices.raise(Topic::UncheckedUploads, text);
             }
-            // Stores differ in the code of this refusal, and they have just accepted intact
-            // uploads.
+            // Stores reject a wrong checksum with various error codes. This store has just accepted
+            // intact uploads, so the damage must be the cause.
             Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {}
             Err(error) => return Err(error),
         }

@@ -1,4 +1,7 @@
 //! Parses storage node URLs: `cairn://HOST:PORT` and `cairn+https://HOST:PORT`.
+//!
+//! A *member*, which is a node of this machine's cluster, is addressed by its name instead:
+//! `cairn+node://NAME`.
 
 use std::path::PathBuf;
 
@@ -68,8 +71,9 @@ impl Address {
 
     /// Returns whether both addresses refer to the same node.
     pub fn is_same_place(&self, other: &Self) -> bool {
-        (self.is_member, self.machine(), self.port)
-            == (other.is_member, other.machine(), other.port)
+        self.is_member == other.is_member
+            && self.machine() == other.machine()
+            && self.port == other.port
     }
 
     /// Returns the URL for display, without parameters.
@@ -82,7 +86,7 @@ impl Address {
     }
 
     /// Returns the HTTP base URL of the node.
-    pub(super) fn base(&self) -> String {
+    pub(super) fn base_url(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         format!("{scheme}://{}:{}/", self.host, self.port)
     }
@@ -134,7 +138,7 @@ mod tests {
             ("cairn+https://Nas.lan", "cairn+https://nas.lan:7180", "https://nas.lan:7180/"),
         ] {
             let address = address(text).unwrap();
-            assert_eq!((address.shown().as_str(), address.base().as_str()), (shown, base));
+            assert_eq!((address.shown().as_str(), address.base_url().as_str()), (shown, base));
         }
 
         for bad in ["cairn://", "cairn:///x", "cairn:x", "cairn://h/a"] {

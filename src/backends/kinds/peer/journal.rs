@@ -59,8 +59,8 @@ impl JournalStore for PeerBackend {
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
-        for part in names.chunks(ASKED_MAX) {
-            self.call(Method::POST, "v1/trim", RequestBody::text(part.join("\n").into())).await?;
+        for batch in names.chunks(ASKED_MAX) {
+            self.call(Method::POST, "v1/trim", RequestBody::text(batch.join("\n").into())).await?;
         }
         Ok(())
     }

@@ -26,10 +26,12 @@ pub(crate) const STORE_PATH: &str = "/store";
 /// The route to each node's store, by node name.
 static ROUTES: RwLock<BTreeMap<String, Route>> = RwLock::new(BTreeMap::new());
 
-/// The peer server of a node, with this process's credentials for it.
+/// The *peer server* of a node, through which its mount serves the other nodes of the cluster, with
+/// this process's credentials for it.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     pub address: SocketAddr,
+    /// The server's certificate, in PEM format.
     pub certificate: String,
     pub authorization: HeaderValue,
 }
@@ -47,7 +49,7 @@ impl Endpoint {
             .default_headers(HeaderMap::from_iter([(AUTHORIZATION, self.authorization.clone())])))
     }
 
-    pub(super) fn base(&self) -> String {
+    pub(super) fn base_url(&self) -> String {
         format!("https://{SERVER_NAME}:{}{STORE_PATH}/", self.address.port())
     }
 }

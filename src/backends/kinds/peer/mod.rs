@@ -1,7 +1,11 @@
 //! Backend for a Cairn storage node (`cairn serve --store DIR`).
 //!
 //! Reads follow the IPFS Trustless Gateway specification. Writes, listings and names use the node's
-//! own protocol ([`wire`]). The node verifies each block against its CID before storing it.
+//! own protocol ([`wire`]). A *name* is a mutable pointer to a CID. The node verifies each block
+//! against its CID before storing it.
+//!
+//! `NodeClient` sends the HTTP requests and converts their failures. `PeerBackend` implements the
+//! operations of a backend with it.
 
 mod address;
 pub(crate) mod descriptor;
@@ -81,7 +85,8 @@ struct NodeClient {
     token: Option<HeaderValue>,
     /// ID of the store that was opened. Responses from any other store are rejected.
     store: Option<Uuid>,
-    /// The value of the header that names the leader, in a leader's session.
+    /// The value of [`TERM_HEADER`], set only on a cluster's leader. It lets the node refuse the
+    /// writes of a leader that has been replaced.
     term: OnceLock<String>,
 }
 
@@ -127,8 +132,8 @@ impl NodeClient {
         let invalid =
             |reason: String| BackendError::new(ErrorKind::Invalid, format!("{location}: {reason}"));
         let token = authorization_header(address, &location)?;
-        let base = Url::parse(&endpoint.map_or_else(|| address.base(), Endpoint::base))
-            .map_err(|error| invalid(error.to_string()))?;
+        let base_url = endpoint.map_or_else(|| address.base_url(), Endpoint::base_url);
+        let base = Url::parse(&base_url).map_err(|error| invalid(error.to_string()))?;
         let queues = SendQueues::default();
         let client =
             http_client(address, endpoint, &queues).map_err(|error| invalid(error.into()))?;
@@ -374,7 +379,9 @@ impl PeerBackend {
         self.options.refuse_writes(&self.node.location)
     }
 
-    async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
+    /// Fails with `Full` if `bytes` more would exceed the `capacity` setting. A call within
+    /// `operation::with_reserve` is exempt.
+    async fn check_capacity(&self, bytes: u64) -> Result<()> {
         let Some(capacity) = self.options.capacity else { return Ok(()) };
         if may_use_reserve() {
             return Ok(());
@@ -394,23 +401,24 @@ impl PeerBackend {
 
     /// Encodes `blocks` as a CAR archive, preserving their order.
     fn encode_car(&self, blocks: &[Block]) -> Result<Bytes> {
-        let fail = |error: &dyn std::fmt::Display| {
+        let car_error = |error: &dyn std::fmt::Display| {
             BackendError::new(
                 ErrorKind::Other,
                 format!("{}: invalid CAR: {error}", self.node.location),
             )
         };
         let roots: Vec<Cid> = blocks.last().map(|block| block.cid).into_iter().collect();
-        let mut car = encode_header(&roots).map_err(|error| fail(&error))?;
-        let sections = blocks.iter().map(|block| section_len(&block.cid, block.data.len() as u64));
-        car.reserve(sections.sum::<u64>() as usize);
+        let mut car = encode_header(&roots).map_err(|error| car_error(&error))?;
+        let section_lens =
+            blocks.iter().map(|block| section_len(&block.cid, block.data.len() as u64));
+        car.reserve(section_lens.sum::<u64>() as usize);
         for block in blocks {
-            put_section(&mut car, &block.cid, &block.data).map_err(|error| fail(&error))?;
+            put_section(&mut car, &block.cid, &block.data).map_err(|error| car_error(&error))?;
         }
         Ok(car.into())
     }
 
-    async fn length(&self, cid: &Cid) -> Result<u64> {
+    async fn block_len(&self, cid: &Cid) -> Result<u64> {
         match self.presence(&[*cid]).await?.first() {
             Some(Presence::Present(len)) => Ok(*len),
             _ => Err(self.not_found_error(cid)),
@@ -427,8 +435,8 @@ fn cid_lines<'c>(cids: impl IntoIterator<Item = &'c Cid>) -> Bytes {
     cids.into_iter().flat_map(|cid| format!("{cid}\n").into_bytes()).collect()
 }
 
-/// Returns how many of the first `blocks` go into the next upload. It has at least one block.
-fn upload_len(blocks: &[Block]) -> usize {
+/// Returns how many of the first `blocks` fit into one upload request, but at least one.
+fn next_upload_count(blocks: &[Block]) -> usize {
     let mut count = 0;
     let mut bytes = 0;
     for block in blocks.iter().take(ASKED_MAX) {
@@ -471,24 +479,24 @@ impl Backend for PeerBackend {
         blocks.iter().try_for_each(check::block)?;
         self.refuse_writes()?;
         let bytes = blocks.iter().map(|block| block.data.len() as u64).sum();
-        self.refuse_beyond_capacity(bytes).await?;
+        self.check_capacity(bytes).await?;
 
-        let mut rest = blocks;
-        while !rest.is_empty() {
-            let (part, others) = rest.split_at(upload_len(rest));
-            let archive = RequestBody { content_type: CAR, data: self.encode_car(part)? };
+        let mut remaining = blocks;
+        while !remaining.is_empty() {
+            let (batch, rest) = remaining.split_at(next_upload_count(remaining));
+            let archive = RequestBody { content_type: CAR, data: self.encode_car(batch)? };
             let body = self.call(Method::POST, "v1/blocks", archive).await?;
             let stored: Stored = self.node.parse(&body)?;
-            if stored.blocks != part.len() {
+            if stored.blocks != batch.len() {
                 let message = format!(
                     "{} reported success but stored only {} of {} blocks",
                     self.node.location,
                     stored.blocks,
-                    part.len()
+                    batch.len()
                 );
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
-            rest = others;
+            remaining = rest;
         }
 
         Ok(())
@@ -499,14 +507,15 @@ impl Backend for PeerBackend {
         if let Some(range) = range.clone()
             && range.start >= range.end
         {
-            let len = self.length(cid).await?;
+            let len = self.block_len(cid).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
         }
 
         let path = format!("ipfs/{cid}?format=raw");
-        let header = range.as_ref().map(|r| format!("bytes={}-{}", r.start, r.end - 1));
+        let range_header =
+            range.as_ref().map(|range| format!("bytes={}-{}", range.start, range.end - 1));
         let response =
-            self.node.send_ranged(Method::GET, &path, RequestBody::EMPTY, header).await?;
+            self.node.send_ranged(Method::GET, &path, RequestBody::EMPTY, range_header).await?;
         let total = total_length(&response);
         let data = self.node.read(response, Block::MAX_LEN).await?;
         let Some(range) = range else { return Ok(data) };
@@ -523,13 +532,13 @@ impl Backend for PeerBackend {
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut presences = Vec::with_capacity(cids.len());
-        for part in cids.chunks(ASKED_MAX) {
+        for batch in cids.chunks(ASKED_MAX) {
             let body =
-                self.call(Method::POST, "v1/has", RequestBody::text(cid_lines(part))).await?;
+                self.call(Method::POST, "v1/has", RequestBody::text(cid_lines(batch))).await?;
             let text = String::from_utf8_lossy(&body);
-            let before = presences.len();
+            let len_before = presences.len();
             presences.extend(text.lines().map_while(wire::presence_of));
-            if presences.len() - before != part.len() {
+            if presences.len() - len_before != batch.len() {
                 let message = format!(
                     "{} sent a response that does not match the request",
                     self.node.location
@@ -547,8 +556,8 @@ impl Backend for PeerBackend {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
-        for part in cids.chunks(ASKED_MAX) {
-            self.call(Method::POST, "v1/delete", RequestBody::text(cid_lines(part))).await?;
+        for batch in cids.chunks(ASKED_MAX) {
+            self.call(Method::POST, "v1/delete", RequestBody::text(cid_lines(batch))).await?;
         }
         Ok(())
     }
@@ -615,14 +624,12 @@ impl Backend for PeerBackend {
         let body = self.call(Method::GET, "v1/usage", RequestBody::EMPTY).await?;
         let usage: Usage = self.node.parse(&body)?;
         let Some(capacity) = self.options.capacity else { return Ok(usage) };
-        let remaining = usage.used_bytes.map(|used| capacity.saturating_sub(used));
-        Ok(Usage {
-            capacity_bytes: Some(
-                usage.capacity_bytes.map_or(capacity, |total| total.min(capacity)),
-            ),
-            available_bytes: remaining.into_iter().chain(usage.available_bytes).min(),
-            ..usage
-        })
+
+        // Report the lower of the node's own figures and those that the `capacity` setting allows.
+        let capacity_bytes = usage.capacity_bytes.map_or(capacity, |total| total.min(capacity));
+        let unused_capacity = usage.used_bytes.map(|used| capacity.saturating_sub(used));
+        let available_bytes = unused_capacity.into_iter().chain(usage.available_bytes).min();
+        Ok(Usage { capacity_bytes: Some(capacity_bytes), available_bytes, ..usage })
     }
 
     async fn probe(&self) -> Result<()> {

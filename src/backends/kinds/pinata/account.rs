@@ -1,9 +1,11 @@
 //! [`PinataAccount`]: stores bundles and names as files of a Pinata account.
 //!
 //! A *bundle* is a CAR archive of many blocks, with a *label* that lists them (see
-//! `layout::bundle`). A name is a tiny archive of its own, whose *holder* CID encodes the name's
-//! value. Files are written through the upload API, managed through the Files API, and read through
-//! the account's gateway.
+//! `layout::bundle`). A *name* is a mutable pointer to a CID. It is stored as a tiny archive that
+//! contains its *holder*: a CID that encodes the name's target (see `ipfs::holder`).
+//!
+//! Files are written through the upload API, managed through the Files API, and read through the
+//! account's gateway. A *folder* separates the backends that share an account.
 
 use std::time::{Duration, Instant};
 
@@ -38,11 +40,12 @@ pub(crate) struct PinataAccount {
     pub(super) holders: Holders,
     pub(super) folder: String,
     /// The backend's address, for messages.
-    pub(super) shown: String,
+    pub(super) location: String,
     /// The failure domain.
     pub(super) domain: String,
     pub(super) options: PlaceOptions,
-    pub(super) unfinished: UnfinishedUploads,
+    /// The uploads that a later call can resume.
+    pub(super) unfinished_uploads: UnfinishedUploads,
 }
 
 /// Checks that Pinata accepts the credentials.
@@ -54,7 +57,7 @@ pub(super) async fn handshake(rpc: &Rpc) -> Result<()> {
 impl PinataAccount {
     fn entry_of(&self, file: &File) -> Result<Entry> {
         file.entry().ok_or_else(|| {
-            let message = format!("{}: {} is not a file of this backend", self.shown, file.id);
+            let message = format!("{}: {} is not a file of this backend", self.location, file.id);
             BackendError::new(ErrorKind::Corrupt, message)
         })
     }
@@ -62,18 +65,18 @@ impl PinataAccount {
     /// Waits until the gateway serves the bundle's label.
     async fn wait_until_served(&self, bundle: &Bundle) -> Result<()> {
         let mut polling = Polling::start();
-        let denied_until = Instant::now() + GATEWAY_GRACE;
+        let grace_end = Instant::now() + GATEWAY_GRACE;
         loop {
-            let refused = match self.read(&bundle.root, LABEL).await {
+            let refusal = match self.read(&bundle.root, LABEL).await {
                 Ok(Some(bytes)) if bytes == bundle.label.data => return Ok(()),
                 Ok(_) => None,
                 // A restricted gateway rejects content outside the account, and a new upload may
                 // not be registered yet.
-                Err(error) if is_refused(&error) && Instant::now() < denied_until => Some(error),
+                Err(error) if is_refused(&error) && Instant::now() < grace_end => Some(error),
                 Err(error) => return Err(error),
             };
-            if let Err(timeout) = self.pause(&mut polling, &bundle.root).await {
-                return Err(refused.unwrap_or(timeout));
+            if let Err(timeout) = self.wait_for_next_poll(&mut polling, &bundle.root).await {
+                return Err(refusal.unwrap_or(timeout));
             }
         }
     }
@@ -125,7 +128,7 @@ impl Account for PinataAccount {
     }
 
     fn display_url(&self) -> &str {
-        &self.shown
+        &self.location
     }
 
     fn folder(&self) -> &str {
@@ -148,14 +151,14 @@ impl Account for PinataAccount {
     }
 
     async fn page(&self, from: Option<&str>) -> Result<EntryPage> {
-        let page = self.files(FileKind::Blocks, &[], from).await?;
+        let page = self.list_files(FileKind::Blocks, &[], from).await?;
         // Skip files without a CID: Pinata is still processing them, and their uploader waits.
         let entries = page.files.iter().filter_map(File::entry).collect();
         Ok(EntryPage { entries, next: page.next })
     }
 
     async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>> {
-        let file = self.file(&entry.handle).await?;
+        let file = self.fetch_file(&entry.handle).await?;
         Ok(file.as_ref().and_then(File::entry).filter(|current| current.root == entry.root))
     }
 
@@ -174,13 +177,13 @@ impl Account for PinataAccount {
     }
 
     async fn mark(&self, entry: &Entry, dead: &Dead) -> Result<()> {
-        self.update(&entry.handle, &self.bundle_metadata(&entry.label, dead)).await
+        self.update_metadata(&entry.handle, &self.bundle_metadata(&entry.label, dead)).await
     }
 
     async fn remove(&self, entry: &Entry) -> Result<()> {
         self.remove_file(&entry.handle).await?;
         // The same archive may have been uploaded twice.
-        for file in self.files_of(FileKind::Blocks, &entry.root).await? {
+        for file in self.files_with_root(FileKind::Blocks, &entry.root).await? {
             self.remove_file(&file.id).await?;
         }
         Ok(())

@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 
 use super::account::PinataAccount;
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::rpc::RpcResponse;
 use crate::backends::ipfs::holder::NamePin;
 use crate::backends::layout::bundle::{Dead, Entry};
 use crate::types::Cid;
@@ -22,20 +21,20 @@ use crate::types::Cid;
 /// Number of files per listing page.
 const FILES_PER_PAGE: &str = "1000";
 /// Size limit for a listing response.
-const PAGE_BYTES: usize = 8 << 20;
+const PAGE_RESPONSE_MAX: usize = 8 << 20;
 /// Maximum number of names to list.
 const NAMES_MAX: usize = 100_000;
 
 /// Metadata key for the kind of a Cairn file: `blocks` or `name`.
-const KIND: &str = "cairn";
+const KIND_KEY: &str = "cairn";
 /// Metadata key for the folder that a file belongs to.
-const FOLDER: &str = "cairn-folder";
+const FOLDER_KEY: &str = "cairn-folder";
 /// Metadata key for the CID of a bundle's label.
-const LABEL: &str = "cairn-label";
+const LABEL_KEY: &str = "cairn-label";
 /// Metadata key for the list of a bundle's deleted blocks.
-const DEAD: &str = "cairn-dead";
+const DEAD_KEY: &str = "cairn-dead";
 /// Metadata key for the holder of a name.
-const HOLDER: &str = "cairn-holder";
+const HOLDER_KEY: &str = "cairn-holder";
 
 /// The kinds of file that Cairn stores in an account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +44,7 @@ pub(super) enum FileKind {
 }
 
 impl FileKind {
-    fn text(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Blocks => "blocks",
             Self::Name => "name",
@@ -81,7 +80,7 @@ struct Files {
 }
 
 impl File {
-    fn value(&self, key: &str) -> Option<&str> {
+    fn metadata_value(&self, key: &str) -> Option<&str> {
         self.keyvalues.as_ref()?.get(key)?.as_str()
     }
 
@@ -93,8 +92,8 @@ impl File {
     /// Returns the file as a bundle entry, or `None` if it is not a valid, fully processed bundle.
     pub fn entry(&self) -> Option<Entry> {
         let root: Cid = self.root()?.parse().ok()?;
-        let label: Cid = self.value(LABEL)?.parse().ok()?;
-        let dead = match self.value(DEAD) {
+        let label: Cid = self.metadata_value(LABEL_KEY)?.parse().ok()?;
+        let dead = match self.metadata_value(DEAD_KEY) {
             None | Some("") => Dead::default(),
             Some(text) => match Dead::parse(text) {
                 Ok(dead) => dead,
@@ -123,7 +122,7 @@ pub(super) struct NameFile {
 }
 
 /// Validates a file ID and returns the file's API path.
-fn path_of(id: &str) -> Result<String> {
+fn file_path(id: &str) -> Result<String> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
     if id.is_empty() || !id.bytes().all(is_allowed) {
         let message = format!("`{}` is not a valid file id", id.escape_debug());
@@ -133,19 +132,9 @@ fn path_of(id: &str) -> Result<String> {
 }
 
 impl PinataAccount {
-    /// Sends an API request without a body.
-    async fn request(
-        &self,
-        method: Method,
-        path: &str,
-        query: &[(&str, &str)],
-    ) -> Result<RpcResponse> {
-        self.api.request(method, path, query).await
-    }
-
     /// Returns the metadata for a Cairn file of `kind`, extended with `extra`.
     pub(super) fn keyvalues(&self, kind: FileKind, extra: &[(&str, &str)]) -> Value {
-        let mut keyvalues = json!({ KIND: kind.text(), FOLDER: self.folder_value() });
+        let mut keyvalues = json!({ KIND_KEY: kind.as_str(), FOLDER_KEY: self.folder_value() });
         for (key, value) in extra {
             keyvalues[*key] = Value::from(*value);
         }
@@ -154,12 +143,15 @@ impl PinataAccount {
 
     /// Returns the metadata for a bundle.
     pub(super) fn bundle_metadata(&self, label: &Cid, dead: &Dead) -> Value {
-        self.keyvalues(FileKind::Blocks, &[(LABEL, &label.to_string()), (DEAD, &dead.text())])
+        self.keyvalues(
+            FileKind::Blocks,
+            &[(LABEL_KEY, &label.to_string()), (DEAD_KEY, &dead.text())],
+        )
     }
 
     /// Returns the metadata for a name.
     pub(super) fn name_metadata(&self, holder: &Cid) -> Value {
-        self.keyvalues(FileKind::Name, &[(HOLDER, &holder.to_string())])
+        self.keyvalues(FileKind::Name, &[(HOLDER_KEY, &holder.to_string())])
     }
 
     /// Returns the folder's metadata value. The prefix keeps it non-empty, as filters require.
@@ -167,32 +159,34 @@ impl PinataAccount {
         format!(":{}", self.folder)
     }
 
+    /// Returns whether `file` belongs to this folder and is of `kind`.
     fn is_ours(&self, file: &File, kind: FileKind) -> bool {
-        file.value(KIND) == Some(kind.text()) && file.value(FOLDER) == Some(&self.folder_value())
+        file.metadata_value(KIND_KEY) == Some(kind.as_str())
+            && file.metadata_value(FOLDER_KEY) == Some(&self.folder_value())
     }
 
     /// Lists one page of this folder's files of `kind`, newest first. Filters again locally in case
     /// the service ignores the query filters.
-    pub(super) async fn files(
+    pub(super) async fn list_files(
         &self,
         kind: FileKind,
         extra: &[(&str, &str)],
         from: Option<&str>,
     ) -> Result<FilePage> {
-        let kind_filter = format!("keyvalues[{KIND}]");
-        let folder_filter = format!("keyvalues[{FOLDER}]");
+        let kind_filter = format!("keyvalues[{KIND_KEY}]");
+        let folder_filter = format!("keyvalues[{FOLDER_KEY}]");
         let folder = self.folder_value();
         let mut arguments = vec![
             ("limit", FILES_PER_PAGE),
             ("order", "DESC"),
-            (kind_filter.as_str(), kind.text()),
+            (kind_filter.as_str(), kind.as_str()),
             (folder_filter.as_str(), folder.as_str()),
         ];
         arguments.extend(extra);
         arguments.extend(from.map(|from| ("pageToken", from)));
 
-        let response = self.request(Method::GET, "files/public", &arguments).await?;
-        let page: Data<Files> = response.json_of(PAGE_BYTES).await?;
+        let response = self.api.request(Method::GET, "files/public", &arguments).await?;
+        let page: Data<Files> = response.json_of(PAGE_RESPONSE_MAX).await?;
         let Some(page) = page.data else { return Ok(FilePage::default()) };
         let files = page.files.unwrap_or_default();
         let next = page.next_page_token.filter(|next| !next.is_empty() && !files.is_empty());
@@ -201,16 +195,17 @@ impl PinataAccount {
     }
 
     /// Returns this folder's files of `kind` whose CID is `root`.
-    pub(super) async fn files_of(&self, kind: FileKind, root: &Cid) -> Result<Vec<File>> {
-        let text = root.to_string();
+    pub(super) async fn files_with_root(&self, kind: FileKind, root: &Cid) -> Result<Vec<File>> {
+        let root_text = root.to_string();
         let first_page = None;
-        let FilePage { files, .. } = self.files(kind, &[("cid", &text)], first_page).await?;
-        Ok(files.into_iter().filter(|file| file.root() == Some(&text)).collect())
+        let FilePage { files, .. } =
+            self.list_files(kind, &[("cid", &root_text)], first_page).await?;
+        Ok(files.into_iter().filter(|file| file.root() == Some(&root_text)).collect())
     }
 
     /// Fetches a file's current record, or `None` if it does not exist.
-    pub(super) async fn file(&self, id: &str) -> Result<Option<File>> {
-        match self.request(Method::GET, &path_of(id)?, &[]).await {
+    pub(super) async fn fetch_file(&self, id: &str) -> Result<Option<File>> {
+        match self.api.request(Method::GET, &file_path(id)?, &[]).await {
             Ok(response) => Ok(response.json::<Data<File>>().await?.data),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -219,15 +214,17 @@ impl PinataAccount {
 
     /// Updates a file's metadata. Sends every key, because Pinata does not document whether omitted
     /// keys are preserved.
-    pub(super) async fn update(&self, id: &str, keyvalues: &Value) -> Result<()> {
+    pub(super) async fn update_metadata(&self, id: &str, keyvalues: &Value) -> Result<()> {
         let text = json!({ "keyvalues": keyvalues }).to_string();
         let body = Some(("application/json", Body::from(text)));
-        let path = path_of(id)?;
+        let path = file_path(id)?;
         let response = self.api.exchange(Method::PUT, &path, &[], &[], body).await?;
         let updated = response.json::<Data<File>>().await?.data;
-        let expected = keyvalues.get(DEAD).and_then(Value::as_str);
-        if updated.as_ref().is_some_and(|file| file.value(DEAD) != expected) {
-            let message = format!("{} did not store the dead list of {id}", self.shown);
+
+        let expected_dead_list = keyvalues.get(DEAD_KEY).and_then(Value::as_str);
+        if updated.as_ref().is_some_and(|file| file.metadata_value(DEAD_KEY) != expected_dead_list)
+        {
+            let message = format!("{} did not store the dead list of {id}", self.location);
             return Err(BackendError::new(ErrorKind::Other, message));
         }
         Ok(())
@@ -235,7 +232,7 @@ impl PinataAccount {
 
     /// Deletes a file. Succeeds if it does not exist.
     pub(super) async fn remove_file(&self, id: &str) -> Result<()> {
-        match self.request(Method::DELETE, &path_of(id)?, &[]).await {
+        match self.api.request(Method::DELETE, &file_path(id)?, &[]).await {
             Ok(_) => Ok(()),
             Err(error) if error.kind == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
@@ -246,16 +243,19 @@ impl PinataAccount {
     pub(super) async fn name_files(&self, prefix: &str) -> Result<Vec<NameFile>> {
         let mut from = None::<String>;
         let mut names = Vec::new();
-        let expected = self.holders.pin_name(prefix);
+        let file_name_prefix = self.holders.pin_name(prefix);
         loop {
-            let FilePage { files, next } = self.files(FileKind::Name, &[], from.as_deref()).await?;
+            let FilePage { files, next } =
+                self.list_files(FileKind::Name, &[], from.as_deref()).await?;
             for file in files {
-                let Some(name) = file.name.clone().filter(|name| name.starts_with(&expected))
+                let Some(name) =
+                    file.name.clone().filter(|name| name.starts_with(&file_name_prefix))
                 else {
                     continue;
                 };
 
-                let holder = file.value(HOLDER).and_then(|text| text.parse::<Cid>().ok());
+                let holder =
+                    file.metadata_value(HOLDER_KEY).and_then(|text| text.parse::<Cid>().ok());
                 let pin = holder.and_then(|holder| self.holders.name_of(&name, &holder));
                 if let Some(pin) = pin {
                     names.push(NameFile { file, pin });
@@ -265,10 +265,11 @@ impl PinataAccount {
             }
 
             if names.len() > NAMES_MAX {
-                let message = format!("{} has more than {NAMES_MAX} names", self.shown);
+                let message = format!("{} has more than {NAMES_MAX} names", self.location);
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
+            // A token that repeats also ends the listing, which would otherwise loop forever.
             match next {
                 Some(next) if from.as_ref() != Some(&next) => from = Some(next),
                 _ => return Ok(names),
@@ -300,7 +301,7 @@ mod tests {
 
         let empty: Data<Files> = serde_json::from_str(r#"{"data":{"files":null}}"#).unwrap();
         assert!(empty.data.unwrap().files.is_none());
-        assert!(path_of("../x").is_err() && path_of("").is_err());
-        assert_eq!(path_of("0191-a").unwrap(), "files/public/0191-a");
+        assert!(file_path("../x").is_err() && file_path("").is_err());
+        assert_eq!(file_path("0191-a").unwrap(), "files/public/0191-a");
     }
 }

@@ -64,10 +64,15 @@ pub(super) fn is_refused(error: &BackendError) -> bool {
 fn error_text(body: &[u8]) -> Option<String> {
     let value: Value = serde_json::from_slice(body).ok()?;
     let error = value.get("error")?;
-    let text = |value: &Value| value.as_str().map(str::to_owned);
-    let parts = ["reason", "message", "details"].map(|key| error.get(key).and_then(text));
-    let parts: Vec<String> = parts.into_iter().flatten().collect();
-    Some(text(error).unwrap_or_else(|| parts.join(": ")))
+    if let Some(text) = error.as_str() {
+        return Some(text.to_owned());
+    }
+
+    let parts: Vec<&str> = ["reason", "message", "details"]
+        .into_iter()
+        .filter_map(|key| error.get(key)?.as_str())
+        .collect();
+    Some(parts.join(": "))
 }
 
 /// Converts an unsuccessful response of the API to an error.
@@ -79,11 +84,14 @@ fn of_response(
 ) -> BackendError {
     let mut error = of_status(&API_HINTS, location, status, retry_after_ms);
     let Some(text) = error_text(body) else { return error };
-    let lower = text.to_ascii_lowercase();
+    let lowercase = text.to_ascii_lowercase();
     let mentions_quota =
-        ["limit", "quota", "storage", "exceed"].iter().any(|word| lower.contains(word));
+        ["limit", "quota", "storage", "exceed"].iter().any(|word| lowercase.contains(word));
     let mentions_plan =
-        ["plan", "paid", "upgrade", "feature"].iter().any(|word| lower.contains(word));
+        ["plan", "paid", "upgrade", "feature"].iter().any(|word| lowercase.contains(word));
+    let is_out_of_space =
+        status == StatusCode::PAYMENT_REQUIRED || (status.is_client_error() && mentions_quota);
+
     let advice = match status {
         StatusCode::NOT_FOUND => {
             // The body has Pinata's error format, so the file is missing rather than the endpoint.
@@ -96,9 +104,7 @@ fn of_response(
             error.kind = ErrorKind::Denied;
             "; archives (CAR) require a paid plan"
         }
-        _ if status == StatusCode::PAYMENT_REQUIRED
-            || (status.is_client_error() && mentions_quota) =>
-        {
+        _ if is_out_of_space => {
             error.kind = ErrorKind::Full;
             "; the account is out of space"
         }

@@ -41,10 +41,10 @@ pub(crate) fn open(
         gateway: Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?,
         holders: Holders::at_account(&settings.folder),
         folder: settings.folder.clone(),
-        shown: settings.shown(),
+        location: settings.shown(),
         domain: options.domain_or(&settings.failure_domain()),
         options,
-        unfinished: UnfinishedUploads::default(),
+        unfinished_uploads: UnfinishedUploads::default(),
         api,
     };
     BundleBackend::new(account, cache_dir)

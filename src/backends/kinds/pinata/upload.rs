@@ -26,7 +26,7 @@ pub(super) const SINGLE_REQUEST_MAX: u64 = 94_371_840;
 /// Chunk size for resumable uploads; must be below 50 MB.
 const CHUNK_BYTES: u64 = 48_000_000;
 /// Maximum time to wait for an archive to be processed or served.
-const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
+const IMPORT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Initial and maximum polling interval.
 const POLL_INTERVALS: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
 /// Maximum number of consecutive chunk failures.
@@ -49,7 +49,7 @@ pub(super) enum UnfinishedUpload {
     Resumable(String),
 }
 
-/// A wait for Pinata, with growing pauses, that lasts at most [`SETTLE_TIMEOUT`].
+/// A wait for Pinata, with growing pauses, that lasts at most [`IMPORT_TIMEOUT`].
 pub(super) struct Polling {
     backoff: Backoff,
     deadline: Instant,
@@ -57,7 +57,7 @@ pub(super) struct Polling {
 
 impl Polling {
     pub fn start() -> Self {
-        Self { backoff: POLL_INTERVALS, deadline: Instant::now() + SETTLE_TIMEOUT }
+        Self { backoff: POLL_INTERVALS, deadline: Instant::now() + IMPORT_TIMEOUT }
     }
 }
 
@@ -98,7 +98,7 @@ impl Upload<'_> {
 }
 
 /// Returns up to `max` bytes of `pieces` starting at `offset`, without copying.
-fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
+fn slice_pieces(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
     let mut skip = offset;
     let mut remaining = max;
     let mut part = VecDeque::new();
@@ -123,7 +123,7 @@ fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
 
 impl PinataAccount {
     fn protocol_error(&self, message: &str) -> BackendError {
-        BackendError::new(ErrorKind::Other, format!("{}: {message}", self.shown))
+        BackendError::new(ErrorKind::Other, format!("{}: {message}", self.location))
     }
 
     /// Uploads an archive, resuming an earlier attempt if there is one, and waits until Pinata
@@ -145,9 +145,9 @@ impl PinataAccount {
     /// Sends the data that Pinata does not have yet. Returns the ID of the file, or `None` after a
     /// resumable upload, which reports no ID.
     async fn transfer(&self, upload: &Upload<'_>) -> Result<Option<String>> {
-        let earlier = self.unfinished.lock().remove(&upload.root);
-        let session = match earlier {
-            Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => {
+        let progress = self.unfinished_uploads.lock().remove(&upload.root);
+        let session = match progress {
+            Some(UnfinishedUpload::File(id)) if self.fetch_file(&id).await?.is_some() => {
                 return Ok(Some(id));
             }
             Some(UnfinishedUpload::Resumable(url)) => self.resume_session(upload, url).await?,
@@ -160,11 +160,11 @@ impl PinataAccount {
 
     /// Discards the resume state of the upload of `root`.
     pub(super) fn forget_upload(&self, root: &Cid) {
-        self.unfinished.lock().remove(root);
+        self.unfinished_uploads.lock().remove(root);
     }
 
     fn record_progress(&self, root: Cid, progress: UnfinishedUpload) {
-        let mut unfinished = self.unfinished.lock();
+        let mut unfinished = self.unfinished_uploads.lock();
         // Forgetting is safe: a forgotten archive is just uploaded again.
         if unfinished.len() >= UNFINISHED_MAX {
             unfinished.clear();
@@ -190,7 +190,7 @@ impl PinataAccount {
 
     /// Resumes the TUS upload at `url`, or starts a new one if the server no longer knows it.
     async fn resume_session(&self, upload: &Upload<'_>, url: String) -> Result<Session> {
-        match self.offset_of(&url).await? {
+        match self.fetch_offset(&url).await? {
             Some(offset) => Ok(Session { url, offset }),
             None => self.create_session(upload).await,
         }
@@ -223,11 +223,17 @@ impl PinataAccount {
                         self.record_progress(upload.root, UnfinishedUpload::Resumable(url.clone()));
                     }
 
-                    if !is_transient || failures >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
+                    // A delay that the server requests is left to the caller.
+                    let has_delay = error.retry_after_ms.is_some();
+                    if !is_transient || failures >= ATTEMPTS_MAX || has_delay {
                         return Err(error);
                     }
-                    let Some(stored) = self.offset_of(&url).await? else { return Err(error) };
-                    offset = stored;
+
+                    // Part of the chunk may have arrived, so continue from the server's offset.
+                    let Some(server_offset) = self.fetch_offset(&url).await? else {
+                        return Err(error);
+                    };
+                    offset = server_offset;
                 }
             }
         }
@@ -256,7 +262,7 @@ impl PinataAccount {
 
     /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
     /// upload.
-    async fn offset_of(&self, url: &str) -> Result<Option<u64>> {
+    async fn fetch_offset(&self, url: &str) -> Result<Option<u64>> {
         let response = self.uploads.exchange(Method::HEAD, url, &[], &[RESUMABLE], None).await;
         match response {
             Ok(response) => Ok(response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
@@ -277,27 +283,28 @@ impl PinataAccount {
     async fn upload_chunk(&self, url: &str, upload: &Upload<'_>, offset: u64) -> Result<u64> {
         debug_assert!(offset < upload.len(), "a chunk starts beyond the end of the archive");
 
-        let from = offset.to_string();
-        let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
-        let body = Body::wrap(ChunkedBody::new(part(&upload.archive, offset, CHUNK_BYTES)));
+        let offset_text = offset.to_string();
+        let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), offset_text.as_str())];
+        let body = Body::wrap(ChunkedBody::new(slice_pieces(&upload.archive, offset, CHUNK_BYTES)));
         let body = Some(("application/offset+octet-stream", body));
         let response = self.uploads.exchange(Method::PATCH, url, &[], &headers, body).await?;
         if let Some(reported) = response.header("upload-cid")
             && reported != upload.root.to_string()
         {
-            return Err(self.root_mismatch(&upload.root, reported));
+            return Err(self.root_mismatch_error(&upload.root, reported));
         }
 
         let next = response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok());
+        // If the server reports no offset, assume that it has the whole chunk.
         Ok(next.unwrap_or_else(|| (offset + CHUNK_BYTES).min(upload.len())))
     }
 
-    fn root_mismatch(&self, root: &Cid, reported: &str) -> BackendError {
-        let shown: String = reported.chars().take(100).collect();
+    fn root_mismatch_error(&self, root: &Cid, reported: &str) -> BackendError {
+        let excerpt: String = reported.chars().take(100).collect();
         let message = format!(
             "{} returned `{}` for the archive of {root}; its blocks are not counted as stored",
-            self.shown,
-            shown.escape_debug()
+            self.location,
+            excerpt.escape_debug()
         );
         BackendError::new(ErrorKind::Corrupt, message)
     }
@@ -305,18 +312,18 @@ impl PinataAccount {
     /// Polls for the file of a resumable upload by its CID, since TUS reports no file ID.
     async fn find_file(&self, upload: &Upload<'_>, mut polling: Polling) -> Result<File> {
         loop {
-            let mut files = self.files_of(upload.kind, &upload.root).await?;
+            let mut files = self.files_with_root(upload.kind, &upload.root).await?;
             if let Some(file) = files.pop() {
                 return Ok(file);
             }
-            self.pause(&mut polling, &upload.root).await?;
+            self.wait_for_next_poll(&mut polling, &upload.root).await?;
         }
     }
 
     /// Polls until the file has a CID. Deletes the file and fails if the CID is not `root`.
     async fn wait_for_cid(&self, id: &str, root: &Cid, mut polling: Polling) -> Result<File> {
         loop {
-            let Some(file) = self.file(id).await? else {
+            let Some(file) = self.fetch_file(id).await? else {
                 self.forget_upload(root);
                 let message = format!(
                     "the archive of {root} was not imported: check that the account has a \
@@ -328,24 +335,24 @@ impl PinataAccount {
             match file.root() {
                 Some(text) if text == root.to_string() => return Ok(file),
                 Some(reported) => {
-                    let error = self.root_mismatch(root, reported);
+                    let error = self.root_mismatch_error(root, reported);
                     self.forget_upload(root);
                     self.remove_file(id).await?;
                     return Err(error);
                 }
-                None => self.pause(&mut polling, root).await?,
+                None => self.wait_for_next_poll(&mut polling, root).await?,
             }
         }
     }
 
     /// Sleeps until the next poll for the archive of `root`. Fails with `Timeout` if the sleep
     /// would end after the deadline.
-    pub(super) async fn pause(&self, polling: &mut Polling, root: &Cid) -> Result<()> {
+    pub(super) async fn wait_for_next_poll(&self, polling: &mut Polling, root: &Cid) -> Result<()> {
         if Instant::now() + polling.backoff.delay() > polling.deadline {
             let message = format!(
                 "{} received the archive of {root} but has not imported it after \
-                 {SETTLE_TIMEOUT:?}; it will be checked again",
-                self.shown
+                 {IMPORT_TIMEOUT:?}; it will be checked again",
+                self.location
             );
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
@@ -370,7 +377,7 @@ mod tests {
         let all = b"abcdefgh";
         for from in 0..=all.len() {
             for max in 1..=all.len() {
-                let part = part(&pieces, from as u64, max as u64);
+                let part = slice_pieces(&pieces, from as u64, max as u64);
                 let found: Vec<u8> = part.iter().flat_map(|piece| piece.to_vec()).collect();
                 assert_eq!(found, all[from..(from + max).min(all.len())], "{from} {max}");
             }

@@ -13,7 +13,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
-use super::backend::{ACKNOWLEDGEMENT_MAX, PinningBackend, call};
+use super::backend::{ACKNOWLEDGEMENT_MAX, PinningBackend};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::listing::LENGTH;
@@ -28,8 +28,9 @@ const CIDS_PER_REQUEST: usize = 10;
 const LIST_LIMIT: usize = 1000;
 /// Response size limit. Each result takes a few kilobytes, including the service's addresses.
 const RESPONSE_MAX: usize = 8 << 20;
-/// Origin addresses per pin request; the API's maximum.
-pub(super) const ORIGINS: usize = 20;
+/// The API's limit on the *origins* of a pin request: the addresses from which the service can
+/// fetch the data.
+pub(super) const ORIGINS_MAX: usize = 20;
 /// Characters to percent-encode in a path segment.
 const PATH_SEGMENT: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -55,12 +56,14 @@ pub(super) struct Request {
     #[serde(default)]
     created: String,
     pin: Pinned,
+    /// The addresses of the service's IPFS nodes that will fetch the data.
     #[serde(default)]
     pub delegates: Vec<String>,
     #[serde(default)]
     info: Option<BTreeMap<String, serde_json::Value>>,
 }
 
+/// The object that a request pins.
 #[derive(Debug, Clone, Deserialize)]
 struct Pinned {
     cid: String,
@@ -175,6 +178,7 @@ pub(super) struct Filter<'w> {
     pub name: &'w str,
     /// The comparison for `name`: `exact` or `partial`.
     pub matching: &'static str,
+    /// The statuses to include, separated by commas.
     pub status: &'static str,
 }
 
@@ -218,7 +222,7 @@ impl PinningBackend {
     }
 
     async fn fetch_pins(&self, arguments: &[(&str, &str)]) -> Result<Listed> {
-        let response = call(&self.rpc, Method::GET, "pins", arguments).await?;
+        let response = self.rpc.request(Method::GET, "pins", arguments).await?;
         let text = response.whole(RESPONSE_MAX).await?;
         serde_json::from_slice(&text).map_err(|error| {
             let message = format!(
@@ -251,8 +255,10 @@ impl PinningBackend {
             }
 
             for request in results {
-                if let Some(id) = request.cid().filter(|id| chunk.contains(id)) {
-                    by_holder.entry(id).or_default().push(request);
+                if let Some(holder) = request.cid()
+                    && chunk.contains(&holder)
+                {
+                    by_holder.entry(holder).or_default().push(request);
                 }
             }
         }
@@ -262,8 +268,8 @@ impl PinningBackend {
 
     /// Deletes a pin request. Succeeds if it does not exist.
     pub(super) async fn delete_request(&self, request: &Request) -> Result<()> {
-        let path = path_of(&request.requestid);
-        match call(&self.rpc, Method::DELETE, &path, &[]).await {
+        let path = request_path(&request.requestid);
+        match self.rpc.request(Method::DELETE, &path, &[]).await {
             Ok(response) => response.whole(ACKNOWLEDGEMENT_MAX).await.map(drop),
             Err(error) if is_absent(&error) => Ok(()),
             Err(error) => Err(error),
@@ -271,7 +277,7 @@ impl PinningBackend {
     }
 
     /// Lists the pin requests created at or after `from`, ordered by creation time and CID. Keeps
-    /// those that `is_wanted` accepts, and stops once it has more than `max`.
+    /// those that `should_include` accepts, and stops once it has more than `max`.
     ///
     /// A service reports the total count but returns only the newest matches, or an arbitrary
     /// subset (IPFS Cluster). The time window is therefore halved until one response covers it
@@ -281,21 +287,21 @@ impl PinningBackend {
         filter: &Filter<'_>,
         from: i64,
         max: usize,
-        mut is_wanted: impl FnMut(i64, &Cid) -> bool,
+        mut should_include: impl FnMut(i64, &Cid) -> bool,
     ) -> Result<Vec<ListedPin>> {
         let tomorrow = SystemTime::now() + Duration::from_hours(24);
         let end = Timestamp::from_system(tomorrow).as_nanos();
         let mut low = from;
         let mut width = end.saturating_sub(from).max(WINDOW_MIN_NANOS);
-        let mut wanted = Vec::new();
+        let mut pins = Vec::new();
         while low < end {
             let high = low.saturating_add(width);
             let window = self.list_between(filter, low, high).await?;
             if window.is_complete {
-                wanted.extend(
-                    window.pins.into_iter().filter(|pin| is_wanted(pin.created, &pin.holder)),
+                pins.extend(
+                    window.pins.into_iter().filter(|pin| should_include(pin.created, &pin.holder)),
                 );
-                if wanted.len() > max {
+                if pins.len() > max {
                     break;
                 }
                 low = high;
@@ -313,7 +319,7 @@ impl PinningBackend {
             }
         }
 
-        Ok(wanted)
+        Ok(pins)
     }
 
     /// Lists the pin requests created in `low..high`, as far as one response holds them.
@@ -358,7 +364,7 @@ impl PinningBackend {
     }
 }
 
-fn path_of(requestid: &str) -> String {
+fn request_path(requestid: &str) -> String {
     format!("pins/{}", utf8_percent_encode(requestid, PATH_SEGMENT))
 }
 
@@ -393,7 +399,7 @@ mod tests {
         let mut request: Request = serde_json::from_str(text).unwrap();
         assert_eq!((request.state(), request.length()), (State::Pending, Some(7)));
         assert_eq!((request.name(), request.details().as_str()), ("x", "waits"));
-        assert_eq!(path_of(&request.requestid), "pins/a%20b%2Fc");
+        assert_eq!(request_path(&request.requestid), "pins/a%20b%2Fc");
 
         for (status, state) in
             [("pinning", State::Pending), ("pinned", State::Pinned), ("failed", State::Failed)]

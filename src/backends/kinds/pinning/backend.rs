@@ -57,7 +57,7 @@ impl Staging {
     }
 
     /// Wraps an error from the staging node with its role for the service at `service_location`.
-    pub(super) fn explain(error: BackendError, service_location: &str) -> BackendError {
+    pub(super) fn wrap_error(error: BackendError, service_location: &str) -> BackendError {
         // A block missing from the staging node may still exist on the service.
         let kind = if error.kind == ErrorKind::NotFound { ErrorKind::Other } else { error.kind };
         let message = format!(
@@ -73,36 +73,27 @@ pub struct PinningBackend {
     pub(super) rpc: Rpc,
     pub(super) gateway: Rpc,
     /// RPC client for the staging node, for calls outside the [`Backend`] trait.
-    pub(super) peer: Rpc,
+    pub(super) staging_rpc: Rpc,
     /// The address of the staging node.
-    pub(super) kubo: Address,
+    pub(super) staging_address: Address,
     /// The staging node as a backend, once it has been opened.
     pub(super) staging: OnceCell<Arc<KuboBackend>>,
     pub(super) holders: Holders,
     options: PlaceOptions,
+    /// The failure domain.
     domain: String,
     /// Whether the staging node keeps blocks after the service has pinned them.
-    pub(super) keep: bool,
+    pub(super) keeps_staged_blocks: bool,
     /// Whether the service runs on this machine and can reach the staging node over loopback.
     pub(super) is_local_service: bool,
-    /// When the staging node last dialed the service's delegates.
+    /// When the staging node last dialed the service's own IPFS nodes (its *delegates*).
     pub(super) last_dial: Mutex<Option<Instant>>,
     put_locks: PutLocks,
 }
 
-/// Sends a request without a body.
-pub(super) async fn call(
-    rpc: &Rpc,
-    method: Method,
-    path: &str,
-    query: &[(&str, &str)],
-) -> Result<RpcResponse> {
-    rpc.request(method, path, query).await
-}
-
 /// Checks that the service accepts the credentials.
 async fn handshake(rpc: &Rpc) -> Result<()> {
-    let response = call(rpc, Method::GET, "pins", &[("limit", "1")]).await?;
+    let response = rpc.request(Method::GET, "pins", &[("limit", "1")]).await?;
     response.json::<serde_json::Value>().await.map(drop)
 }
 
@@ -128,25 +119,25 @@ impl PinningBackend {
 
         let kubo = settings.kubo().map_err(BackendError::invalid)?;
         let gateway = Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?;
-        let peer = Rpc::new(&kubo)?;
+        let staging_rpc = Rpc::new(&kubo)?;
         let staging = OnceCell::new();
         if create {
-            let opened = Staging::open(&kubo);
-            let opened = opened.map_err(|error| Staging::explain(error, rpc.location()))?;
-            staging.set(Arc::new(opened)).map_err(BackendError::invalid)?;
+            let node =
+                Staging::open(&kubo).map_err(|error| Staging::wrap_error(error, rpc.location()))?;
+            staging.set(Arc::new(node)).map_err(BackendError::invalid)?;
         }
 
         Ok(Self {
             domain: options.domain_or(&address.failure_domain()),
             holders: Holders::at_service(&address.folder),
-            keep: settings.keep,
+            keeps_staged_blocks: settings.keeps_staged_blocks,
             is_local_service: address.is_loopback(),
             last_dial: Mutex::default(),
             put_locks: PutLocks::default(),
             rpc,
             gateway,
-            peer,
-            kubo,
+            staging_rpc,
+            staging_address: kubo,
             staging,
             options,
         })
@@ -162,15 +153,15 @@ impl PinningBackend {
 
     /// Returns the staging node, opening it on the first write so that readers do not need one.
     pub(super) async fn staging(&self) -> Result<&Arc<KuboBackend>> {
-        let open = || async {
-            let kubo = self.kubo.clone();
-            let open = move || Staging::open(&kubo);
-            let opened = tokio::task::spawn_blocking(open).await;
-            let opened =
-                opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
-            opened.map(Arc::new).map_err(|error| Staging::explain(error, self.rpc.location()))
-        };
-        self.staging.get_or_try_init(open).await
+        self.staging.get_or_try_init(|| self.open_staging()).await
+    }
+
+    async fn open_staging(&self) -> Result<Arc<KuboBackend>> {
+        let address = self.staging_address.clone();
+        let result = tokio::task::spawn_blocking(move || Staging::open(&address))
+            .await
+            .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
+        result.map(Arc::new).map_err(|error| Staging::wrap_error(error, self.rpc.location()))
     }
 
     /// Requests a raw block from the gateway, which must not fetch it on demand. A block that was
@@ -190,21 +181,23 @@ impl NameStore for PinningBackend {
     }
 
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
-        let filter = self.holders.pin_name(prefix);
+        let pin_prefix = self.holders.pin_name(prefix);
         // Include pending pins: their holder already encodes the name's target.
-        let selection =
-            Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
+        let filter =
+            Filter { name: &pin_prefix, matching: "partial", status: "queued,pinning,pinned" };
         let since_unix_epoch = 0;
-        let requests = self.list_from(&selection, since_unix_epoch, NAMES_MAX, |_, _| true).await?;
-        if requests.len() > NAMES_MAX {
+        let pins = self.list_from(&filter, since_unix_epoch, NAMES_MAX, |_, _| true).await?;
+        if pins.len() > NAMES_MAX {
             let message = format!("{} has more than {NAMES_MAX} names", self.rpc.location());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
 
-        let matching = requests.into_iter().filter(|pin| pin.request.name().starts_with(&filter));
-        Ok(matching
-            .filter_map(|pin| self.holders.name_of(pin.request.name(), &pin.holder))
-            .collect())
+        // A partial match may be anywhere in a pin's name, so check that it is a prefix.
+        let names = pins
+            .into_iter()
+            .filter(|pin| pin.request.name().starts_with(&pin_prefix))
+            .filter_map(|pin| self.holders.name_of(pin.request.name(), &pin.holder));
+        Ok(names.collect())
     }
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
@@ -217,6 +210,7 @@ impl NameStore for PinningBackend {
             let block_len = None;
             self.request_pin(holder, pin_name, block_len).await?;
         }
+        // The length is unused, because only the pin of a block records one.
         self.wait_until_pinned(&HashMap::from([(*holder, 0)]), pin_name).await
     }
 
@@ -273,7 +267,7 @@ impl Backend for PinningBackend {
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
-        self.page(from, limit).await
+        self.list_page(from, limit).await
     }
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
@@ -297,7 +291,7 @@ impl Backend for PinningBackend {
     }
 
     async fn probe(&self) -> Result<()> {
-        for rpc in [&self.rpc, &self.gateway, &self.peer] {
+        for rpc in [&self.rpc, &self.gateway, &self.staging_rpc] {
             rpc.renew().await?;
         }
         handshake(&self.rpc).await?;

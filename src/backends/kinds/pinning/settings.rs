@@ -52,7 +52,7 @@ pub struct PinningSettings {
     kubo_auth: Option<SecretSource>,
     gateway: Option<Address>,
     /// Whether the staging node keeps blocks after the service has pinned them.
-    pub(super) keep: bool,
+    pub(super) keeps_staged_blocks: bool,
 }
 
 impl PinningSettings {
@@ -62,7 +62,7 @@ impl PinningSettings {
     /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self> {
         let address = Address::with_root(&SERVICE, url)?;
-        Ok(Self { address, kubo: None, kubo_auth: None, gateway: None, keep: false })
+        Ok(Self { address, kubo: None, kubo_auth: None, gateway: None, keeps_staged_blocks: false })
     }
 
     /// Returns the address of the staging node, with a folder reserved for staging.
@@ -107,7 +107,7 @@ impl BackendConfig for PinningSettings {
                 .map_err(|reason| usage(format!("kubo_{reason}"))),
             "gateway" => Address::of_setting(&GATEWAY, key, value)
                 .map(|gateway| self.gateway = Some(gateway)),
-            "keep" => flag(key, value).map(|enabled| self.keep = enabled),
+            "keep" => flag(key, value).map(|enabled| self.keeps_staged_blocks = enabled),
             // Durability is the service's responsibility and cannot be overridden.
             "durable" => return None,
             _ => self.address.set(key, value)?,
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(one.address.shown(), "pinning+https://api.example.org:443/psa/v1?folder=photos");
         assert_eq!(one.kubo().unwrap().shown(), "ipfs+https://kubo.lan:7/service:photos");
         assert_eq!(one.gateway().unwrap().shown(), "https://gw.example.org:443");
-        assert_eq!((one.default_id().as_str(), one.keep), ("photos", true));
+        assert_eq!((one.default_id().as_str(), one.keeps_staged_blocks), ("photos", true));
 
         let plain = settings("pinning+http://127.0.0.1?gateway=http://127.0.0.1:8080").unwrap();
         assert_eq!(plain.address.shown(), "pinning+http://127.0.0.1:9097");

@@ -13,11 +13,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use reqwest::Method;
-
 use serde::Deserialize;
 
-use super::api::{Filter, ListedPin, ORIGINS, Request, State};
-use super::backend::{PinningBackend, Staging, call};
+use super::api::{Filter, ListedPin, ORIGINS_MAX, Request, State};
+use super::backend::{PinningBackend, Staging};
 use crate::backends::backend::{Backend, ListPage, Presence};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -25,7 +24,6 @@ use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::is_absent;
 use crate::backends::ipfs::admission::all;
 use crate::backends::ipfs::car::generations;
-
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Backoff, Block, Cid, cid};
 
@@ -40,12 +38,13 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for dialing one delegate.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of service addresses (delegates) that the staging node dials.
-const DELEGATES: usize = 8;
+const DELEGATES_MAX: usize = 8;
 /// Size limit for gateway responses.
 const RESPONSE_MAX: usize = Block::MAX_LEN + 1;
 /// Maximum number of blocks per listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 1000;
 
+/// Kubo's response to `id`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Identity {
@@ -53,7 +52,8 @@ struct Identity {
     addresses: Option<Vec<String>>,
 }
 
-/// Returns the most advanced of several requests for the same pin.
+/// Returns the most advanced of several requests for the same pin: pinned, then pending, then
+/// failed.
 fn most_advanced(requests: &[Request]) -> Option<&Request> {
     let rank = |request: &&Request| match request.state() {
         State::Pinned => 2,
@@ -85,18 +85,18 @@ impl PinningBackend {
 
     /// Returns the block that `holder` refers to and the length that it encodes, or 0 if it has
     /// none.
-    fn block_at(&self, holder: &Cid) -> Option<(Cid, u64)> {
+    fn block_of_holder(&self, holder: &Cid) -> Option<(Cid, u64)> {
         self.holders.block_of(&Cid::new_v1(cid::DAG_PB, *holder.hash()))
     }
 
     /// Returns the addresses of the staging node from which the service can fetch blocks.
     pub(super) async fn origins(&self) -> Vec<String> {
-        let reported = async {
-            let response = call(&self.peer, Method::POST, "id", &[]).await?;
+        let fetch_identity = async {
+            let response = self.staging_rpc.request(Method::POST, "id", &[]).await?;
             response.json::<Identity>().await
         };
-        let addresses: Vec<String> = match reported.await {
-            Ok(reported) => reported.addresses.unwrap_or_default(),
+        let addresses: Vec<String> = match fetch_identity.await {
+            Ok(identity) => identity.addresses.unwrap_or_default(),
             Err(error) => {
                 tracing::debug!(%error, "cannot get the staging Kubo node's addresses");
                 Vec::new()
@@ -108,7 +108,7 @@ impl PinningBackend {
         };
         let reachable =
             addresses.into_iter().filter(|address| self.is_local_service || !is_loopback(address));
-        reachable.take(ORIGINS).collect()
+        reachable.take(ORIGINS_MAX).collect()
     }
 
     /// Uploads and pins `blocks`, children before their parents.
@@ -140,36 +140,31 @@ impl PinningBackend {
 
         let staging = self.staging().await?;
         let staged: Vec<Block> = unpinned.iter().map(|(block, _)| (*block).clone()).collect();
-        staging
-            .put_many(&staged)
-            .await
-            .map_err(|error| Staging::explain(error, &self.display_url()))?;
-        let queries: Vec<_> = unpinned
+        staging.put_many(&staged).await.map_err(|error| self.staging_error(error))?;
+
+        let submissions: Vec<_> = unpinned
             .iter()
             .map(|(block, holder)| {
                 let existing = by_holder.get(holder).map(Vec::as_slice).unwrap_or_default();
                 self.ensure_requested(holder, block.data.len() as u64, most_advanced(existing))
             })
             .collect();
-        let requests = all(CONCURRENCY, queries).await?;
+        let requests = all(CONCURRENCY, submissions).await?;
         self.connect_delegates(&requests).await;
 
-        let wanted: HashMap<Cid, u64> =
+        let block_lens: HashMap<Cid, u64> =
             unpinned.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
-        self.wait_until_pinned(&wanted, self.holders.block_name()).await?;
-        if !self.keep {
+        self.wait_until_pinned(&block_lens, self.holders.block_name()).await?;
+        if !self.keeps_staged_blocks {
             let cids: Vec<Cid> = staged.iter().map(|block| block.cid).collect();
-            staging
-                .delete_many(&cids)
-                .await
-                .map_err(|error| Staging::explain(error, &self.display_url()))?;
+            staging.delete_many(&cids).await.map_err(|error| self.staging_error(error))?;
         }
         Ok(())
     }
 
     /// Releases staged blocks left behind by a put that timed out before the service pinned them.
     async fn release_staged(&self, cids: Vec<Cid>) {
-        if self.keep || cids.is_empty() {
+        if self.keeps_staged_blocks || cids.is_empty() {
             return;
         }
         let Some(staging) = self.staging.get() else { return };
@@ -199,39 +194,39 @@ impl PinningBackend {
     /// NATs and firewalls. Failures only surface as pins that never complete.
     async fn connect_delegates(&self, requests: &[Request]) {
         {
-            let mut last = self.last_dial.lock();
-            if last.is_some_and(|time: Instant| time.elapsed() < RECONNECT_INTERVAL) {
+            let mut last_dial = self.last_dial.lock();
+            if last_dial.is_some_and(|time| time.elapsed() < RECONNECT_INTERVAL) {
                 return;
             }
-            *last = Some(Instant::now());
+            *last_dial = Some(Instant::now());
         }
 
         let mut seen = HashSet::new();
         let addresses = requests.iter().flat_map(|request| &request.delegates);
         let addresses: Vec<&String> =
-            addresses.filter(|address| seen.insert(address.as_str())).take(DELEGATES).collect();
+            addresses.filter(|address| seen.insert(address.as_str())).take(DELEGATES_MAX).collect();
         let dials = addresses.into_iter().map(|address| async move {
             let arguments = [("arg", address.as_str())];
-            let pending = call(&self.peer, Method::POST, "swarm/connect", &arguments);
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, pending).await;
-            if !matches!(connected, Ok(Ok(_))) {
+            let dial = self.staging_rpc.request(Method::POST, "swarm/connect", &arguments);
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
+            if !matches!(result, Ok(Ok(_))) {
                 tracing::debug!(address, "Kubo cannot connect to a delegate of the service");
             }
         });
         join_all(dials).await;
     }
 
-    /// Waits until every holder in `wanted` is pinned. Retries each failed pin once, under the pin
-    /// name `name`. `wanted` maps each holder to the length of its block.
+    /// Waits until every holder in `block_lens` is pinned. Retries each failed pin once, under the
+    /// pin name `name`. `block_lens` maps each holder to the length of its block.
     pub(super) async fn wait_until_pinned(
         &self,
-        wanted: &HashMap<Cid, u64>,
+        block_lens: &HashMap<Cid, u64>,
         name: &str,
     ) -> Result<()> {
-        let mut pending: Vec<Cid> = wanted.keys().copied().collect();
+        let mut pending: Vec<Cid> = block_lens.keys().copied().collect();
         pending.sort_by_key(Cid::to_bytes);
         let mut retried = HashSet::new();
-        let since = Instant::now();
+        let started = Instant::now();
         let mut backoff = POLL_INTERVALS;
         loop {
             let by_holder = self.requests_for(&pending).await?;
@@ -256,14 +251,14 @@ impl PinningBackend {
 
                 // Only the pin of a block records a length.
                 let len = if name == self.holders.block_name() {
-                    wanted.get(holder).copied()
+                    block_lens.get(holder).copied()
                 } else {
                     None
                 };
                 self.retry_pin(request, holder, name, len).await?;
             }
 
-            if since.elapsed() >= SETTLE_TIMEOUT {
+            if started.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: after {} s, {} of {} pins are still pending; the requests remain queued \
                      and will be checked again (check that the service can reach the staging \
@@ -271,7 +266,7 @@ impl PinningBackend {
                     self.display_url(),
                     SETTLE_TIMEOUT.as_secs(),
                     pending.len(),
-                    wanted.len()
+                    block_lens.len()
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
@@ -279,6 +274,10 @@ impl PinningBackend {
             restart_deadline(tokio::time::Instant::now());
             tokio::time::sleep(backoff.advance()).await;
         }
+    }
+
+    fn staging_error(&self, error: BackendError) -> BackendError {
+        Staging::wrap_error(error, &self.display_url())
     }
 
     fn pin_failed_error(&self, request: &Request) -> BackendError {
@@ -290,54 +289,55 @@ impl PinningBackend {
         BackendError::new(ErrorKind::Other, message)
     }
 
-    /// Reads a block from the gateway.
+    /// Reads a block from the gateway. A block that the gateway lacks is `NotFound` only if it is
+    /// not pinned. If it is pinned, the error is `Unavailable`.
     pub(super) async fn read_block(&self, id: &Cid) -> Result<Bytes> {
         if is_empty_block(id) {
-            let holder = self.holder(id)?;
-            let is_stored = is_pinned(self.requests_for(&[holder]).await?.get(&holder));
-            return if is_stored { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
+            let is_stored = self.is_block_pinned(id).await?;
+            return if is_stored { Ok(Bytes::new()) } else { Err(self.not_found_error(id)) };
         }
 
-        let absence = match self.gateway_get(&format!("ipfs/{id}")).await {
+        let gateway_error = match self.gateway_get(&format!("ipfs/{id}")).await {
             Ok(response) => return response.whole(RESPONSE_MAX).await,
             Err(error) if is_absent(&error) => error,
             Err(error) => return Err(error),
         };
 
-        let holder = self.holder(id)?;
-        if !is_pinned(self.requests_for(&[holder]).await?.get(&holder)) {
-            return Err(self.not_found(id));
+        if !self.is_block_pinned(id).await? {
+            return Err(self.not_found_error(id));
         }
 
         let message = format!(
             "{} reports block {id} as pinned, but the gateway does not have it ({}): check that \
              gateway= belongs to this service",
             self.display_url(),
-            absence.message
+            gateway_error.message
         );
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    fn not_found(&self, id: &Cid) -> BackendError {
+    async fn is_block_pinned(&self, id: &Cid) -> Result<bool> {
+        let holder = self.holder(id)?;
+        let by_holder = self.requests_for(&[holder]).await?;
+        Ok(is_pinned(by_holder.get(&holder)))
+    }
+
+    fn not_found_error(&self, id: &Cid) -> BackendError {
         BackendError::new(ErrorKind::NotFound, format!("{} has no block {id}", self.display_url()))
     }
 
     pub(super) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let holders: Vec<Cid> = cids.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
-        let mut distinct = HashSet::new();
-        let pending: Vec<Cid> =
-            holders.iter().filter(|holder| distinct.insert(**holder)).copied().collect();
-        let by_holder = self.requests_for(&pending).await?;
-        let probes: Vec<_> = cids
-            .iter()
-            .zip(&holders)
-            .map(|(id, holder)| {
-                self.presence_of(
-                    id,
-                    by_holder.get(holder).and_then(|requests| most_advanced(requests)),
-                )
-            })
-            .collect();
+        let mut seen = HashSet::new();
+        let distinct: Vec<Cid> =
+            holders.iter().filter(|holder| seen.insert(**holder)).copied().collect();
+        let by_holder = self.requests_for(&distinct).await?;
+
+        let mut probes = Vec::with_capacity(cids.len());
+        for (id, holder) in cids.iter().zip(&holders) {
+            let request = by_holder.get(holder).and_then(|requests| most_advanced(requests));
+            probes.push(self.presence_of(id, request));
+        }
         all(CONCURRENCY, probes).await
     }
 
@@ -364,10 +364,9 @@ impl PinningBackend {
             distinct.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         self.remove_requests(&holders).await?;
         match self.staging().await {
-            Ok(staging) => staging
-                .delete_many(&distinct)
-                .await
-                .map_err(|e| Staging::explain(e, &self.display_url())),
+            Ok(staging) => {
+                staging.delete_many(&distinct).await.map_err(|error| self.staging_error(error))
+            }
             Err(error) => {
                 tracing::debug!(%error, "cannot release staged blocks on the Kubo node");
                 Ok(())
@@ -378,7 +377,7 @@ impl PinningBackend {
     /// Deletes all pin requests for `holders` and waits until they are gone. Returns whether any
     /// existed.
     pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool> {
-        let since = Instant::now();
+        let started = Instant::now();
         let mut backoff = POLL_INTERVALS;
         let mut existed = false;
         loop {
@@ -391,7 +390,7 @@ impl PinningBackend {
             existed = true;
             let deletions = requests.into_iter().map(|request| self.delete_request(request));
             all(CONCURRENCY, deletions.collect()).await?;
-            if since.elapsed() >= SETTLE_TIMEOUT {
+            if started.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: {} pins did not complete in time",
                     self.display_url(),
@@ -405,25 +404,26 @@ impl PinningBackend {
     }
 
     /// Lists one page of blocks. The cursor is the creation time and holder of the last entry.
-    pub(super) async fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
+    pub(super) async fn list_page(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let limit = limit.clamp(1, PAGE_MAX);
-        let last = from.map(Cursor::parse).transpose()?;
+        let cursor = from.map(Cursor::parse).transpose()?;
         let filter =
             Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
-        let since = last.as_ref().map_or(0, |last| last.created);
+        let since = cursor.as_ref().map_or(0, |cursor| cursor.created);
 
         // Thousands of pins may share a timestamp, and every page that starts at it receives them
         // all. Do not count those already listed, or the listing would appear to end early.
-        let mut distinct = HashSet::new();
+        let mut seen = HashSet::new();
         let is_unlisted = |created: i64, holder: &Cid| {
-            let is_past = last.as_ref().is_none_or(|last| Cursor::new(created, holder) > *last);
-            is_past && self.block_at(holder).is_some() && distinct.insert(*holder)
+            let is_after_cursor =
+                cursor.as_ref().is_none_or(|cursor| Cursor::new(created, holder) > *cursor);
+            is_after_cursor && self.block_of_holder(holder).is_some() && seen.insert(*holder)
         };
 
         let pins = self.list_from(&filter, since, limit, is_unlisted).await?;
         let mut page = ListPage::default();
         for ListedPin { created, holder, request } in pins {
-            let Some((id, len)) = self.block_at(&holder) else { continue };
+            let Some((id, len)) = self.block_of_holder(&holder) else { continue };
             if page.blocks.len() == limit {
                 return Ok(page);
             }
@@ -458,7 +458,7 @@ impl Cursor {
         Self { created, holder: holder.to_bytes() }
     }
 
-    /// Parses a cursor returned by [`PinningBackend::page`].
+    /// Parses a cursor returned by [`PinningBackend::list_page`].
     fn parse(text: &str) -> Result<Self> {
         if let Some((created, holder)) = text.split_once('.')
             && let Ok(created) = created.parse()

@@ -6,26 +6,36 @@ use crate::backends::http::client::printable_excerpt;
 /// The delay before the next attempt, once a daily limit of Google Drive is reached.
 pub(super) const DAILY_LIMIT_DELAY_MS: u64 = 3600 * 1000;
 
-/// Lower-case fragments of a message with their meaning. The first match applies.
-const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
-    (
-        &["didn't find section in config file"],
-        ErrorKind::Invalid,
-        "no such remote: compare with `rclone listremotes`, run as the same user",
-    ),
-    (
-        &["unable to decrypt configuration"],
-        ErrorKind::Denied,
-        "set RCLONE_CONFIG_PASS or RCLONE_PASSWORD_COMMAND for Cairn",
-    ),
-    (
-        &["invalid_grant", "invalid_client", "empty token found"],
-        ErrorKind::Denied,
-        "the sign-in has expired or was revoked: run `cairn backend login URL` for Google Drive, or else `rclone config reconnect`",
-    ),
-    // Drive's message about its request limit begins with "Quota exceeded".
-    (
-        &[
+/// A class of errors, recognized by their text.
+struct Pattern {
+    /// Lower-case fragments, any of which identifies the class.
+    fragments: &'static [&'static str],
+    kind: ErrorKind,
+    hint: &'static str,
+}
+
+/// The known classes of errors. The first match applies.
+const PATTERNS: [Pattern; 7] = [
+    Pattern {
+        fragments: &["didn't find section in config file"],
+        kind: ErrorKind::Invalid,
+        hint: "no such remote: compare with `rclone listremotes`, run as the same user",
+    },
+    Pattern {
+        fragments: &["unable to decrypt configuration"],
+        kind: ErrorKind::Denied,
+        hint: "set RCLONE_CONFIG_PASS or RCLONE_PASSWORD_COMMAND for Cairn",
+    },
+    Pattern {
+        fragments: &["invalid_grant", "invalid_client", "empty token found"],
+        kind: ErrorKind::Denied,
+        hint: "the sign-in has expired or was revoked: run `cairn backend login URL` for Google \
+               Drive, or else `rclone config reconnect`",
+    },
+    // This must precede the pattern of a full remote, because Drive's message about its request
+    // limit begins with "Quota exceeded".
+    Pattern {
+        fragments: &[
             "ratelimitexceeded",
             "rate_limit_exceeded",
             "for quota metric",
@@ -34,22 +44,22 @@ const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
             "slowdown",
             "error 429",
         ],
-        ErrorKind::Throttled,
-        "rate limited: set requests= or parallel=",
-    ),
-    (
-        &[
+        kind: ErrorKind::Throttled,
+        hint: "rate limited: set requests= or parallel=",
+    },
+    Pattern {
+        fragments: &[
             "storagequotaexceeded",
             "quota exceeded",
             "no space left",
             "insufficient storage",
             "insufficient_space",
         ],
-        ErrorKind::Full,
-        "the remote is full: free space there, or add a backend",
-    ),
-    (
-        &[
+        kind: ErrorKind::Full,
+        hint: "the remote is full: free space there, or add a backend",
+    },
+    Pattern {
+        fragments: &[
             "unauthorized",
             "forbidden",
             "permission denied",
@@ -59,22 +69,27 @@ const PATTERNS: [(&[&str], ErrorKind, &str); 7] = [
             "unable to authenticate",
             "530 login",
         ],
-        ErrorKind::Denied,
-        "access denied: check the remote's credentials and permissions",
-    ),
-    (
-        &["connection refused", "no such host", "network is unreachable", "no route to host"],
-        ErrorKind::Unavailable,
-        "check the server and the network",
-    ),
+        kind: ErrorKind::Denied,
+        hint: "access denied: check the remote's credentials and permissions",
+    },
+    Pattern {
+        fragments: &[
+            "connection refused",
+            "no such host",
+            "network is unreachable",
+            "no route to host",
+        ],
+        kind: ErrorKind::Unavailable,
+        hint: "check the server and the network",
+    },
 ];
 
 /// Lower-case fragments with which `WebDAV`, SSH and FTP servers reject a login.
 const REJECTED_LOGINS: [&str; 3] = ["401 unauthorized", "unable to authenticate", "530 login"];
 
 pub(super) fn is_rejected_login(text: &str) -> bool {
-    let lower = text.to_lowercase();
-    REJECTED_LOGINS.iter().any(|part| lower.contains(part))
+    let lowercase = text.to_lowercase();
+    REJECTED_LOGINS.iter().any(|fragment| lowercase.contains(fragment))
 }
 
 /// The kind of call that failed. One of Drive's messages means its daily upload limit only in
@@ -87,7 +102,7 @@ pub(super) enum CallKind {
 
 /// Converts the error text of a call to a backend error with a hint.
 pub(super) fn of_text(text: &str, call: CallKind) -> BackendError {
-    let failed = |kind, hint| {
+    let error_with = |kind, hint| {
         BackendError::new(kind, format!("rclone: {}; {hint}", printable_excerpt(text)))
     };
     // Drive's daily upload limit differs from its rate limit only in the capitalization of this
@@ -95,9 +110,12 @@ pub(super) fn of_text(text: &str, call: CallKind) -> BackendError {
     let daily_limit_error = if call == CallKind::Upload
         && text.contains("User rate limit exceeded.")
     {
-        Some(failed(ErrorKind::Full, "Drive accepts 750 GB a day; uploads resume by themselves"))
+        Some(error_with(
+            ErrorKind::Full,
+            "Drive accepts 750 GB a day; uploads resume by themselves",
+        ))
     } else if text.contains("downloadQuotaExceeded") || text.contains("dailyLimitExceeded") {
-        Some(failed(ErrorKind::Throttled, "a daily limit of Drive is reached; retrying later"))
+        Some(error_with(ErrorKind::Throttled, "a daily limit of Drive is reached; retrying later"))
     } else {
         None
     };
@@ -105,13 +123,13 @@ pub(super) fn of_text(text: &str, call: CallKind) -> BackendError {
         return BackendError { retry_after_ms: Some(DAILY_LIMIT_DELAY_MS), ..error };
     }
 
-    let lower = text.to_lowercase();
-    for (fragments, kind, hint) in PATTERNS {
-        if fragments.iter().any(|fragment| lower.contains(fragment)) {
-            return failed(kind, hint);
+    let lowercase = text.to_lowercase();
+    for Pattern { fragments, kind, hint } in PATTERNS {
+        if fragments.iter().any(|fragment| lowercase.contains(fragment)) {
+            return error_with(kind, hint);
         }
     }
-    failed(ErrorKind::Other, "retrying")
+    error_with(ErrorKind::Other, "retrying")
 }
 
 #[cfg(test)]

@@ -96,7 +96,8 @@ impl DriveLogin {
         let mut command = launcher.command();
         command.args(["config", "reconnect", "--auto-confirm", &format!("{DRIVE_REMOTE}:")]);
 
-        let status = command.stdout(Stdio::null()).status().map_err(|e| launcher.cannot_run(&e))?;
+        let status =
+            command.stdout(Stdio::null()).status().map_err(|error| launcher.spawn_error(&error))?;
         let new_text = std::fs::read_to_string(draft.path()).map_err(io_error_at(dir))?;
         if !status.success() || !new_text.contains("refresh_token") {
             let text =
@@ -114,10 +115,12 @@ fn new_config(client_file: &[u8]) -> Option<String> {
     let OauthClient { client_id, client_secret } =
         serde_json::from_slice::<ClientFile>(client_file).ok()?.installed;
     let is_word = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_graphic());
-    (is_word(&client_id) && is_word(&client_secret)).then(|| {
-        format!(
-            "[{DRIVE_REMOTE}]\ntype = drive\nscope = drive.file\nclient_id = {client_id}\n\
-             client_secret = {client_secret}\n"
-        )
-    })
+    if !is_word(&client_id) || !is_word(&client_secret) {
+        return None;
+    }
+
+    Some(format!(
+        "[{DRIVE_REMOTE}]\ntype = drive\nscope = drive.file\nclient_id = {client_id}\n\
+         client_secret = {client_secret}\n"
+    ))
 }

@@ -32,10 +32,12 @@ const LOG_LINE_MAX: u64 = 4096;
 const USER: &str = "cairn";
 const SOCKET: &str = "socket";
 
-/// The variables of rclone that are passed on. Others could redirect, filter or skip uploads.
-const KEPT_VARIABLES: [&str; 3] = ["RCLONE_CONFIG", "RCLONE_PASSWORD_COMMAND", "RCLONE_CA_CERT"];
-/// Options of single remotes. They are variables because rclone rejects a flag that it does not
-/// know.
+/// Prefixes of the `RCLONE_*` environment variables that rclone inherits. The others are removed,
+/// because they could redirect, filter or skip uploads.
+const INHERITED_VARIABLES: [&str; 3] =
+    ["RCLONE_CONFIG", "RCLONE_PASSWORD_COMMAND", "RCLONE_CA_CERT"];
+/// Options for particular types of remote. They are passed as environment variables, because rclone
+/// rejects a flag that it does not know.
 const REMOTE_OPTIONS: [(&str, &str); 7] = [
     ("RCLONE_B2_HARD_DELETE", "true"),
     ("RCLONE_DRIVE_SKIP_GDOCS", "true"),
@@ -62,9 +64,8 @@ impl Launcher {
         let mut command = Command::new(&self.program);
         for (name, _) in std::env::vars_os() {
             let text = name.to_string_lossy();
-            if text.starts_with("RCLONE_")
-                && !KEPT_VARIABLES.iter().any(|kept| text.starts_with(kept))
-            {
+            let is_inherited = INHERITED_VARIABLES.iter().any(|prefix| text.starts_with(prefix));
+            if text.starts_with("RCLONE_") && !is_inherited {
                 command.env_remove(&name);
             }
         }
@@ -80,7 +81,7 @@ impl Launcher {
         command
     }
 
-    pub fn cannot_run(&self, error: &io::Error) -> BackendError {
+    pub fn spawn_error(&self, error: &io::Error) -> BackendError {
         let message = format!(
             "cannot run {}: {error}; install rclone {}.{} or newer, or set program=",
             self.program.display(),
@@ -90,25 +91,26 @@ impl Launcher {
         BackendError::new(ErrorKind::Unavailable, message)
     }
 
+    /// Fails if rclone reports a version older than [`MIN_VERSION`].
     async fn check_version(&self) -> Result<()> {
         let mut command = tokio::process::Command::from(self.command());
         let output = command.arg("version").kill_on_drop(true).output().await;
-        let output = output.map_err(|error| self.cannot_run(&error))?;
+        let output = output.map_err(|error| self.spawn_error(&error))?;
         let text = String::from_utf8_lossy(&output.stdout);
         let version = text.lines().next().and_then(|line| line.strip_prefix("rclone v"));
-        match version.filter(|version| is_too_old(version, MIN_VERSION)) {
-            None => Ok(()),
-            Some(version) => {
-                let message = format!(
-                    "rclone {} is too old: install {}.{} or newer from rclone.org or conda-forge, \
-                     and set program= if it is not first in the PATH",
-                    printable_excerpt(version),
-                    MIN_VERSION.major,
-                    MIN_VERSION.minor
-                );
-                Err(BackendError::new(ErrorKind::Unsupported, message))
-            }
+        if let Some(version) = version
+            && is_too_old(version, MIN_VERSION)
+        {
+            let message = format!(
+                "rclone {} is too old: install {}.{} or newer from rclone.org or conda-forge, \
+                 and set program= if it is not first in the PATH",
+                printable_excerpt(version),
+                MIN_VERSION.major,
+                MIN_VERSION.minor
+            );
+            return Err(BackendError::new(ErrorKind::Unsupported, message));
         }
+        Ok(())
     }
 }
 
@@ -168,8 +170,8 @@ impl Server {
 
         let last_log_line = Arc::<Mutex<String>>::default();
         if let Some(log) = child.process.stderr.take() {
-            let last = Arc::clone(&last_log_line);
-            Worker::new("cairn-rclone").run(move || forward_log(log, &last))?;
+            let last_line = Arc::clone(&last_log_line);
+            Worker::new("cairn-rclone").run(move || forward_log(log, &last_line))?;
         }
 
         let child = Mutex::new(child);
@@ -208,14 +210,14 @@ fn spawn_watchdog(pid: u32, dir: &Path) -> io::Result<KillOnDrop> {
     KillOnDrop::spawn(watchdog.current_dir("/"))
 }
 
-/// Logs each line that rclone writes, and keeps the latest one in `last` for error messages.
-fn forward_log(log: ChildStderr, last: &Mutex<String>) {
+/// Logs each line that rclone writes, and keeps the latest one in `last_line` for error messages.
+fn forward_log(log: ChildStderr, last_line: &Mutex<String>) {
     let mut log = BufReader::new(log);
     let mut line = Vec::new();
     while log.by_ref().take(LOG_LINE_MAX).read_until(b'\n', &mut line).is_ok_and(|len| len > 0) {
         let text = printable_excerpt(&String::from_utf8_lossy(&line));
         tracing::debug!(text, "rclone");
-        *last.lock() = text;
+        *last_line.lock() = text;
         line.clear();
     }
 }
@@ -243,11 +245,12 @@ impl Supervisor {
             tokio::time::sleep(RESTART_DELAY.saturating_sub(server.started.elapsed())).await;
         }
 
-        let server = Server::spawn(&self.launcher).map_err(|e| self.launcher.cannot_run(&e))?;
+        let server =
+            Server::spawn(&self.launcher).map_err(|error| self.launcher.spawn_error(&error))?;
         let server = current.insert(Arc::new(server));
         while tokio::net::UnixStream::connect(server.dir().join(SOCKET)).await.is_err() {
             let has_failed = server.has_exited() || server.started.elapsed() > START_DEADLINE;
-            // After an exit, this also lets the log catch up.
+            // Sleep before reporting a failure too, so that the last log line has time to arrive.
             tokio::time::sleep(START_POLL).await;
             if has_failed {
                 let message = format!("rclone did not start: {}", server.last_log_line.lock());

@@ -43,8 +43,10 @@ const RESPONSE_MAX: usize = 80 << 20;
 /// An rclone that does not answer a local call within this time is restarted.
 const PING_DEADLINE: Duration = Duration::from_secs(8);
 const DEDUPE_DEADLINE: Duration = Duration::from_secs(100);
-/// The number of objects with one name that a deletion removes.
+/// The maximum number of objects with one name that a deletion removes.
 const DUPLICATES_MAX: usize = 8;
+/// A depth limit for listings that exceeds the depth of any folder.
+const LISTING_DEPTH_MAX: u32 = 255;
 
 /// The properties of a remote, as `operations/fsinfo` reports them.
 #[expect(clippy::struct_excessive_bools, reason = "rclone's own flags")]
@@ -60,6 +62,7 @@ struct Features {
     can_move: bool,
     /// rclone uploads under a temporary name by itself.
     partial_uploads: bool,
+    /// The remote can create public links to its files.
     public_link: bool,
 }
 
@@ -105,13 +108,13 @@ pub(super) struct Remote {
     login: Login,
     features: Features,
     writable: bool,
-    calls: Semaphore,
+    call_permits: Semaphore,
     /// The latest report of the daily upload limit. Writes fail at once while it is recent.
     upload_limit: Mutex<Option<UploadLimit>>,
-    /// Set once [`Self::clean_before`] has succeeded.
+    /// Set once [`Self::ensure_clean`] has succeeded.
     cleaned: OnceCell<()>,
     /// Held while `rclone dedupe` runs.
-    deduplicating: tokio::sync::Mutex<()>,
+    dedupe_lock: tokio::sync::Mutex<()>,
 }
 
 fn other_error(message: String) -> BackendError {
@@ -142,10 +145,10 @@ impl Remote {
             fs,
             features: Features::default(),
             writable,
-            calls: Semaphore::new(CONCURRENT_CALLS),
+            call_permits: Semaphore::new(CONCURRENT_CALLS),
             upload_limit: Mutex::default(),
             cleaned: OnceCell::new(),
-            deduplicating: tokio::sync::Mutex::default(),
+            dedupe_lock: tokio::sync::Mutex::default(),
         };
 
         let info: Info =
@@ -163,11 +166,12 @@ impl Remote {
     /// Returns the body of a successful response, or `None` for a missing object or folder.
     async fn send(&self, request: RequestBuilder, kind: CallKind) -> Result<Option<Bytes>> {
         #[derive(Deserialize)]
-        struct Failed {
+        struct ErrorBody {
             error: String,
         }
         admit_request().await;
-        let _permit = self.calls.acquire().await.map_err(|error| other_error(error.to_string()))?;
+        let _permit =
+            self.call_permits.acquire().await.map_err(|error| other_error(error.to_string()))?;
         if self.login.is_paused() {
             return Err(of_text(&format!("401 Unauthorized {PAUSE_NOTE}"), kind));
         }
@@ -188,8 +192,8 @@ impl Remote {
             return Ok(Some(body));
         }
 
-        let text = match serde_json::from_slice::<Failed>(&body) {
-            Ok(failed) => failed.error,
+        let text = match serde_json::from_slice::<ErrorBody>(&body) {
+            Ok(error_body) => error_body.error,
             Err(_) => format!("{status}: {}", String::from_utf8_lossy(&body)),
         };
         if is_rejected_login(&text) {
@@ -236,6 +240,7 @@ impl Remote {
         })
     }
 
+    /// Lists a folder, including any duplicate names. A missing folder has no entries.
     async fn entries(&self, folder: &str, depth: Depth) -> Result<Vec<ObjectEntry>> {
         #[derive(Deserialize)]
         struct Listing {
@@ -246,17 +251,18 @@ impl Remote {
         let options = json!({ "recurse": recurse, "noModTime": true, "noMimeType": true });
         let mut arguments =
             json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
-        if recurse && folder.split('/').any(|part| part == "names") {
+        let lists_names = folder.split('/').any(|part| part == "names");
+        if recurse && lists_names {
             // A depth limit makes rclone list each folder separately. The recursive listing of a
             // shared drive can omit new files for an hour, including the name by which another
             // writer has taken over the volume.
-            arguments["_config"] = json!({ "MaxDepth": 255 });
+            arguments["_config"] = json!({ "MaxDepth": LISTING_DEPTH_MAX });
         }
 
         let listing: Option<Listing> = match self.call("operations/list", arguments).await {
             // A prefix that names a file has no objects below it.
             Err(error) if !folder.is_empty() && error.message.contains("not a directory") => None,
-            listed => listed?,
+            result => result?,
         };
         Ok(listing.into_iter().flat_map(|listing| listing.list).map(Item::into_entry).collect())
     }
@@ -279,7 +285,7 @@ impl Remote {
     /// Merges folders of one name, and keeps the newest file of each name.
     async fn deduplicate(&self) -> Result<()> {
         restart_deadline(tokio::time::Instant::now() + DEDUPE_DEADLINE);
-        let _guard = self.deduplicating.lock().await;
+        let _guard = self.dedupe_lock.lock().await;
         tracing::info!(folder = self.fs, "merging files and folders with duplicate names");
         let launcher = &self.rclone.launcher;
         let mut command = tokio::process::Command::from(launcher.command());
@@ -300,10 +306,11 @@ impl Remote {
         }
     }
 
-    /// Once per session, merges duplicate names and removes abandoned uploads.
-    /// Access to the marker (the object that identifies a backend) does not trigger that: until the
-    /// marker has been read, the folder may be any folder of the user.
-    async fn clean_before(&self, key: &str) -> Result<()> {
+    /// Cleans the folder before the first access to it: see [`Self::clean`].
+    ///
+    /// An access to the *marker*, the object that identifies a backend, does not count. Until the
+    /// marker has been read, the folder may be any folder of the user, and must not be changed.
+    async fn ensure_clean(&self, key: &str) -> Result<()> {
         if !self.writable || key == MARKER || key == SECOND_MARKER {
             return Ok(());
         }
@@ -312,10 +319,12 @@ impl Remote {
         Ok(())
     }
 
+    /// Merges duplicate names, or removes the temporary files of abandoned uploads, depending on
+    /// which of the two this remote can have.
     async fn clean(&self) -> Result<()> {
         if self.features.duplicate_files {
             self.distinct_entries("", Depth::Recursive).await?;
-        } else if self.needs_staging_name() {
+        } else if self.needs_temporary_name() {
             let filter = json!({ "MinAge": "24h", "IncludeRule": ["NEW-*"] });
             let arguments = json!({ "fs": format!("{}/tmp", self.fs), "_filter": filter });
             if let Err(error) = self.call::<IgnoredAny>("operations/delete", arguments).await {
@@ -326,7 +335,7 @@ impl Remote {
     }
 
     /// Returns whether an interrupted upload could leave a partial file under its final name.
-    fn needs_staging_name(&self) -> bool {
+    fn needs_temporary_name(&self) -> bool {
         self.features.can_move && !self.features.partial_uploads && !self.is_hosted()
     }
 
@@ -353,12 +362,13 @@ impl Remote {
     /// Stages `data` in the server's private directory, and has rclone copy it to `key`.
     async fn upload(&self, key: &str, data: Bytes) -> Result<()> {
         let server = self.rclone.server().await?;
-        let staging = Arc::clone(&server);
+        let staging_server = Arc::clone(&server);
         let stage = move || {
-            let mut file = tempfile::NamedTempFile::new_in(staging.dir())?;
+            let mut file = tempfile::NamedTempFile::new_in(staging_server.dir())?;
             std::io::Write::write_all(&mut file, &data).map(|()| file)
         };
-        let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|e| Err(e.into()));
+        let staged =
+            tokio::task::spawn_blocking(stage).await.unwrap_or_else(|error| Err(error.into()));
         let staged = staged.map_err(|error| {
             other_error(format!("cannot stage an upload in {}: {error}", server.dir().display()))
         })?;
@@ -367,11 +377,12 @@ impl Remote {
         let source = server.dir().to_string_lossy();
         let arguments =
             json!({ "srcFs": source, "srcRemote": name, "dstFs": self.fs, "dstRemote": key });
-        let copied = tokio::select! {
-            copied = self.call_on::<IgnoredAny>(&server, "operations/copyfile", arguments) => copied?,
+        // The second branch never ends. It reports the upload's progress from rclone's sockets.
+        let response = tokio::select! {
+            result = self.call_on::<IgnoredAny>(&server, "operations/copyfile", arguments) => result?,
             never = send_queues::report_uploads_of(server.pid()) => match never {},
         };
-        copied
+        response
             .map(drop)
             .ok_or_else(|| other_error("rclone lost a file or folder during the upload".into()))
     }
@@ -384,7 +395,7 @@ impl Objects for Remote {
         struct Stat {
             item: Option<Item>,
         }
-        self.clean_before(key).await?;
+        self.ensure_clean(key).await?;
         let options = json!({ "filesOnly": true, "noModTime": true, "noMimeType": true });
         let arguments = json!({ "fs": self.fs, "remote": key, "opt": options });
         let stat: Option<Stat> = self.call("operations/stat", arguments).await?;
@@ -392,7 +403,7 @@ impl Objects for Remote {
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        self.clean_before(key).await?;
+        self.ensure_clean(key).await?;
         let server = self.rclone.server().await?;
         let mut request =
             server.request(Method::GET, &percent_encode_path(&format!("[{}]/{key}", self.fs)));
@@ -405,14 +416,14 @@ impl Objects for Remote {
             Err(error) if error.kind == ErrorKind::Other && self.length(key).await?.is_none() => {
                 Ok(None)
             }
-            read => read,
+            result => result,
         }
     }
 
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
         self.refuse_during_upload_limit()?;
-        self.clean_before(key).await?;
-        if !self.needs_staging_name() || key.starts_with("tmp/") {
+        self.ensure_clean(key).await?;
+        if !self.needs_temporary_name() || key.starts_with("tmp/") {
             let uploaded = self.upload(key, data).await;
             if let Err(error) = &uploaded {
                 self.record_upload_limit(error);
@@ -428,8 +439,8 @@ impl Objects for Remote {
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
-        let copies = if self.features.duplicate_files { DUPLICATES_MAX } else { 1 };
-        for _ in 0..copies {
+        let max_copies = if self.features.duplicate_files { DUPLICATES_MAX } else { 1 };
+        for _ in 0..max_copies {
             let arguments = json!({ "fs": self.fs, "remote": key });
             match self.call::<IgnoredAny>("operations/deletefile", arguments).await {
                 Ok(Some(_)) => {}
@@ -449,7 +460,7 @@ impl Objects for Remote {
         if folder.is_empty() {
             return self.entries("", Depth::Shallow).await;
         }
-        self.clean_before(folder).await?;
+        self.ensure_clean(folder).await?;
         let depth = if recursive { Depth::Recursive } else { Depth::Shallow };
         let mut entries = self.distinct_entries(folder, depth).await?;
         if recursive {

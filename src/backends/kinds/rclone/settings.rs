@@ -35,7 +35,7 @@ pub(crate) struct RcloneSettings {
     pub(super) account: Option<String>,
     program: Option<PathBuf>,
     config: Option<PathBuf>,
-    /// Whether `durable=1` vouches for a remote on which rclone does not flush files.
+    /// Set by `durable=1`: copies count as durable even if rclone does not flush files there.
     pub(super) durable: bool,
     pub(super) pack_size: usize,
 }
@@ -85,12 +85,10 @@ impl RcloneSettings {
         let path = path.trim_end_matches('/');
         let mut parts = path.strip_prefix('/').unwrap_or(path).split('/');
 
-        // rclone's download route encloses the remote in brackets.
-        let is_refused = |c: char| c.is_control() || "[]\\".contains(c);
-        if parts.any(|part| matches!(part, "" | "." | ".."))
-            || path.contains(is_refused)
-            || path.len() > PATH_MAX
-        {
+        // Brackets are reserved because rclone's download route encloses the remote in them.
+        let is_reserved = |c: char| c.is_control() || "[]\\".contains(c);
+        let has_invalid_part = parts.any(|part| matches!(part, "" | "." | ".."));
+        if has_invalid_part || path.contains(is_reserved) || path.len() > PATH_MAX {
             return Err(usage(format!(
                 "specify a dedicated folder, without brackets: write {url_form}"
             )));

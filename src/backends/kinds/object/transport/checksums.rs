@@ -19,18 +19,19 @@ pub(crate) const CONTENT_MD5: &str = "content-md5";
 
 tokio::task_local! {
     /// Set while a task runs inside [`with_damage`].
-    static IS_DAMAGING: ();
+    static DAMAGE_UPLOADS: ();
 }
 
 /// Runs `upload`, and flips one bit of its body after the checksums were computed. This tests
 /// whether the store really checks them.
 pub(crate) async fn with_damage<T>(upload: impl Future<Output = T>) -> T {
-    IS_DAMAGING.scope((), upload).await
+    DAMAGE_UPLOADS.scope((), upload).await
 }
 
 /// Returns the bytes to send for `body`. They are unchanged except within [`with_damage`].
-pub(super) fn as_sent(body: &Bytes) -> Bytes {
-    if IS_DAMAGING.try_with(|()| ()).is_err() || body.is_empty() {
+pub(super) fn body_to_send(body: &Bytes) -> Bytes {
+    let should_damage = DAMAGE_UPLOADS.try_with(|()| ()).is_ok();
+    if !should_damage || body.is_empty() {
         return body.clone();
     }
     let mut damaged = body.to_vec();
@@ -87,7 +88,7 @@ fn reported_checksum_matches(
     // From any server but Azure, the header may describe the response's own body, so a difference
     // shows nothing.
     let is_azure = request.headers.contains_key("x-ms-version");
-    (is_match || is_azure).then_some(is_match)
+    if is_match || is_azure { Some(is_match) } else { None }
 }
 
 /// One store's support for upload checksums, as far as its responses have shown it.
@@ -109,7 +110,8 @@ impl Checksums {
         self.confirmed.load(Ordering::Acquire) && !self.unconfirmed.load(Ordering::Acquire)
     }
 
-    /// Adds a checksum that needs no signature. Returns whether the request now has two.
+    /// Adds an MD5 to an upload that needs one, in a header that the request's signature need not
+    /// cover. Returns whether it added the MD5 as a second checksum, beside a CRC32C.
     pub(super) fn add_to(&self, request: &mut Parts, body: &[u8]) -> bool {
         if has_query(request, "uploadType=media") {
             set_md5(request, "x-goog-hash", "md5=", body);
@@ -126,7 +128,7 @@ impl Checksums {
         adds_second
     }
 
-    /// Returns whether `failure` may be the response to a request with two checksums.
+    /// Returns whether `failure` may mean that the store refuses two checksums in one request.
     pub(super) fn may_refuse_both(failure: &Failure) -> bool {
         let Cause::Status(400, code) = &failure.cause else { return false };
         code == "InvalidRequest" || code == "InvalidArgument"
@@ -149,12 +151,14 @@ impl Checksums {
             return Ok(());
         }
 
-        let verdict = reported_checksum_matches(request, body, response);
-        let flag = if verdict == Some(true) { &self.confirmed } else { &self.unconfirmed };
-        flag.store(true, Ordering::Release);
-        if verdict == Some(false) {
-            let text = "the store reports another checksum than that of the upload";
-            return Err(Failure::new(Cause::Mismatch, text));
+        match reported_checksum_matches(request, body, response) {
+            Some(true) => self.confirmed.store(true, Ordering::Release),
+            None => self.unconfirmed.store(true, Ordering::Release),
+            Some(false) => {
+                self.unconfirmed.store(true, Ordering::Release);
+                let text = "the store reports another checksum than that of the upload";
+                return Err(Failure::new(Cause::Mismatch, text));
+            }
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ const MIN_REQUESTS: usize = 2;
 /// The limit rises by one after `ROUNDS_PER_STEP * limit` responses.
 const ROUNDS_PER_STEP: usize = 4;
 /// For this long after a response, a refused connection does not mean that the server is down.
-const RECENT: Duration = Duration::from_secs(2);
+const RECENT_RESPONSE_WINDOW: Duration = Duration::from_secs(2);
 
 struct State {
     limit: usize,
@@ -63,10 +63,12 @@ impl Concurrency {
     /// Returns whether a refused connection could be due to the server's connection limit, rather
     /// than to an outage. That is so if the server has responded recently, or has responded before
     /// and requests are still in flight. On a slow line, those can take much longer than
-    /// [`RECENT`].
+    /// [`RECENT_RESPONSE_WINDOW`].
     pub fn may_be_at_limit(&self) -> bool {
         let state = self.state.lock();
-        state.last_response.is_some_and(|at| state.in_flight > 0 || at.elapsed() < RECENT)
+        state
+            .last_response
+            .is_some_and(|at| state.in_flight > 0 || at.elapsed() < RECENT_RESPONSE_WINDOW)
     }
 
     /// Records a response, and raises the limit after enough of them.
@@ -92,15 +94,15 @@ impl Concurrency {
     /// If there are hardly any, the refusal says nothing about the server's limit and is ignored.
     pub fn record_refusal(&self) {
         let mut state = self.state.lock();
-        let others = state.in_flight.saturating_sub(1);
-        if others < MIN_REQUESTS || others >= state.limit {
+        let other_requests = state.in_flight.saturating_sub(1);
+        if other_requests < MIN_REQUESTS || other_requests >= state.limit {
             return;
         }
 
         // Idle permits are discarded now, and the others when their requests end.
-        let surplus = state.limit - others;
+        let surplus = state.limit - other_requests;
         state.excess += surplus - self.permits.forget_permits(surplus);
-        state.limit = others;
+        state.limit = other_requests;
         state.responses = 0;
     }
 }

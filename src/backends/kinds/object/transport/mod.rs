@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
+use http::StatusCode;
 use http::request::Parts;
 use opendal::{Buffer, HttpBody, HttpTransport, HttpTransporter, OperationContext, Operator};
 use reqwest::header::HeaderMap;
@@ -33,18 +34,18 @@ use crate::types::error::Result;
 
 /// The maximum number of attempts per request. If a server fails one attempt in 20, about one
 /// request in three million fails all five.
-const ATTEMPTS: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 /// The longest pause before the second attempt. It doubles for each further one.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// The time within which the uploads in flight should end. Further uploads wait for their turn.
-const UPLOAD_TIME: Duration = Duration::from_secs(10);
+/// The time within which the uploads in flight should end. Further bulk uploads have to wait.
+const UPLOAD_WINDOW_TIME: Duration = Duration::from_secs(10);
 /// An upload that is smaller than this never waits for other uploads.
 const BULK_BYTES: u64 = 256 << 10;
 /// Maximum response size: that of the largest range of a pack. Blocks and listing pages are
 /// smaller.
 const RESPONSE_MAX: usize = super::packs::READ_PART_BYTES as usize;
 /// Maximum size of a `PROPFIND` response, which lists a whole directory. Enough for 100,000 files.
-const FOLDER_MAX: usize = 64 << 20;
+const PROPFIND_RESPONSE_MAX: usize = 64 << 20;
 /// Maximum size of an error response body that is read.
 const ERROR_BODY_MAX: usize = 64 << 10;
 
@@ -52,6 +53,7 @@ const ERROR_BODY_MAX: usize = 64 << 10;
 #[derive(Clone)]
 pub(crate) struct Transport {
     pool: Arc<Pool>,
+    /// Limits the bytes of the uploads in flight. See [`UPLOAD_WINDOW_TIME`].
     uploads: Arc<TransferWindow>,
     pub checksums: Arc<Checksums>,
     pub notices: Arc<Notices>,
@@ -65,7 +67,7 @@ impl Transport {
     pub fn open(ca: Option<&Path>, is_loopback: bool) -> Result<Self> {
         Ok(Self {
             pool: Arc::new(Pool::open(ca, is_loopback)?),
-            uploads: TransferWindow::new(UPLOAD_TIME),
+            uploads: TransferWindow::new(UPLOAD_WINDOW_TIME),
             checksums: Arc::default(),
             notices: Arc::default(),
         })
@@ -83,6 +85,8 @@ impl Transport {
         let body = body.to_bytes();
         let has_two_checksums = self.checksums.add_to(&mut parts, &body);
         let mut response = self.send_with_retries(&parts, &body).await;
+        // Some stores accept only one checksum. If the request succeeds without the MD5, later
+        // requests omit it.
         if has_two_checksums && response.as_ref().is_err_and(Checksums::may_refuse_both) {
             parts.headers.remove(CONTENT_MD5);
             response = self.send_with_retries(&parts, &body).await;
@@ -96,8 +100,8 @@ impl Transport {
         if parts.method == Method::PUT {
             let host = parts.uri.host().unwrap_or_default();
             servers::observe_upload(host, response.headers(), &self.notices);
-        } else if parts.uri.query().is_some_and(|query| query.trim_end_matches('=') == "delete") {
-            *response.body_mut() = servers::batch_deletion(response.body().clone())?;
+        } else if is_batch_deletion(&parts) {
+            *response.body_mut() = servers::check_batch_deletion(response.body().clone())?;
             response.headers_mut().remove(http::header::CONTENT_LENGTH);
         }
         Ok(response)
@@ -111,7 +115,7 @@ impl Transport {
         body: &Bytes,
     ) -> Result<http::Response<Bytes>, Failure> {
         let mut avoids_pool = false;
-        for attempt in 1..ATTEMPTS {
+        for attempt in 1..MAX_ATTEMPTS {
             let connections = self.pool.current();
             let client = if avoids_pool { connections.unpooled() } else { &connections.client };
             let failure = match self.send_once(&connections, client, parts, body).await {
@@ -150,17 +154,19 @@ impl Transport {
         parts: &Parts,
         body: &Bytes,
     ) -> Result<http::Response<Bytes>, Failure> {
-        let unsent =
+        let unsent_failure =
             |text: String| Failure::new(Cause::NoResponse(TransportFailure::Unsent), &text);
-        let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
-        let body = checksums::as_sent(body);
+        let url = Url::parse(&parts.uri.to_string())
+            .map_err(|error| unsent_failure(error.to_string()))?;
+        let body = checksums::body_to_send(body);
         let request = client.request(parts.method.clone(), url).headers(parts.headers.clone());
         let request = if body.is_empty() { request } else { request.body(body.clone()) };
 
         let priority = Priority::current();
         let bytes = body.len() as u64;
         let slot = if priority == Priority::Bulk && bytes >= BULK_BYTES {
-            // The uploads in flight have timeouts of their own.
+            // This wait does not count towards the caller's timeout, because the uploads in flight
+            // have timeouts of their own.
             progress::paused(self.uploads.admit(bytes)).await
         } else {
             self.uploads.admit_now(bytes)
@@ -170,12 +176,14 @@ impl Transport {
         let concurrency = &connections.concurrency;
         let _permit = match priority {
             Priority::Urgent => None,
-            _ => Some(concurrency.acquire().await.map_err(|error| unsent(error.to_string()))?),
+            _ => Some(
+                concurrency.acquire().await.map_err(|error| unsent_failure(error.to_string()))?,
+            ),
         };
 
         let response = connections.queues.send(request).await.map_err(Failure::of_sending);
         match &response {
-            Ok(response) if !matches!(response.status().as_u16(), 429 | 503) => {
+            Ok(response) if !is_overload(response.status()) => {
                 connections.record_response(&parts.uri);
             }
             _ => concurrency.record_refusal(),
@@ -183,7 +191,7 @@ impl Transport {
 
         let response = response?;
         let status = response.status();
-        if !status.is_server_error() && status != http::StatusCode::TOO_MANY_REQUESTS {
+        if !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS {
             progress::report();
             slot.complete();
         }
@@ -201,7 +209,7 @@ async fn buffer_response(
     let headers = response.headers().clone();
     let is_error = status.is_client_error()
         || status.is_server_error()
-        || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
+        || (status.is_redirection() && status != StatusCode::NOT_MODIFIED);
     if is_error {
         // The status is enough if the error body cannot be read.
         let message = read_body(response, ERROR_BODY_MAX).await.unwrap_or_default();
@@ -214,7 +222,7 @@ async fn buffer_response(
         return Err(Failure::new(cause, "the object is archived"));
     }
 
-    let max = if method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
+    let max = if method == "PROPFIND" { PROPFIND_RESPONSE_MAX } else { RESPONSE_MAX };
     let data = if is_head { Bytes::new() } else { read_body(response, max).await? };
     let mut buffered = http::Response::new(data);
     *buffered.status_mut() = status;
@@ -223,17 +231,29 @@ async fn buffer_response(
 }
 
 /// Returns the pause after the failed `attempt`, which counts from 1. Its upper bound doubles with
-/// each attempt. It is random between half and all of that, so that retries are spread out.
+/// each attempt. The pause is random, from half of that bound up to the bound, to spread retries.
 fn pause_after(attempt: u32) -> Duration {
     let longest = FIRST_PAUSE * (1 << (attempt - 1));
     longest.mul_f64(fastrand::f64().midpoint(1.0))
 }
 
+/// Returns whether `request` is S3's `DeleteObjects`.
+fn is_batch_deletion(request: &Parts) -> bool {
+    request.uri.query().is_some_and(|query| query.trim_end_matches('=') == "delete")
+}
+
+/// Returns whether a request is worth repeating. A refused connection is, but only if the cause may
+/// be the server's connection limit.
 fn should_retry(failure: &Failure, connections: &Connections) -> bool {
     match failure.cause {
         Cause::NoResponse(TransportFailure::Refused) => connections.concurrency.may_be_at_limit(),
         _ => failure.is_transient(),
     }
+}
+
+/// Returns whether a server refuses a request with `status` because it has too many.
+fn is_overload(status: StatusCode) -> bool {
+    status == StatusCode::TOO_MANY_REQUESTS || status == StatusCode::SERVICE_UNAVAILABLE
 }
 
 fn header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
@@ -247,7 +267,7 @@ fn describes_archived_object(headers: &HeaderMap) -> bool {
     let is_restored = restore.is_some_and(|state| state.contains("ongoing-request=\"false\""));
     let is_cold =
         matches!(header(headers, "x-amz-storage-class"), Some("GLACIER" | "DEEP_ARCHIVE"));
-    is_cold && !is_restored
+    (is_cold && !is_restored)
         || headers.contains_key("x-amz-archive-status")
         || header(headers, "x-ms-access-tier") == Some("Archive")
 }
@@ -324,7 +344,7 @@ mod tests {
 
     /// Starts a server that sends one of `responses` per connection, and returns its URL. With
     /// `abort`, each connection ends with a reset.
-    async fn each(responses: Vec<&'static [u8]>, abort: bool) -> String {
+    async fn serve_in_order(responses: Vec<&'static [u8]>, abort: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -343,8 +363,8 @@ mod tests {
     }
 
     /// Serves the same response to every attempt.
-    async fn once(response: &'static [u8], abort: bool) -> String {
-        each(vec![response; ATTEMPTS as usize], abort).await
+    async fn serve_always(response: &'static [u8], abort: bool) -> String {
+        serve_in_order(vec![response; MAX_ATTEMPTS as usize], abort).await
     }
 
     async fn fetch_body(url: &str) -> Result<Bytes, Failure> {
@@ -353,30 +373,32 @@ mod tests {
         transport.send(request).await.map(http::Response::into_body)
     }
 
-    async fn fails(url: &str) -> Cause {
+    async fn failure_cause(url: &str) -> Cause {
         fetch_body(url).await.unwrap_err().cause
     }
 
     #[tokio::test]
     async fn incomplete_responses_are_reported() {
-        let whole = once(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole", false).await;
+        let whole = serve_always(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole", false).await;
         assert_eq!(fetch_body(&whole).await.unwrap(), "whole");
         let chunks = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nch\r\n4\r\nunks\r\n0\r\n\r\n";
-        assert_eq!(fetch_body(&once(chunks, false).await).await.unwrap(), "chunks");
+        assert_eq!(fetch_body(&serve_always(chunks, false).await).await.unwrap(), "chunks");
 
-        let short = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", false).await;
-        assert_eq!(fails(&short).await, Cause::Short);
-        let reset = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", true).await;
-        assert_eq!(fails(&reset).await, Cause::Short);
+        let short =
+            serve_always(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", false).await;
+        assert_eq!(failure_cause(&short).await, Cause::Short);
+        let reset = serve_always(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", true).await;
+        assert_eq!(failure_cause(&reset).await, Cause::Short);
 
-        let long = once(b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", false).await;
-        assert_eq!(fails(&long).await, Cause::TooLong);
+        let long =
+            serve_always(b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", false).await;
+        assert_eq!(failure_cause(&long).await, Cause::TooLong);
         assert_eq!(
-            fails(&once(b"", false).await).await,
+            failure_cause(&serve_always(b"", false).await).await,
             Cause::NoResponse(TransportFailure::Broken)
         );
         assert_eq!(
-            fails(&once(b"SSH-2.0-OpenSSH\r\n", false).await).await,
+            failure_cause(&serve_always(b"SSH-2.0-OpenSSH\r\n", false).await).await,
             Cause::NoResponse(TransportFailure::Broken)
         );
     }
@@ -387,14 +409,14 @@ mod tests {
         let error = b"HTTP/1.1 500 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
         let busy = b"HTTP/1.1 503 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
         let short = b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort";
-        let url = each(vec![b"", error, busy, short, whole], false).await;
+        let url = serve_in_order(vec![b"", error, busy, short, whole], false).await;
         assert_eq!(fetch_body(&url).await.unwrap(), "whole");
 
-        let never = each(vec![b"", b"", b"", b"", b"", whole], false).await;
-        assert_eq!(fails(&never).await, Cause::NoResponse(TransportFailure::Broken));
+        let never = serve_in_order(vec![b"", b"", b"", b"", b"", whole], false).await;
+        assert_eq!(failure_cause(&never).await, Cause::NoResponse(TransportFailure::Broken));
         let full = b"HTTP/1.1 507 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
-        let url = each(vec![full, whole], false).await;
-        assert_eq!(fails(&url).await, Cause::Status(507, String::new()));
+        let url = serve_in_order(vec![full, whole], false).await;
+        assert_eq!(failure_cause(&url).await, Cause::Status(507, String::new()));
     }
 
     #[tokio::test]
@@ -433,20 +455,20 @@ mod tests {
     async fn error_response_keeps_status_code_and_retry_after() {
         let message = b"HTTP/1.1 503 no\r\nretry-after: 2\r\ncontent-length: 79\r\n\r\n\
             <Error><Code>SlowDown</Code><Message>Reduce your request rate</Message></Error>";
-        let failure = fetch_body(&once(message, false).await).await.unwrap_err();
+        let failure = fetch_body(&serve_always(message, false).await).await.unwrap_err();
         assert_eq!(failure.cause, Cause::Status(503, "SlowDown".into()));
         assert_eq!(failure.retry_after_ms, Some(2_000));
         assert_eq!(failure.text, "Reduce your request rate");
 
         // Redirects are not followed, because that would send the signature to another host.
         let moved = b"HTTP/1.1 307 no\r\nlocation: http://127.0.0.1:1/\r\nx-amz-bucket-region: r\r\ncontent-length: 0\r\n\r\n";
-        let failure = fetch_body(&once(moved, false).await).await.unwrap_err();
+        let failure = fetch_body(&serve_always(moved, false).await).await.unwrap_err();
         assert_eq!(failure.cause, Cause::Status(307, String::new()));
         assert!(failure.text.contains("region r"), "{failure}");
 
         // The status is still reported if the error body is truncated.
         let cut = b"HTTP/1.1 403 no\r\ncontent-length: 100\r\n\r\n<Error>";
-        let failure = fetch_body(&once(cut, false).await).await.unwrap_err();
+        let failure = fetch_body(&serve_always(cut, false).await).await.unwrap_err();
         assert_eq!(failure.cause, Cause::Status(403, String::new()));
     }
 
@@ -456,17 +478,17 @@ mod tests {
         let nobody = free.local_addr().unwrap();
         drop(free);
         assert_eq!(
-            fails(&format!("http://{nobody}/b")).await,
+            failure_cause(&format!("http://{nobody}/b")).await,
             Cause::NoResponse(TransportFailure::Refused)
         );
 
         // A DNS label longer than 63 bytes cannot be encoded, so the resolver sends no query.
         let unresolvable = format!("http://{}.invalid/b", "a".repeat(70));
-        assert_eq!(fails(&unresolvable).await, Cause::NoResponse(TransportFailure::Name));
+        assert_eq!(failure_cause(&unresolvable).await, Cause::NoResponse(TransportFailure::Name));
 
-        let plain = once(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;
+        let plain = serve_always(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;
         assert_eq!(
-            fails(&plain.replace("http:", "https:")).await,
+            failure_cause(&plain.replace("http:", "https:")).await,
             Cause::NoResponse(TransportFailure::Plain)
         );
     }

@@ -27,6 +27,7 @@ static JOINABLE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
 pub(super) struct Connections {
     pub client: Client,
     unpooled: LazyClient,
+    /// Reports the progress of uploads from the kernel's TCP send queues.
     pub queues: SendQueues,
     pub concurrency: Concurrency,
     /// The file of certificates that the clients trust.
@@ -41,7 +42,8 @@ fn origin_of(uri: &Uri) -> String {
 }
 
 impl Connections {
-    /// Returns a client that opens a connection for each request.
+    /// Returns a client that opens a connection for each request, or the pooled client if that one
+    /// cannot be built.
     pub fn unpooled(&self) -> &Client {
         Option::as_ref(&self.unpooled).unwrap_or(&self.client)
     }

@@ -14,25 +14,38 @@ pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices)
     // Garage and R2 return a version ID although they keep no old versions. Garage sends no
     // `Server` header, so it is recognized by the form of that ID.
     let is_garage = version.is_some_and(is_garage_version_id);
-    if version.is_some() && !is_garage && !host.ends_with(".r2.cloudflarestorage.com") {
+    let is_r2 = host.ends_with(".r2.cloudflarestorage.com");
+    if version.is_some() && !is_garage && !is_r2 {
         let text =
             "the store keeps old versions, so deleted data stays readable and is still billed";
         notices.raise(Topic::Versioned, text);
     }
 
-    let unflushed = if is_garage {
-        "Garage flushes its writes only with data_fsync and metadata_fsync"
-    } else if !headers.contains_key("x-amz-request-id") {
-        return;
-    } else if header(headers, "server").is_some_and(|name| name.starts_with("SeaweedFS")) {
-        "SeaweedFS flushes its writes only after `fs.configure -fsync`"
-    } else if is_rclone(headers) {
-        "`rclone serve s3` does not flush its writes"
+    let warning = if is_garage {
+        Some("Garage flushes its writes only with data_fsync and metadata_fsync")
     } else {
-        return;
+        flush_warning(headers)
     };
-    notices
-        .raise(Topic::Unflushed, format!("{unflushed}, so a power cut there can lose synced data"));
+    if let Some(warning) = warning {
+        let text = format!("{warning}, so a power cut there can lose synced data");
+        notices.raise(Topic::Unflushed, text);
+    }
+}
+
+/// Returns a warning if `headers` identify an S3 server that does not flush its writes by default.
+fn flush_warning(headers: &HeaderMap) -> Option<&'static str> {
+    let is_s3_response = headers.contains_key("x-amz-request-id");
+    if !is_s3_response {
+        return None;
+    }
+
+    if header(headers, "server").is_some_and(|name| name.starts_with("SeaweedFS")) {
+        Some("SeaweedFS flushes its writes only after `fs.configure -fsync`")
+    } else if is_rclone(headers) {
+        Some("`rclone serve s3` does not flush its writes")
+    } else {
+        None
+    }
 }
 
 /// Returns the version ID that S3 or Azure assigned to the uploaded object, if any.
@@ -51,14 +64,14 @@ fn is_garage_version_id(id: &str) -> bool {
 /// Returns whether the response is from rclone's S3 server. That server calls itself `AmazonS3`,
 /// but its host ID (`x-amz-id-2`) is the request ID, repeated four times and encoded in base64.
 fn is_rclone(headers: &HeaderMap) -> bool {
-    let derived =
-        header(headers, "x-amz-request-id").map(|id| BASE64.encode(id.repeat(4).as_bytes()));
-    derived.is_some() && derived.as_deref() == header(headers, "x-amz-id-2")
+    let Some(request_id) = header(headers, "x-amz-request-id") else { return false };
+    let rclone_host_id = BASE64.encode(request_id.repeat(4).as_bytes());
+    header(headers, "x-amz-id-2") == Some(rclone_host_id.as_str())
 }
 
 /// Converts the response to a batch deletion into one without errors, or fails with its first
 /// error. An absent key does not count as an error, although Garage reports it as one.
-pub(super) fn batch_deletion(body: Bytes) -> Result<Bytes, Failure> {
+pub(super) fn check_batch_deletion(body: Bytes) -> Result<Bytes, Failure> {
     let text = String::from_utf8_lossy(&body);
     let mut errors = text.split("<Error>").skip(1).peekable();
     if errors.peek().is_none() {
@@ -86,7 +99,7 @@ mod tests {
         let of = |codes: &[&str]| {
             let entry = |code| format!("<Error><Key>k</Key><Code>{code}</Code></Error>");
             let entries: String = codes.iter().map(entry).collect();
-            batch_deletion(format!("<DeleteResult>{entries}</DeleteResult>").into())
+            check_batch_deletion(format!("<DeleteResult>{entries}</DeleteResult>").into())
                 .map_err(|e| e.cause)
         };
         assert_eq!(of(&["NoSuchKey", "NoSuchKey"]), of(&[]));
