@@ -25,7 +25,7 @@ pub(crate) fn has_met_archived(backend: &dyn Backend) -> bool {
     backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
 }
 
-/// A file that lists the archived objects, one path in a line.
+/// A file that lists the archived objects, one path per line.
 struct ThawList {
     path: PathBuf,
     count: u64,
@@ -39,14 +39,16 @@ fn write_list(spec: &BackendSpec) -> Result<ThawList> {
     let mut file = file.map_err(failed)?;
 
     let mut count = 0;
-    let mut add = |path: String| {
+    let mut write_path = |path: String| {
         count += 1;
         writeln!(file, "{path}")
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))
     };
     let threads = 1;
     let bridge = Bridge::start(threads).map_err(failed)?;
-    let listed = bridge.wait_unless_stalled(LISTING_STALL_TIMEOUT, folder.each_archived(&mut add));
+    let listed =
+        bridge.wait_unless_stalled(LISTING_STALL_TIMEOUT, folder.each_archived(&mut write_path));
+    // The outer error is a stall, and the inner one is the listing's own.
     listed.map_err(failed)?.map_err(failed)?;
 
     let (_, path) = file.keep().map_err(failed)?;

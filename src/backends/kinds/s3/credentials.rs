@@ -46,6 +46,7 @@ impl Keys {
 pub(super) struct Credentials(ProvideCredentialChain<Credential>);
 
 impl Credentials {
+    /// Selects the sources, in the order of precedence that the module describes.
     pub fn new(keys: Option<&Keys>, profile: Option<&str>, is_aws: bool) -> Self {
         let chain = ProvideCredentialChain::new();
         Self(match (keys, profile) {
@@ -56,7 +57,7 @@ impl Credentials {
                     None => chain.push(keys),
                 }
             }
-            // The default chain would prefer the environment.
+            // The default chain would prefer keys in the environment to the named profile.
             (None, Some(profile)) => chain
                 .push(ProfileCredentialProvider::new().with_profile(profile))
                 .push(SSOCredentialProvider::new().with_profile(profile))
@@ -101,12 +102,17 @@ impl CommandExecute for Host {
         args: &'a [&'a str],
     ) -> reqsign_core::Result<CommandOutput> {
         let mut command = tokio::process::Command::new(program);
-        let output = command.args(args).stdin(Stdio::null()).kill_on_drop(true).output();
-        let output = tokio::time::timeout(PROCESS_DEADLINE, output).await;
-        let output = output.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
+        command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+
+        let result = match tokio::time::timeout(PROCESS_DEADLINE, command.output()).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(elapsed.into()),
+        };
+        let output = result.map_err(|error| {
             tracing::warn!(program, %error, "cannot run the credential_process");
             Error::unexpected(format!("cannot run {program}")).with_source(error)
         })?;
+
         // A process that was killed by a signal has no exit code.
         let status = output.status.code().unwrap_or(-1);
         Ok(CommandOutput { status, stdout: output.stdout, stderr: output.stderr })

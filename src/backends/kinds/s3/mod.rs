@@ -1,7 +1,10 @@
 //! The S3 kind: parses `s3://bucket/prefix?endpoint=&region=&...` and builds its operators.
 //!
-//! The URL never contains secrets; `credentials` finds them. `lock` and `versions` implement Object
-//! Lock and the recovery from it.
+//! An *operator* is opendal's client for a bucket. Each store has one for blocks, which applies
+//! `storage_class=`, and one for small, frequently accessed objects.
+//!
+//! The URL never contains secrets; `credentials` finds them. `lock` protects objects from deletion
+//! with S3 Object Lock, and `versions` reads the protected versions after a deletion.
 
 mod credentials;
 pub(crate) mod descriptor;
@@ -123,8 +126,10 @@ impl S3Settings {
         }
 
         let bucket = url.host_str().unwrap_or_default();
-        let has_valid_form = (3..=63).contains(&bucket.len()) && is_plain(bucket, ".-_");
-        if !has_valid_form || !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        let is_valid_name = (3..=63).contains(&bucket.len())
+            && is_plain(bucket, ".-_")
+            && bucket.starts_with(|c: char| c.is_ascii_alphanumeric());
+        if !is_valid_name {
             return Err(usage(format!(
                 "`{bucket}` is not a valid bucket name (3 to 63 letters, digits and .-_): write \
                  s3://BUCKET/PREFIX"
@@ -174,6 +179,8 @@ impl S3Settings {
         self.common.is_at(&[".amazonaws.com", ".amazonaws.com.cn"])
     }
 
+    /// Returns `region=`, or else the region in the environment, or else a default for `endpoint=`.
+    /// Without `endpoint=`, there is no default.
     fn region(&self) -> Result<String, BackendError> {
         let from_environment = || {
             let names = ["AWS_REGION", "AWS_DEFAULT_REGION"];
@@ -219,7 +226,8 @@ impl S3Settings {
         Ok(self.store_and_lock(self.keys()?.as_ref(), Access::ReadWrite)?.lock)
     }
 
-    /// Returns the last renewal of the prefix's locks, if the URL itself says nothing about them.
+    /// Reads the record of the last lock renewal from the bucket. Returns `None` without a request
+    /// if the URL has `lock=` or `as_of=`.
     pub(crate) fn recorded_lock(
         &self,
         deadline: Duration,
@@ -233,7 +241,8 @@ impl S3Settings {
         client::block_on_open(&self.location(), deadline, read)
     }
 
-    /// Tests the lock, if there is one, on connections of its own.
+    /// Checks that the bucket enforces Object Lock, if `lock=` is set. The test builds a separate
+    /// store, so the backend does not reuse its connections.
     fn test_lock(&self, keys: Option<&Keys>, deadline: Duration) -> Result<(), BackendError> {
         if self.lock.is_none() {
             return Ok(());
@@ -248,6 +257,7 @@ impl S3Settings {
         Ok(Store { extension: lock.map(|lock| Arc::new(Renewal::new(lock)) as _), ..store })
     }
 
+    /// Builds the store, without lock renewal, and the handle for its locks. Sends no request.
     fn store_and_lock(
         &self,
         keys: Option<&Keys>,
@@ -277,7 +287,10 @@ impl S3Settings {
             }
 
             let operator = match &locking {
-                Some(locking) => Operator::new(builder.skip_signature()).map(|o| locking.serve(o)),
+                // The locking transport signs each request itself, after adding its headers.
+                Some(locking) => {
+                    Operator::new(builder.skip_signature()).map(|operator| locking.serve(operator))
+                }
                 None => Operator::new(builder).map(|operator| transport.serve(operator)),
             };
             operator.map_err(|error| {
@@ -286,7 +299,7 @@ impl S3Settings {
             })
         };
 
-        // Names and the marker are accessed often, so only blocks use the configured storage class.
+        // Small metadata objects are accessed often, so only blocks use `storage_class=`.
         let default_class = None;
         let small = build_operator(default_class)?;
         let blocks = build_operator(self.storage_class.as_deref())?;
@@ -343,14 +356,14 @@ impl S3Settings {
         let versions = self.past_versions(keys)?;
         let check = move || async move { versions.is_marker_deleted().await };
         match client::block_on_open(&self.location(), deadline, check) {
-            // The store has no versions. The test of the lock says what that means.
+            // The store cannot list versions. The Object Lock test reports that it is unsuitable.
             Err(error) if error.kind == ErrorKind::Unsupported => Ok(false),
             result => result,
         }
     }
 
     /// Builds the read-only store of past versions.
-    fn past_store(&self, keys: Option<&Keys>) -> Result<Store, BackendError> {
+    fn past_versions_store(&self, keys: Option<&Keys>) -> Result<Store, BackendError> {
         let versions = Arc::new(self.past_versions(keys)?);
         let store = store_of(versions, self.description(), Arc::default())?;
         let text = match self.as_of {
@@ -361,6 +374,7 @@ impl S3Settings {
         Ok(store)
     }
 
+    /// Returns an opendal builder with the settings that both operators share.
     fn builder(&self, region: &str, endpoint: &str) -> S3 {
         let mut builder = S3::default()
             .bucket(&self.bucket)
@@ -448,6 +462,7 @@ fn parse_lock_mode(value: &str) -> Result<&'static str> {
 /// Parses `as_of=`. The URL is stored, so its meaning must not depend on when it is read.
 fn parse_absolute_time(value: &str) -> Result<Timestamp> {
     let parse_at = |now| parse_time(value, Timestamp::from_system(now));
+    // A relative time gives different results for two different values of `now`.
     match parse_at(SystemTime::now()) {
         Ok(time) if parse_at(SystemTime::UNIX_EPOCH) == Ok(time) => Ok(time),
         _ => Err(usage(format!(
@@ -530,7 +545,7 @@ impl BackendConfig for S3Settings {
         let pack_size = self.common.pack_size;
         if self.needs_past_versions(keys.as_ref(), context.deadline)? {
             context.options.read_only = true;
-            let make_store = move || self.past_store(keys.as_ref());
+            let make_store = move || self.past_versions_store(keys.as_ref());
             return open_store(make_store, packs, pack_size, context);
         }
 

@@ -2,9 +2,12 @@
 //! objects were deleted or overwritten.
 //!
 //! Deleting an object in such a bucket only adds a *delete marker*, which hides its versions.
-//! Blocks and packs are immutable, so every deleted one may reappear. Names and journal segments
-//! are deleted all the time in normal operation. Only those deleted around the time of the last
-//! write, or later, reappear. The result is a state that a crash could have left.
+//! This view *undeletes* a key by serving its newest version anyway.
+//!
+//! Blocks and packs (objects that hold many blocks) are immutable, so all of them are undeleted.
+//! *Names* (the backend's mutable pointers to CIDs) and journal segments are deleted all the time
+//! in normal operation. They are undeleted only if they were deleted around the time of the last
+//! write, or later. The result is a state that a crash could have left.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,14 +29,14 @@ use crate::runtime::progress::restart_deadline;
 /// A deleted name or journal segment reappears if it was deleted at most this long before the last
 /// write to its folder, or later.
 const UNDELETE_WINDOW_MS: i64 = 10 * 60 * 1000;
-/// The names of the objects of a backup target.
-const BACKUP_NAMES: &str = "names/cairn-backup/";
+/// The key prefix of the objects of a backup target.
+const BACKUP_PREFIX: &str = "names/cairn-backup/";
 /// The maximum number of keys in one top-level folder.
 const KEYS_MAX: usize = 2_000_000;
 /// The number of listed versions between two passes that drop keys which will not reappear.
-const PRUNE_INTERVAL: usize = 100_000;
-/// The number of keys at the end of a running listing that are not pruned, because more of their
-/// versions may follow. A page has at most 1,000 keys.
+const DROP_INTERVAL: usize = 100_000;
+/// The number of keys at the end of a running listing that are not dropped, because more of
+/// their versions may follow. A page has at most 1,000 keys.
 const UNFINISHED_KEYS: usize = 2000;
 
 /// The newest version of one key, and the time of its newest delete marker.
@@ -41,6 +44,13 @@ const UNFINISHED_KEYS: usize = 2000;
 struct History {
     newest: Option<Version>,
     deleted_ms: Option<i64>,
+}
+
+impl History {
+    /// Returns the time of the newest version, or 0 if only delete markers are known.
+    fn written_ms(&self) -> i64 {
+        self.newest.as_ref().map_or(0, |version| version.written_ms)
+    }
 }
 
 /// One stored version of an object. Times are Unix milliseconds.
@@ -55,6 +65,7 @@ struct Version {
 #[derive(Default)]
 struct Folder {
     keys: BTreeMap<String, History>,
+    /// The time of the newest version in the folder. Delete markers do not count.
     last_write_ms: i64,
 }
 
@@ -79,32 +90,34 @@ impl Folder {
     /// are recognized by having been deleted before an exclusive lock was released, at a time when
     /// the target's configuration still existed.
     fn drop_pruned_backups(&mut self) {
-        let deleted = |key: &str| self.keys.get(key).and_then(|history| history.deleted_ms);
-        let emptied_ms = deleted(&format!("{BACKUP_NAMES}config/target.json")).unwrap_or(i64::MAX);
-        let lock = format!("{BACKUP_NAMES}locks/exclusive-");
-        let released =
-            self.keys.keys().filter(|key| key.starts_with(&lock)).filter_map(|key| deleted(key));
-        let Some(pruned_ms) = released.filter(|time_ms| *time_ms < emptied_ms).max() else {
-            return;
-        };
-        self.keys.retain(|key, History { newest, deleted_ms }| {
-            let written = newest.as_ref().map_or(0, |version| version.written_ms);
-            !key.starts_with(BACKUP_NAMES)
-                || deleted_ms.is_none_or(|time_ms| time_ms <= written || time_ms > pruned_ms)
+        let deletion_ms = |key: &str| self.keys.get(key).and_then(|history| history.deleted_ms);
+        let config_key = format!("{BACKUP_PREFIX}config/target.json");
+        let config_deleted_ms = deletion_ms(&config_key).unwrap_or(i64::MAX);
+
+        // A lock is released by deleting its object.
+        let lock_prefix = format!("{BACKUP_PREFIX}locks/exclusive-");
+        let lock_keys = self.keys.keys().filter(|key| key.starts_with(&lock_prefix));
+        let release_times = lock_keys.filter_map(|key| deletion_ms(key));
+        let last_release_ms = release_times.filter(|time_ms| *time_ms < config_deleted_ms).max();
+        let Some(last_prune_ms) = last_release_ms else { return };
+
+        self.keys.retain(|key, history| {
+            let Some(deleted_ms) = history.deleted_ms else { return true };
+            let was_pruned = history.written_ms() < deleted_ms && deleted_ms <= last_prune_ms;
+            !(key.starts_with(BACKUP_PREFIX) && was_pruned)
         });
     }
 
     /// Drops the keys that were deleted more than [`UNDELETE_WINDOW_MS`] before the last write. The
     /// last `keep_last` keys are always kept.
-    fn prune(&mut self, keep_last: usize) {
+    fn drop_old_deletions(&mut self, keep_last: usize) {
         let mut remaining = self.keys.len();
         let oldest_undeleted_ms = self.last_write_ms - UNDELETE_WINDOW_MS;
-        self.keys.retain(|_, History { newest, deleted_ms }| {
+        self.keys.retain(|_, history| {
             remaining -= 1;
-            let written = newest.as_ref().map_or(0, |version| version.written_ms);
-            remaining < keep_last
-                || deleted_ms
-                    .is_none_or(|time_ms| time_ms < written || time_ms >= oldest_undeleted_ms)
+            let Some(deleted_ms) = history.deleted_ms else { return true };
+            let was_rewritten = deleted_ms < history.written_ms();
+            remaining < keep_last || was_rewritten || deleted_ms >= oldest_undeleted_ms
         });
     }
 }
@@ -116,6 +129,7 @@ pub(super) struct PastVersions {
     location: String,
     /// Versions written after this time are ignored.
     as_of_ms: i64,
+    /// The top-level folders that have been listed, by prefix.
     folders: Mutex<BTreeMap<String, Arc<Folder>>>,
 }
 
@@ -125,7 +139,8 @@ impl PastVersions {
         Self { operator, location, as_of_ms, folders: Mutex::default() }
     }
 
-    /// Returns whether the backend's marker exists only behind a delete marker.
+    /// Returns whether the marker file, which identifies the backend, has been deleted but still
+    /// has a version.
     pub async fn is_marker_deleted(&self) -> Result<bool> {
         match self.operator.read(MARKER).await {
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
@@ -138,16 +153,17 @@ impl PastVersions {
 
     /// Returns the top-level folder that holds `key`, and lists it on first use.
     async fn folder_of(&self, key: &str) -> Result<Arc<Folder>> {
-        let top = key.find('/').map_or(key, |end| &key[..=end]);
+        let prefix = key.find('/').map_or(key, |end| &key[..=end]);
         let mut folders = self.folders.lock().await;
-        if let Some(folder) = folders.get(top) {
+        if let Some(folder) = folders.get(prefix) {
             return Ok(Arc::clone(folder));
         }
-        let folder = Arc::new(self.list_versions(top).await?);
-        folders.insert(top.to_owned(), Arc::clone(&folder));
+        let folder = Arc::new(self.list_versions(prefix).await?);
+        folders.insert(prefix.to_owned(), Arc::clone(&folder));
         Ok(folder)
     }
 
+    /// Lists all versions under `prefix`, and keeps the keys that the view shows.
     async fn list_versions(&self, prefix: &str) -> Result<Folder> {
         let fail = |error| explain(&self.location, "list the versions in", error);
         let options = ListOptions {
@@ -170,8 +186,8 @@ impl PastVersions {
             }
 
             count += 1;
-            if is_short_lived && count.is_multiple_of(PRUNE_INTERVAL) {
-                folder.prune(UNFINISHED_KEYS);
+            if is_short_lived && count.is_multiple_of(DROP_INTERVAL) {
+                folder.drop_old_deletions(UNFINISHED_KEYS);
             }
 
             if folder.keys.len() > KEYS_MAX {
@@ -182,17 +198,18 @@ impl PastVersions {
 
         if is_short_lived {
             folder.drop_pruned_backups();
-            folder.prune(0);
+            folder.drop_old_deletions(0);
         }
         Ok(folder)
     }
 
     async fn newest_version(&self, key: &str) -> Result<Option<Version>> {
-        Ok(self.folder_of(key).await?.keys.get(key).and_then(|history| history.newest.clone()))
+        let folder = self.folder_of(key).await?;
+        Ok(folder.keys.get(key).and_then(|history| history.newest.clone()))
     }
 }
 
-fn read_only() -> BackendError {
+fn read_only_error() -> BackendError {
     BackendError::new(ErrorKind::ReadOnly, "past versions are read-only")
 }
 
@@ -222,17 +239,17 @@ impl Objects for PastVersions {
     }
 
     async fn write(&self, _: &str, _: Bytes) -> Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     async fn delete(&self, _: &str) -> Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     async fn list(&self, folder: &str, _recursive: bool) -> Result<Vec<ObjectEntry>> {
-        let top = self.folder_of(folder).await?;
+        let top_folder = self.folder_of(folder).await?;
         let mut entries = Vec::new();
-        for (key, history) in &top.keys {
+        for (key, history) in &top_folder.keys {
             if key.starts_with(folder)
                 && let Some(version) = &history.newest
             {
@@ -269,7 +286,7 @@ mod tests {
             folder.add(key, minute * 60_000, &metadata.build());
         }
 
-        folder.prune(0);
+        folder.drop_old_deletions(0);
         assert_eq!(
             folder.keys.keys().collect::<Vec<_>>(),
             ["last", "recent", "rewritten", "wiped"]

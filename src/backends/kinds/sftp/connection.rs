@@ -35,8 +35,8 @@ const POOL_SIZE: usize = 4;
 /// The time limit for a login, and for the silence of a busy connection. Callers apply shorter
 /// timeouts of their own.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
-/// The timeout of one request, which on a slow line waits behind megabytes of others. It only ends
-/// the clean-up tasks that nothing else watches.
+/// The timeout of one request, in seconds. It is long because on a slow link a request queues
+/// behind megabytes of others. It mainly bounds background cleanup, which has no other timeout.
 const REQUEST_TIMEOUT_S: u64 = 3600;
 /// Bytes per read or write request if the server reports no limit. Section 3 of the SFTP draft
 /// allows packets of 34,000 bytes, including headers.
@@ -93,7 +93,7 @@ impl Drop for Connection {
     }
 }
 
-fn attributes(mode: u32) -> FileAttributes {
+fn attributes_with_mode(mode: u32) -> FileAttributes {
     FileAttributes { permissions: Some(mode), ..FileAttributes::empty() }
 }
 
@@ -107,9 +107,9 @@ fn none_on_status<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Opti
 
 /// Returns a connected pair of sockets: this process's end, and the end for `ssh`.
 fn socket_pair() -> std::io::Result<(tokio::net::UnixStream, OwnedFd)> {
-    let (ours, theirs) = UnixStream::pair()?;
-    ours.set_nonblocking(true)?;
-    Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+    let (our_socket, ssh_socket) = UnixStream::pair()?;
+    our_socket.set_nonblocking(true)?;
+    Ok((tokio::net::UnixStream::from_std(our_socket)?, OwnedFd::from(ssh_socket)))
 }
 
 impl Connection {
@@ -140,13 +140,13 @@ impl Connection {
     fn spawn(settings: &SftpSettings) -> Result<Self, Failure> {
         let cannot_run =
             |error: std::io::Error| Failure::Broken(format!("cannot run ssh: {error}"));
-        let (ours, theirs) = socket_pair().map_err(cannot_run)?;
+        let (our_socket, ssh_socket) = socket_pair().map_err(cannot_run)?;
         let mut command = settings.command();
         // Use a separate process group so that Ctrl-C on a foreground mount does not kill `ssh`
         // while the mount is still writing.
         command.process_group(0);
-        command.stdin(Stdio::from(theirs.try_clone().map_err(cannot_run)?));
-        command.stdout(Stdio::from(theirs)).stderr(Stdio::piped());
+        command.stdin(Stdio::from(ssh_socket.try_clone().map_err(cannot_run)?));
+        command.stdout(Stdio::from(ssh_socket)).stderr(Stdio::piped());
 
         let mut child = command.spawn().map_err(|error| match error.kind() {
             IoKind::NotFound => Failure::NoSsh,
@@ -164,7 +164,7 @@ impl Connection {
         }
 
         Ok(Self {
-            session: RawSftpSession::new(ours),
+            session: RawSftpSession::new(our_socket),
             child: Mutex::new(child),
             stderr: Mutex::new(stderr),
             chunk_bytes: DEFAULT_CHUNK_BYTES,
@@ -202,23 +202,23 @@ impl Connection {
     }
 
     /// Runs `work`, and breaks the connection if the server stops answering meanwhile.
-    async fn unless_silent<T>(
+    async fn run_with_watchdog<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let mut work = std::pin::pin!(work);
         loop {
-            let responses = self.responses.load(Ordering::Relaxed);
+            let responses_before = self.responses.load(Ordering::Relaxed);
             if let Ok(result) = tokio::time::timeout(SILENCE_TIMEOUT, &mut work).await {
                 return result;
             }
-            if self.responses.load(Ordering::Relaxed) == responses {
+            if self.responses.load(Ordering::Relaxed) == responses_before {
                 return Err(self.handle_error(Error::Timeout));
             }
         }
     }
 
-    fn is_up(&self) -> bool {
+    fn is_usable(&self) -> bool {
         !self.is_broken.load(Ordering::Relaxed)
     }
 
@@ -226,26 +226,30 @@ impl Connection {
     fn exit_message(&self) -> String {
         let mut message = vec![0; STDERR_MAX];
         let mut stderr = self.stderr.lock();
-        let read = stderr.as_mut().and_then(|stderr| stderr.read(&mut message).ok()).unwrap_or(0);
-        String::from_utf8_lossy(&message[..read]).trim().to_owned()
+        let Some(pipe) = stderr.as_mut() else { return String::new() };
+        // The pipe is non-blocking, so the read fails if `ssh` is running and has written nothing.
+        let len = pipe.read(&mut message).unwrap_or(0);
+        String::from_utf8_lossy(&message[..len]).trim().to_owned()
     }
 
     /// Converts an error of the session. Any error but a status response breaks the connection.
     fn handle_error(&self, error: Error) -> Failure {
-        let broken = |text: String| {
+        let mark_broken = |fallback: String| {
             self.is_broken.store(true, Ordering::Relaxed);
             let message = self.exit_message();
-            Failure::Broken(if message.is_empty() { text } else { message })
+            Failure::Broken(if message.is_empty() { fallback } else { message })
         };
         match error {
             Error::Status(status) => Failure::Status(status.status_code, status.error_message),
             Error::Timeout => {
                 // A late response may still arrive, so do not reuse the connection.
                 self.is_broken.store(true, Ordering::Relaxed);
-                Failure::Late
+                Failure::TimedOut
             }
-            Error::UnexpectedBehavior(_) | Error::IO(_) => broken("the connection ended".into()),
-            other => broken(other.to_string()),
+            Error::UnexpectedBehavior(_) | Error::IO(_) => {
+                mark_broken("the connection ended".into())
+            }
+            other => mark_broken(other.to_string()),
         }
     }
 
@@ -267,7 +271,7 @@ impl Connection {
 
     /// Creates a directory. Succeeds if it already exists.
     pub async fn make_dir(&self, path: &str) -> Result<(), Failure> {
-        match self.session.mkdir(path, attributes(FOLDER_MODE)).await {
+        match self.session.mkdir(path, attributes_with_mode(FOLDER_MODE)).await {
             // SFTP version 3 has no status code for "already exists".
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
                 let stat = self.lstat(path).await?;
@@ -345,12 +349,13 @@ impl Connection {
         loop {
             let page = none_on_status(self.session.readdir(folder.id()).await, StatusCode::Eof);
             let Some(page) = self.observe(page)? else { break };
-            let files =
-                page.files.into_iter().filter(|file| !matches!(&*file.filename, "." | ".."));
-            entries
-                .extend(files.map(|file| DirEntry { name: file.filename, attributes: file.attrs }));
+            for file in page.files {
+                if !matches!(&*file.filename, "." | "..") {
+                    entries.push(DirEntry { name: file.filename, attributes: file.attrs });
+                }
+            }
             if entries.len() > ENTRIES_MAX {
-                return Err(Failure::TooMany);
+                return Err(Failure::TooManyEntries);
             }
         }
 
@@ -360,7 +365,7 @@ impl Connection {
     }
 
     async fn open(self: &Arc<Self>, path: &str, flags: OpenFlags) -> Result<Handle, Failure> {
-        let opened = self.session.open(path, flags, attributes(FILE_MODE)).await;
+        let opened = self.session.open(path, flags, attributes_with_mode(FILE_MODE)).await;
         let id = Some(self.observe(opened)?.handle);
         Ok(Handle { connection: Arc::clone(self), id, temporary: None })
     }
@@ -368,12 +373,12 @@ impl Connection {
     /// Reads a file, or the part of `range` that is within it.
     ///
     /// Returns `None` if the file does not exist, and fails with `TooLong` if it is larger than
-    /// `max` bytes.
+    /// `max_len` bytes or is not a regular file.
     pub async fn read(
         self: &Arc<Self>,
         path: &str,
         range: Option<Range<u64>>,
-        max: u64,
+        max_len: u64,
     ) -> Result<Option<Bytes>, Failure> {
         let opened = self.open(path, OpenFlags::READ).await;
         let file = match opened {
@@ -382,7 +387,7 @@ impl Connection {
         };
         let stat = self.observe(self.session.fstat(file.id()).await)?.attrs;
         let len = stat.size.unwrap_or(0);
-        if !stat.file_type().is_file() || len > max {
+        if !stat.file_type().is_file() || len > max_len {
             file.close().await?;
             return Err(Failure::TooLong);
         }
@@ -390,8 +395,8 @@ impl Connection {
         let range = range.unwrap_or(0..len);
         let start = range.start.min(len);
         let end = range.end.min(len);
-        let parts = (start..end).step_by(self.chunk_bytes as usize);
-        let reads = parts
+        let offsets = (start..end).step_by(self.chunk_bytes as usize);
+        let reads = offsets
             .map(|offset| self.read_chunk(file.id(), offset..end.min(offset + self.chunk_bytes)));
         let reads: Vec<_> = reads.collect();
         let mut parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
@@ -408,23 +413,23 @@ impl Connection {
             "a read exceeds the server's limit"
         );
 
-        let wanted = (range.end - range.start) as usize;
+        let len = (range.end - range.start) as usize;
         let mut bytes = BytesMut::new();
-        while bytes.len() < wanted {
+        while bytes.len() < len {
             let offset = range.start + bytes.len() as u64;
-            let remaining = wanted - bytes.len();
-            let read = none_on_status(
+            let remaining = len - bytes.len();
+            let response = none_on_status(
                 self.session.read(handle, offset, remaining as u32).await,
                 StatusCode::Eof,
             );
-            let Some(read) = self.observe(read)? else { return Err(Failure::Short) };
-            if read.data.is_empty() || read.data.len() > remaining {
-                return Err(Failure::Short);
+            let Some(part) = self.observe(response)? else { return Err(Failure::ShortRead) };
+            if part.data.is_empty() || part.data.len() > remaining {
+                return Err(Failure::ShortRead);
             }
-            if read.data.len() == wanted {
-                return Ok(read.data.into());
+            if part.data.len() == len {
+                return Ok(part.data.into());
             }
-            bytes.extend_from_slice(&read.data);
+            bytes.extend_from_slice(&part.data);
         }
 
         Ok(bytes.freeze())
@@ -438,11 +443,11 @@ impl Connection {
         let mut file = self.open(&path, flags).await?;
         file.temporary = Some(path.clone());
 
-        let parts = (0..data.len()).step_by(self.chunk_bytes as usize);
-        let writes = parts.map(|offset| {
+        let offsets = (0..data.len()).step_by(self.chunk_bytes as usize);
+        let writes = offsets.map(|offset| {
             let part = &data[offset..data.len().min(offset + self.chunk_bytes as usize)];
-            let written = self.session.write(file.id(), offset as u64, part.to_vec());
-            async move { self.observe(written.await) }
+            let request = self.session.write(file.id(), offset as u64, part.to_vec());
+            async move { self.observe(request.await) }
         });
         let writes: Vec<_> = writes.collect();
         iter(writes).buffered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
@@ -464,15 +469,15 @@ impl Connection {
             return Ok(None);
         }
 
-        let reported = none_on_status(self.session.statvfs(path).await, StatusCode::OpUnsupported);
-        let Some(reported) = self.observe(reported)? else { return Ok(None) };
-        let bytes = |blocks: u64| blocks.saturating_mul(reported.fragment_size);
-        let used = reported.blocks.saturating_sub(reported.blocks_free);
+        let response = none_on_status(self.session.statvfs(path).await, StatusCode::OpUnsupported);
+        let Some(stats) = self.observe(response)? else { return Ok(None) };
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size);
+        let used = stats.blocks.saturating_sub(stats.blocks_free);
         Ok(Some(Disk {
             // Exclude the blocks reserved for root, as `df` does.
-            capacity: bytes(used.saturating_add(reported.blocks_avail)),
-            available: bytes(reported.blocks_avail),
-            is_read_only: reported.flags & STATVFS_READ_ONLY != 0,
+            capacity: bytes(used.saturating_add(stats.blocks_avail)),
+            available: bytes(stats.blocks_avail),
+            is_read_only: stats.flags & STATVFS_READ_ONLY != 0,
         }))
     }
 }
@@ -489,6 +494,7 @@ pub(super) struct Disk {
 /// server's limited handles.
 struct Handle {
     connection: Arc<Connection>,
+    /// The server's name for the handle, or `None` once it is closed.
     id: Option<String>,
     /// Path of an incomplete file to delete on drop.
     temporary: Option<String>,
@@ -613,27 +619,29 @@ impl ConnectionPool {
     {
         for _ in 0..POOL_SIZE {
             let Lease { connection, is_new } = self.lease().await?;
-            match connection.unless_silent(work(Arc::clone(&connection))).await {
+            match connection.run_with_watchdog(work(Arc::clone(&connection))).await {
                 Err(Failure::Broken(_)) if !is_new => {}
                 other => return other,
             }
         }
         let Lease { connection, .. } = self.lease().await?;
-        connection.unless_silent(work(Arc::clone(&connection))).await
+        connection.run_with_watchdog(work(Arc::clone(&connection))).await
     }
 
     /// Returns the connection of the next slot, opening it if necessary.
     async fn lease(&self) -> Result<Lease, Failure> {
-        let requested = Instant::now();
+        let requested_at = Instant::now();
         let index = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
         let mut slot = progress::paused(self.slots[index].lock()).await;
-        if let Some(connection) = slot.connection.as_ref().filter(|connection| connection.is_up()) {
+        if let Some(connection) =
+            slot.connection.as_ref().filter(|connection| connection.is_usable())
+        {
             return Ok(Lease { connection: Arc::clone(connection), is_new: false });
         }
 
         // Callers that waited for a failed attempt share its error instead of reconnecting.
         if let Some(attempt) = &slot.last_failure
-            && attempt.ended_at >= requested
+            && attempt.ended_at >= requested_at
         {
             return Err(attempt.failure.clone());
         }

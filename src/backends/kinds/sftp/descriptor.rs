@@ -49,7 +49,7 @@ fn build_store(settings: &SftpSettings, is_plain_folder: bool) -> Result<Store, 
     let remote = Arc::new(RemoteDir::new(settings.clone(), is_plain_folder));
     let description = Description {
         kind: KIND.name,
-        location: settings.shown(),
+        location: settings.location(),
         container: "folder",
         domain: settings.failure_domain(),
     };
@@ -63,11 +63,11 @@ impl BackendConfig for SftpSettings {
     }
 
     fn default_id(&self) -> String {
-        self.slug().to_lowercase()
+        self.folder_name().to_lowercase()
     }
 
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.is_same_place(other))
+        other.downcast_ref::<Self>().is_some_and(|other| self.is_same_directory(other))
     }
 
     fn remote_host(&self) -> Option<String> {
@@ -86,7 +86,9 @@ impl BackendConfig for SftpSettings {
         let writable = !options.read_only;
         let open = move || async move { open_or_create(&self, create, writable).await };
         let id = client::block_on_open(&store.description.location, deadline, open)?;
-        // Packs that the remote machine has made are read, but each new block is a file of its own.
+
+        // The directory may hold packs (files of many blocks) that were written on the server.
+        // They are read, but each new block is stored as a file of its own.
         let backend = ObjectBackend::new(store, id, options);
         Ok(Arc::new(backend.with_packs(pack::Limits::none(pack::BYTES), cache_dir)?))
     }

@@ -16,19 +16,19 @@ pub(super) enum Failure {
     Status(StatusCode, String),
     /// The request timed out.
     #[error("the request timed out")]
-    Late,
+    TimedOut,
     /// The connection failed or was lost. Holds the message from `ssh` or from the SFTP library.
     #[error("{0}")]
     Broken(String),
     /// The file ended before the end of the requested range.
     #[error("the file is shorter than the requested range")]
-    Short,
+    ShortRead,
     /// The file exceeds the size limit or is not a regular file.
     #[error("it exceeds the maximum block size or is not a file")]
     TooLong,
     /// A directory has more entries than the listing limit.
     #[error("a folder there has more than a million entries")]
-    TooMany,
+    TooManyEntries,
     /// The `ssh` program is not installed.
     #[error("there is no `ssh` on this machine")]
     NoSsh,
@@ -149,7 +149,7 @@ impl Failure {
                 ErrorKind::Other,
                 "the server gave no details: check its disk and its log; retrying",
             ),
-            Self::Late => {
+            Self::TimedOut => {
                 Diagnosis::new(ErrorKind::Timeout, "check the network and the server's disk")
             }
             Self::Broken(text) => {
@@ -158,10 +158,10 @@ impl Failure {
                     None => Diagnosis::new(ErrorKind::Other, "the connection was lost; retrying"),
                 }
             }
-            Self::Short | Self::TooLong => {
+            Self::ShortRead | Self::TooLong => {
                 Diagnosis::new(ErrorKind::Corrupt, "the copy will be verified and repaired")
             }
-            Self::TooMany => Diagnosis::new(ErrorKind::Invalid, "use a dedicated folder"),
+            Self::TooManyEntries => Diagnosis::new(ErrorKind::Invalid, "use a dedicated folder"),
             Self::NoSsh => {
                 Diagnosis::new(ErrorKind::Invalid, "install OpenSSH's client (openssh-client)")
             }
@@ -213,10 +213,10 @@ mod tests {
             (status(StatusCode::NoSuchFile), Unavailable, "mounted"),
             (status(StatusCode::OpUnsupported), Unsupported, "OpenSSH"),
             (status(StatusCode::Failure), Other, "log"),
-            (Failure::Late, Timeout, "network"),
-            (Failure::Short, Corrupt, "repaired"),
+            (Failure::TimedOut, Timeout, "network"),
+            (Failure::ShortRead, Corrupt, "repaired"),
             (Failure::TooLong, Corrupt, "repaired"),
-            (Failure::TooMany, Invalid, "dedicated folder"),
+            (Failure::TooManyEntries, Invalid, "dedicated folder"),
             (Failure::NoSsh, Invalid, "openssh-client"),
             (broken("u@h: Permission denied (publickey)."), Denied, "identity="),
             (broken("Host key verification failed."), Denied, "known_hosts="),

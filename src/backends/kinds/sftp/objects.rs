@@ -18,7 +18,8 @@ use crate::backends::kinds::object::adapter::{ObjectEntry, Objects, failed};
 use crate::backends::kinds::object::{BLOCKS, Extension, PROBE, Space};
 use crate::types::Block;
 
-/// The longest file that is read whole. Offsets within a pack are 32 bits wide.
+/// The size limit for a journal segment or a pack (a file of many blocks). Offsets within a pack
+/// are 32 bits wide.
 const MAX_FILE_BYTES: u64 = 4 << 30;
 
 /// Returns the directory and the file name of a key.
@@ -77,13 +78,15 @@ impl Objects for RemoteDir {
                 connection.make_dir(&self.path("tmp")).await?;
             }
 
+            // A block is named by its hash, so a file of the right length need not be written
+            // again, unless a failed sync has left its durability in doubt.
             let is_stored = key.starts_with(BLOCKS)
                 && length(&connection, &self.path(key)).await? == Some(len)
                 && !self.is_suspect(folder);
             if !is_stored {
                 let file = connection.write(&self.path("tmp"), data).await?;
                 if key == PROBE {
-                    // Dropping the file deletes it.
+                    // A health probe only tests that writing works. Dropping the file deletes it.
                     return Ok(());
                 }
                 self.publish(&connection, file, folder, name).await?;
@@ -120,8 +123,8 @@ impl Objects for RemoteDir {
 
         // In `blocks`, skip names that are too long for a shard. Such a directory is not Cairn's,
         // and may be unreadable.
-        let is_wanted = |key: &str| folder != BLOCKS || key.len() <= BLOCKS.len() + "xx/".len();
-        Ok(entries.filter(|entry| is_wanted(&entry.key)).collect())
+        let is_listed = |key: &str| folder != BLOCKS || key.len() <= BLOCKS.len() + "xx/".len();
+        Ok(entries.filter(|entry| is_listed(&entry.key)).collect())
     }
 }
 
@@ -140,6 +143,7 @@ impl Extension for RemoteDir {
         let (folder, _) = split_key(key);
         let synced =
             self.pool.run(|connection| async move { self.sync(&connection, folder).await }).await;
-        synced.map(|()| !self.is_suspect(folder)).map_err(failed)
+        synced.map_err(failed)?;
+        Ok(!self.is_suspect(folder))
     }
 }

@@ -51,13 +51,14 @@ struct FolderState {
     /// may still carry it out after the next sync.
     renames_in_progress: u64,
     /// The value of `renames` that the last successful sync covers.
-    synced: Option<u64>,
+    synced_renames: Option<u64>,
     /// Set after a failed sync. Entries from that time may never reach the disk, and a second sync
     /// would not report the error.
     is_suspect: bool,
 }
 
-/// Checks that the server can store files safely. With `durable`, it need not flush them.
+/// Checks that the server can store files safely. With `durable` (`durable=1` in the URL), a
+/// server without fsync is accepted.
 fn check_extensions(connection: &Connection, location: &str, durable: bool) -> Result<()> {
     let message = if !connection.extensions.posix_rename {
         format!(
@@ -83,7 +84,7 @@ pub(super) async fn open_or_create(
     create: bool,
     writable: bool,
 ) -> Result<Uuid> {
-    let location = &settings.shown();
+    let location = &settings.location();
     let root = settings.folder();
     let fail = |action: &'static str| move |failure| explain(location, action, failure);
     // Connections are tied to the runtime that created them, so this one is not pooled.
@@ -113,7 +114,8 @@ pub(super) async fn open_or_create(
     Ok(id)
 }
 
-/// Returns the ID in the marker, or `None` if there is no marker.
+/// Returns the ID in the marker, or `None` if there is no marker. The marker's second copy is read
+/// if the first is missing or damaged.
 async fn read_marker_id(
     connection: &Arc<Connection>,
     location: &str,
@@ -164,8 +166,8 @@ async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) ->
     let fail = |failure| explain(location, "create a backend in", failure);
     create_path(connection, root).await.map_err(fail)?;
     let entries = connection.entries(root).await.map_err(fail)?.unwrap_or_default();
-    if let Some(foreign) = entries.iter().find(|entry| !OWN_ENTRIES.contains(&entry.name.as_str()))
-    {
+    let foreign_entry = entries.iter().find(|entry| !OWN_ENTRIES.contains(&entry.name.as_str()));
+    if let Some(foreign) = foreign_entry {
         let message = format!(
             "{location} is not a backend and not empty (it contains `{}`): choose an empty or new \
              folder",
@@ -218,8 +220,9 @@ impl RemoteDir {
         }
     }
 
-    pub fn path(&self, inner: &str) -> String {
-        format!("{}/{inner}", self.root)
+    /// Returns the server's path for a path relative to the root.
+    pub fn path(&self, relative: &str) -> String {
+        format!("{}/{relative}", self.root)
     }
 
     /// Converts a failed write of `len` bytes to a backend error. If the server gave no cause,
@@ -279,23 +282,23 @@ impl RemoteDir {
         let renames = {
             let mut folder_states = self.folder_states.lock();
             let state = folder_states.entry(folder.to_owned()).or_default();
-            if state.synced == Some(state.renames) && state.renames_in_progress == 0 {
+            if state.synced_renames == Some(state.renames) && state.renames_in_progress == 0 {
                 return Ok(());
             }
             state.renames
         };
 
-        let synced = connection.sync_dir(&self.path(folder)).await;
+        let result = connection.sync_dir(&self.path(folder)).await;
         let mut folder_states = self.folder_states.lock();
         let state = folder_states.entry(folder.to_owned()).or_default();
         debug_assert!(renames <= state.renames, "a directory's rename count went backwards");
-        match &synced {
-            Ok(()) => state.synced = state.synced.max(Some(renames)),
+        match &result {
+            Ok(()) => state.synced_renames = state.synced_renames.max(Some(renames)),
             Err(Failure::Status(..)) => state.is_suspect = true,
             // The outcome is unknown, so the next call syncs again.
             Err(_) => {}
         }
-        synced
+        result
     }
 
     /// Returns whether a sync of `folder` has failed, so that its visible files may not be durable.

@@ -19,8 +19,7 @@ const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for 
 /// Explains in error messages why a password or `auth=` is not accepted.
 pub(crate) const AUTH_HELP: &str =
     "nothing: SSH finds keys and agents by itself, or write identity=/path/of/key";
-/// The default SSH port.
-const PORT: u16 = 22;
+const DEFAULT_PORT: u16 = 22;
 /// Connection timeout in seconds.
 const CONNECT_TIMEOUT_S: u32 = 5;
 /// Keepalive interval in seconds. `ssh` disconnects after three intervals without a response.
@@ -51,6 +50,7 @@ pub struct SftpSettings {
     folder: String,
     /// The private key file.
     identity: Option<PathBuf>,
+    /// The SSH configuration file, which replaces the user's and the system's.
     config: Option<PathBuf>,
     known_hosts: Option<PathBuf>,
     /// `durable=1`: accept a server that cannot flush.
@@ -64,6 +64,7 @@ fn is_plain(text: &str, extra: &str) -> bool {
     !text.is_empty() && !text.starts_with('-') && text.chars().all(plain)
 }
 
+/// Parses the value of the setting `key` as an absolute path that `ssh` will take literally.
 fn parse_file_path(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     // ssh(1) expands `%` and `~` in some options.
@@ -152,29 +153,29 @@ impl SftpSettings {
     }
 
     /// Returns the last path component, used as the default backend ID.
-    pub(crate) fn slug(&self) -> &str {
+    pub(crate) fn folder_name(&self) -> &str {
         self.folder.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Returns the failure domain. All backends on one host share it.
+    /// Returns the failure domain, which groups backends that can fail together. All backends on
+    /// one host share it.
     pub(crate) fn failure_domain(&self) -> String {
         format!("host:{}", if self.is_loopback() { "localhost".to_owned() } else { self.host() })
     }
 
     /// Returns whether both settings refer to the same directory. Home-relative paths match only
     /// for the same user.
-    pub(crate) fn is_same_place(&self, other: &Self) -> bool {
-        let port = |settings: &Self| settings.port.unwrap_or(PORT);
-        let home =
-            |settings: &Self| (!settings.folder.starts_with('/')).then(|| settings.user.clone());
+    pub(crate) fn is_same_directory(&self, other: &Self) -> bool {
+        let port = |settings: &Self| settings.port.unwrap_or(DEFAULT_PORT);
+        let is_absolute = self.folder.starts_with('/');
         self.failure_domain() == other.failure_domain()
             && port(self) == port(other)
             && self.folder == other.folder
-            && home(self) == home(other)
+            && (is_absolute || self.user == other.user)
     }
 
     /// Formats the URL for display, without parameters.
-    pub(super) fn shown(&self) -> String {
+    pub(super) fn location(&self) -> String {
         let host =
             if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();

@@ -5,8 +5,9 @@
 //! from modification time and length is identical for two values of a name written in the same
 //! second. Overwrites therefore compare contents instead.
 //!
-//! Servers replace an object by deleting it and then moving the new one into place. See
-//! `object::packs` for how the pack head survives a crash between these steps.
+//! Servers replace an object by deleting it and then moving the new one into place. That matters
+//! for the *pack head*, the mutable object that records which packed blocks have been deleted. See
+//! `object::packs` for how it survives a crash between these steps.
 
 pub(crate) mod descriptor;
 mod propfind;
@@ -42,7 +43,8 @@ const FOLDER_MAX: usize = 512;
 pub(crate) struct WebdavSettings {
     /// `prefix` is the percent-decoded directory, and `endpoint` is the server.
     pub common: CommonSettings,
-    /// Whether `durable=1` vouches for the server, so that its copies count.
+    /// Whether the user has declared with `durable=1` that the server keeps acknowledged writes.
+    /// Without it, the backend's copies do not count as replicas.
     durable: bool,
 }
 
@@ -54,6 +56,7 @@ impl WebdavSettings {
         let host = url.host_str().filter(|host| !host.is_empty()).ok_or_else(|| usage(USAGE))?;
         let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
         let endpoint = Url::parse(&format!("{scheme}://{}{port}", host.to_ascii_lowercase()));
+
         let folder = percent_decode_str(url.path()).decode_utf8();
         let folder = folder.map_err(|_| usage("the folder name must be valid UTF-8"))?;
         let folder = folder.trim_matches('/');

@@ -17,9 +17,10 @@ pub(super) struct Resource {
     pub path: String,
     pub is_folder: bool,
     pub len: Option<u64>,
-    pub changed: Option<SystemTime>,
+    pub modified: Option<SystemTime>,
     /// Quota usage in bytes (RFC 4331).
     pub used: Option<u64>,
+    /// Remaining quota in bytes (RFC 4331).
     pub available: Option<u64>,
 }
 
@@ -35,7 +36,7 @@ impl Resource {
             "quota-available-bytes" => self.available = self.available.or_else(number),
             "getlastmodified" => {
                 let date = httpdate::parse_http_date(text.trim()).ok();
-                self.changed = self.changed.or(date);
+                self.modified = self.modified.or(date);
             }
             _ => {}
         }
@@ -53,7 +54,7 @@ fn path_of(href: &str) -> String {
 }
 
 /// Parses a multistatus response. Returns `None` if it is malformed or truncated.
-pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
+pub(super) fn parse_multistatus(xml: &str) -> Option<Vec<Resource>> {
     let mut reader = Reader::from_str(xml);
     let mut parsed = Vec::<Resource>::new();
     let mut text = String::new();
@@ -102,20 +103,30 @@ pub(super) fn ends_with_error(xml: &str) -> bool {
 ///
 /// A proxy may rewrite the path prefix. The shortest path is therefore taken as the directory
 /// itself, and only its last component is compared with `folder`.
-pub(super) fn inside(folder: &str, resources: Vec<Resource>) -> Option<Vec<(String, Resource)>> {
+pub(super) fn children_of(
+    folder: &str,
+    resources: Vec<Resource>,
+) -> Option<Vec<(String, Resource)>> {
     let last_component = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     let folder_path = resources.iter().min_by_key(|resource| resource.path.len())?.path.clone();
     if last_component(&folder_path) != last_component(folder.trim_end_matches('/')) {
         return None;
     }
 
-    let others = resources.into_iter().filter(|resource| resource.path != folder_path);
-    let named = others.map(|resource| {
+    let mut children = Vec::new();
+    for resource in resources {
+        if resource.path == folder_path {
+            continue;
+        }
+
+        // A path that is not directly inside the folder invalidates the whole listing.
         let name = resource.path.strip_prefix(&folder_path)?.strip_prefix('/')?;
-        let is_name = !matches!(name, "" | "." | "..") && !name.contains('/');
-        is_name.then(|| (name.to_owned(), resource.clone()))
-    });
-    named.collect()
+        if matches!(name, "" | "." | "..") || name.contains('/') {
+            return None;
+        }
+        children.push((name.to_owned(), resource));
+    }
+    Some(children)
 }
 
 #[cfg(test)]
@@ -142,30 +153,30 @@ mod tests {
 
     #[test]
     fn parses_folder_listing_or_rejects_it() {
-        let parsed = resources(APACHE).unwrap();
+        let parsed = parse_multistatus(APACHE).unwrap();
         assert_eq!((parsed.len(), parsed[0].is_folder, parsed[0].len), (2, true, None));
-        assert!(parsed[0].changed.is_some());
+        assert!(parsed[0].modified.is_some());
 
-        let inside_it = inside("/a b/", parsed.clone()).unwrap();
-        assert_eq!((inside_it[0].0.as_str(), inside_it[0].1.len), ("x&y", Some(17)));
-        assert_eq!(inside("/b/", parsed), None, "a listing of another folder is rejected");
+        let children = children_of("/a b/", parsed.clone()).unwrap();
+        assert_eq!((children[0].0.as_str(), children[0].1.len), ("x&y", Some(17)));
+        assert_eq!(children_of("/b/", parsed), None, "a listing of another folder is rejected");
 
         // A proxy may change the prefix and return absolute URLs.
         let moved = APACHE.replace("/a%20b/", "https://h:1/dav/a%20b/");
-        assert_eq!(inside("/a b", resources(&moved).unwrap()).unwrap().len(), 1);
+        assert_eq!(children_of("/a b", parse_multistatus(&moved).unwrap()).unwrap().len(), 1);
 
         for end in (0..APACHE.len() - "</D:multistatus>\n".len()).step_by(7) {
-            assert_eq!(resources(&APACHE[..end]), None, "{end}");
+            assert_eq!(parse_multistatus(&APACHE[..end]), None, "{end}");
         }
-        assert_eq!(resources("<html><body>Login</body></html>"), None);
-        assert_eq!(resources("login"), None);
+        assert_eq!(parse_multistatus("<html><body>Login</body></html>"), None);
+        assert_eq!(parse_multistatus("login"), None);
     }
 
     #[test]
     fn path_outside_folder_is_rejected() {
         for path in ["/a/../etc", "/a/b/c", "/b", "/a/.."] {
             let one = |path: &str| Resource { path: path.to_owned(), ..Resource::default() };
-            assert_eq!(inside("/a", vec![one("/a"), one(path)]), None, "{path}");
+            assert_eq!(children_of("/a", vec![one("/a"), one(path)]), None, "{path}");
         }
     }
 
@@ -177,7 +188,7 @@ mod tests {
                  </d:quota-used-bytes><d:quota-available-bytes>{available}</d:quota-available-bytes>\
                  </d:response></d:multistatus>"
             );
-            let parsed = resources(&xml).unwrap().remove(0);
+            let parsed = parse_multistatus(&xml).unwrap().remove(0);
             (parsed.used, parsed.available)
         };
         assert_eq!(response("7"), (Some(5), Some(7)));

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use uuid::Uuid;
 
-use super::propfind::{Resource, ends_with_error, inside, resources};
+use super::propfind::{Resource, children_of, ends_with_error, parse_multistatus};
 use crate::backends::http::rejections::{Login, PAUSE_NOTE};
 use crate::backends::kinds::object::Space;
 use crate::backends::kinds::object::error::http_status::{
@@ -108,7 +108,9 @@ struct Server {
     host: String,
     /// Percent-decoded root directory, with leading and trailing slashes.
     folder: String,
+    /// The value of the `Authorization` header.
     secret: Option<HeaderValue>,
+    /// Remembers rejections of `secret`, so that a wrong password is not retried at once.
     login: Option<Login>,
     is_read_only: bool,
     /// Directories known to exist. The lock is held while creating one, because Apache rejects one
@@ -163,7 +165,7 @@ impl Dav {
     }
 
     /// Returns the server path for a path relative to the backend root.
-    fn absolute(&self, path: &str) -> String {
+    fn server_path(&self, path: &str) -> String {
         format!("{}{}", self.server.folder, path.trim_start_matches('/'))
     }
 
@@ -191,11 +193,12 @@ impl Dav {
     ) -> Result<Response<Buffer>> {
         let request = request.body(body);
         let request = request.map_err(|error| unexpected("no request").set_source(error))?;
-        self.unless_paused(ctx.http_transport().send(request)).await
+        self.with_login_backoff(ctx.http_transport().send(request)).await
     }
 
-    /// Makes a request, unless the server has rejected its password a short while ago.
-    async fn unless_paused<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+    /// Awaits `request` and records whether the server accepted the password. Fails without sending
+    /// it if the server has rejected the password a short while ago.
+    async fn with_login_backoff<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         let Some(login) = self.server.login else { return request.await };
         if login.is_paused() {
             return Err(
@@ -233,9 +236,11 @@ impl Dav {
             let response = response.into_body().to_bytes();
             let invalid = || unexpected("invalid PROPFIND response");
             let xml = std::str::from_utf8(&response).map_err(|_| invalid())?;
-            let listed = resources(xml).filter(|listed| !listed.is_empty()).ok_or_else(invalid)?;
+            let resources = parse_multistatus(xml)
+                .filter(|resources| !resources.is_empty())
+                .ok_or_else(invalid)?;
             if depth == Depth::Resource || !ends_with_error(xml) {
-                return Ok(listed);
+                return Ok(resources);
             }
         }
 
@@ -252,7 +257,7 @@ impl Dav {
 
         // `MKCOL` fails if the parent is missing. Go up until it succeeds, and then create the
         // remaining directories downwards.
-        let target = self.absolute(folder);
+        let target = self.server_path(folder);
         let mut missing = Vec::new();
         let mut server_path = target.as_str();
         while let Err(error) = self.create_folder(ctx, server_path).await {
@@ -324,11 +329,14 @@ impl Dav {
         let folder = path.rfind('/').map_or("", |end| &path[..=end]);
         self.create_folders(ctx, folder).await?;
         if folder == TMP {
-            return self.send(ctx, self.request("PUT", &self.absolute(path)), data).await.map(drop);
+            return self
+                .send(ctx, self.request("PUT", &self.server_path(path)), data)
+                .await
+                .map(drop);
         }
 
         let temporary =
-            self.absolute(&format!("{folder}{UPLOAD_PREFIX}{}", Uuid::new_v4().simple()));
+            self.server_path(&format!("{folder}{UPLOAD_PREFIX}{}", Uuid::new_v4().simple()));
         let moved = match self.send(ctx, self.request("PUT", &temporary), data).await {
             Ok(_) => self.move_into_place(ctx, &temporary, path, overwrite).await,
             Err(error) => Err(error),
@@ -337,7 +345,8 @@ impl Dav {
         // Clean up only after an error response. Without a response the outcome of the `MOVE` is
         // unknown, and any leftover is removed after a day. rclone 1.60 cannot list a folder that
         // has the remains of a refused upload.
-        if moved.as_ref().err().and_then(status_of).is_some()
+        let has_error_status = moved.as_ref().err().and_then(status_of).is_some();
+        if has_error_status
             && let Err(error) =
                 self.send(ctx, self.request("DELETE", &temporary), Buffer::new()).await
         {
@@ -353,8 +362,9 @@ impl Dav {
         path: &str,
         overwrite: Overwrite,
     ) -> Result<()> {
-        let request =
-            self.request("MOVE", temporary).header("Destination", self.url(&self.absolute(path)));
+        let request = self
+            .request("MOVE", temporary)
+            .header("Destination", self.url(&self.server_path(path)));
         let request = request.header("Overwrite", overwrite.header_value());
         match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
             // Multi-Status reports per-resource failures and is not expected for a single file.
@@ -365,15 +375,16 @@ impl Dav {
 
     /// Lists one directory of the backend in key order. Subdirectories end with a slash.
     async fn list_folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
-        let server_path = self.absolute(path);
-        let listed = match self.propfind(ctx, &server_path, Depth::WithChildren, LIST_QUERY).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other?,
-        };
-        let listed = inside(&server_path, listed)
+        let server_path = self.server_path(path);
+        let resources =
+            match self.propfind(ctx, &server_path, Depth::WithChildren, LIST_QUERY).await {
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+                other => other?,
+            };
+        let resources = children_of(&server_path, resources)
             .ok_or_else(|| unexpected("the response lists a different folder"))?;
         let (uploads, children): (Vec<_>, Vec<_>) =
-            listed.into_iter().partition(|(name, _)| name.starts_with(UPLOAD_PREFIX));
+            resources.into_iter().partition(|(name, _)| name.starts_with(UPLOAD_PREFIX));
         self.remove_stale(ctx, &server_path, uploads).await;
 
         let folder = path.trim_start_matches('/');
@@ -396,7 +407,7 @@ impl Dav {
     ) {
         let now = SystemTime::now();
         for (name, resource) in uploads {
-            let age = resource.changed.and_then(|changed| now.duration_since(changed).ok());
+            let age = resource.modified.and_then(|modified| now.duration_since(modified).ok());
             if self.server.is_read_only || age.is_none_or(|age| age < STALE_AGE) {
                 continue;
             }
@@ -414,11 +425,12 @@ impl Dav {
         entries: Vec<oio::Entry>,
         after: Option<Arc<str>>,
     ) -> BoxStream<'static, Result<oio::Entry>> {
-        let from = after.clone();
+        let cursor = after.clone();
         let is_after = move |entry: &oio::Entry| {
-            let contains_cursor =
-                |from: &str| entry.mode().is_dir() && from.starts_with(entry.path());
-            from.as_deref().is_none_or(|from| entry.path() > from || contains_cursor(from))
+            let Some(cursor) = cursor.as_deref() else { return true };
+            // A directory that contains the cursor may also contain later keys.
+            let contains_cursor = entry.mode().is_dir() && cursor.starts_with(entry.path());
+            entry.path() > cursor || contains_cursor
         };
 
         // List the next few subdirectories ahead of the consumer.
@@ -435,8 +447,8 @@ impl Dav {
             }
         });
 
-        let listed_entries = stream::iter(listings).buffered(LIST_PREFETCH);
-        let files = listed_entries.map_ok(move |(entry, children)| match children {
+        let prefetched = stream::iter(listings).buffered(LIST_PREFETCH);
+        let files = prefetched.map_ok(move |(entry, children)| match children {
             Some(children) => self.clone().walk(ctx.clone(), children, after.clone()),
             None => stream::iter([Ok(entry)]).boxed(),
         });
@@ -445,8 +457,9 @@ impl Dav {
 
     /// Returns the used and available bytes, if the server reports them (RFC 4331).
     pub async fn space(&self, ctx: &OperationContext) -> Result<Space> {
-        let listed = self.propfind(ctx, &self.server.folder, Depth::Resource, QUOTA_QUERY).await?;
-        let Some(root) = listed.first() else { return Ok(Space::UNKNOWN) };
+        let resources =
+            self.propfind(ctx, &self.server.folder, Depth::Resource, QUOTA_QUERY).await?;
+        let Some(root) = resources.first() else { return Ok(Space::UNKNOWN) };
         Ok(Space { used: root.used, available: root.available })
     }
 }
@@ -461,13 +474,14 @@ pub(crate) struct Call {
 
 impl oio::StreamRead for Call {
     async fn open(&self, range: BytesRange) -> Result<(RpRead, Box<dyn oio::ReadStreamDyn>)> {
-        let mut request = self.dav.request("GET", &self.dav.absolute(&self.path));
+        let mut request = self.dav.request("GET", &self.dav.server_path(&self.path));
         if !range.is_full() {
             request = request.header(RANGE, range.to_header());
         }
         let request = request.body(Buffer::new());
         let request = request.map_err(|error| unexpected("no request").set_source(error))?;
-        let response = self.dav.unless_paused(self.ctx.http_transport().fetch(request)).await?;
+        let response =
+            self.dav.with_login_backoff(self.ctx.http_transport().fetch(request)).await?;
         let reply = RpRead::new(parse_into_metadata(&self.path, response.headers())?);
         Ok((reply, Box::new(response.into_body())))
     }
@@ -483,17 +497,17 @@ impl oio::OneShotWrite for Call {
 
 impl oio::OneShotDelete for Call {
     async fn delete_once(&self, path: String, _: OpDelete) -> Result<()> {
-        let request = self.dav.request("DELETE", &self.dav.absolute(&path));
+        let request = self.dav.request("DELETE", &self.dav.server_path(&path));
         self.dav.send(&self.ctx, request, Buffer::new()).await.map(drop)
     }
 }
 
 /// A listing in progress. The mutex only makes the type `Sync` and is never contended.
-pub(crate) struct Walk {
+pub(crate) struct Listing {
     entries: Mutex<BoxStream<'static, Result<oio::Entry>>>,
 }
 
-impl oio::List for Walk {
+impl oio::List for Listing {
     async fn next(&mut self) -> Result<Option<oio::Entry>> {
         self.entries.get_mut().try_next().await
     }
@@ -508,7 +522,7 @@ impl Dav {
 impl Service for Dav {
     type Reader = oio::StreamReader<Call>;
     type Writer = oio::OneShotWriter<Call>;
-    type Lister = Walk;
+    type Lister = Listing;
     type Deleter = oio::OneShotDeleter<Call>;
     type Copier = ();
     type Composer = ();
@@ -534,8 +548,9 @@ impl Service for Dav {
     }
 
     async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        let listed = self.propfind(ctx, &self.absolute(path), Depth::Resource, LIST_QUERY).await?;
-        let resource = listed.first().ok_or_else(missing_length)?;
+        let resources =
+            self.propfind(ctx, &self.server_path(path), Depth::Resource, LIST_QUERY).await?;
+        let resource = resources.first().ok_or_else(missing_length)?;
         Ok(RpStat::new(metadata_of(resource)?))
     }
 
@@ -559,7 +574,7 @@ impl Service for Dav {
         let path = path.to_owned();
         let after = args.start_after().map(Arc::from);
         let recursive = args.recursive();
-        let first = async move {
+        let listing = async move {
             let entries = dav.list_folder(&ctx, &path).await?;
             Ok::<_, Error>(if recursive {
                 dav.walk(ctx, entries, after)
@@ -567,7 +582,7 @@ impl Service for Dav {
                 stream::iter(entries.into_iter().map(Ok)).boxed()
             })
         };
-        Ok(Walk { entries: Mutex::new(stream::once(first).try_flatten().boxed()) })
+        Ok(Listing { entries: Mutex::new(stream::once(listing).try_flatten().boxed()) })
     }
 
     async fn create_dir(

@@ -17,7 +17,10 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::files::Files;
-use super::scan::{ArchivePart, SCAN_COMPLETE, Scan, is_by_hash, length_of, part_of, path_of};
+use super::scan::{
+    ArchivePart, SCAN_COMPLETE, Scan, block_file_path, indexed_archive_len, is_named_by_multihash,
+    parse_archive_part,
+};
 use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -44,13 +47,13 @@ const SCANNING_CURSOR: &str = "survey";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
     Idle,
-    UnderWay,
+    Running,
     /// A scan is running, and a listing has since requested another one to follow it.
     Outdated,
 }
 
 /// The files of the backend and their index, which the backend shares with its background scan.
-pub(super) struct Location {
+pub(super) struct Source {
     pub(super) files: Arc<dyn Files>,
     pub(super) index: Index,
     pub(super) phase: watch::Sender<Phase>,
@@ -65,7 +68,7 @@ pub(super) struct ScanFailure {
     pub message: String,
 }
 
-impl Location {
+impl Source {
     /// Returns the error of a recently failed scan, so that not every request triggers another
     /// scan.
     fn recent_failure(&self) -> Option<BackendError> {
@@ -78,7 +81,7 @@ impl Location {
 
 /// A read-only backend over files written by other tools.
 pub(crate) struct AsIsBackend {
-    pub(super) source: Arc<Location>,
+    pub(super) source: Arc<Source>,
     options: PlaceOptions,
 }
 
@@ -123,13 +126,14 @@ impl AsIsBackend {
     /// # Errors
     /// `Other` if the index cannot be created.
     pub fn new(files: Arc<dyn Files>, options: PlaceOptions, dir: Option<&Path>) -> Result<Self> {
+        // The ID is derived from the location, so that the next open finds the saved index.
         let hash = cid::sha256(format!("cairn found {}", files.location()).as_bytes());
         let mut index_id = [0; 16];
         index_id.copy_from_slice(&hash[..16]);
         let index =
             Index::open(dir, Uuid::from_bytes(index_id)).map_err(|error| index_error(&error))?;
         let phase = watch::Sender::new(Phase::Idle);
-        let source = Location { files, index, phase, last_failure: Mutex::default() };
+        let source = Source { files, index, phase, last_failure: Mutex::default() };
         Ok(Self { source: Arc::new(source), options })
     }
 
@@ -143,21 +147,25 @@ impl AsIsBackend {
     fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>> {
         let index = &self.source.index;
         let mut locations = index.find_all(id).map_err(|error| index_error(&error))?;
-        // A file named by multihash matches every CID with that hash.
+
+        // A file named by multihash is indexed under the raw CID, but matches every CID with that
+        // hash.
         if let Ok(digest) = id.hash().digest().try_into()
             && cid::v1(cid::RAW, digest) != *id
         {
-            let raw =
+            let raw_locations =
                 index.find_all(&cid::v1(cid::RAW, digest)).map_err(|error| index_error(&error))?;
-            locations.extend(raw.into_iter().filter(|location| is_by_hash(&location.pack)));
+            locations.extend(
+                raw_locations.into_iter().filter(|location| is_named_by_multihash(&location.pack)),
+            );
         }
 
         let candidate_at = |location: BlockLocation| {
             let len = u64::from(location.len);
-            if let Some(ArchivePart { base, archive }) = part_of(&location.pack) {
+            if let Some(ArchivePart { base, archive }) = parse_archive_part(&location.pack) {
                 return Some(Candidate::Section { archive, offset: base + location.offset, len });
             }
-            path_of(&location.pack, id).map(|path| Candidate::File { path, len })
+            block_file_path(&location.pack, id).map(|path| Candidate::File { path, len })
         };
         Ok(locations.into_iter().filter_map(candidate_at).collect())
     }
@@ -167,7 +175,7 @@ impl AsIsBackend {
     }
 
     /// Returns the presence of a block that was not found: `Unknown` until a scan has completed,
-    /// then `Absent`.
+    /// then `Absent`. Starts the scan if none has completed, unless one has failed recently.
     async fn presence_if_not_found(&self) -> Result<Presence> {
         if !self.is_scanned() {
             if let Some(error) = self.source.recent_failure() {
@@ -179,13 +187,16 @@ impl AsIsBackend {
         self.source.files.check().await.map(|()| Presence::Absent)
     }
 
+    /// Checks that a file which holds the block still has the length that was indexed.
     async fn presence_of(&self, id: &Cid) -> Result<Presence> {
         let files = &self.source.files;
         for candidate in self.candidates(id)? {
             let Some(actual_len) = files.length(candidate.path()).await? else { continue };
             let indexed_len = match &candidate {
                 Candidate::File { len, .. } => Some(*len),
-                Candidate::Section { archive, .. } => length_of(&self.source.index, archive),
+                Candidate::Section { archive, .. } => {
+                    indexed_archive_len(&self.source.index, archive)
+                }
             };
             if indexed_len == Some(actual_len) {
                 return Ok(Presence::Present(candidate.block_len()));

@@ -14,22 +14,21 @@ use crate::content::car::{CarError, CarReader};
 use crate::types::{Block, Cid};
 
 /// Maximum size of a section's length prefix and CID. Identity digests have up to 128 bytes.
-const SECTION_HEAD_MAX: u64 = 10 + 160;
+const SECTION_HEADER_MAX: u64 = 10 + 160;
 /// Bounds on the read size, which grows from one header to a run of small sections.
 const READ_MIN: u64 = 4 << 10;
 const READ_MAX: u64 = 2 << 20;
 /// Maximum size of the CAR header (go-car's limit).
-const HEADER_MAX: u64 = 33 << 20;
+const CAR_HEADER_MAX: u64 = 33 << 20;
 
 /// Callback that receives a section's CID, data offset and data length.
-pub(super) type EachSection<'e> = &'e mut (dyn FnMut(Cid, u64, u32) -> Result<()> + Send);
+pub(super) type SectionVisitor<'e> = &'e mut (dyn FnMut(Cid, u64, u32) -> Result<()> + Send);
 
 /// A read buffer with adaptive readahead.
-struct Window<'f> {
+struct ReadBuffer<'f> {
     files: &'f dyn Files,
     path: &'f str,
-    /// The length of the file.
-    len: u64,
+    file_len: u64,
     /// The offset in the file at which `bytes` starts.
     start: u64,
     bytes: Bytes,
@@ -37,18 +36,18 @@ struct Window<'f> {
     read_size: u64,
 }
 
-impl Window<'_> {
+impl ReadBuffer<'_> {
     /// Returns the bytes from `offset` on, covering at least one section header unless the file
     /// ends first. The result is empty if the file has shrunk.
     async fn bytes_from(&mut self, offset: u64) -> Result<Bytes> {
         let end = self.start + self.bytes.len() as u64;
-        let header_end = (offset + SECTION_HEAD_MAX).min(self.len);
+        let header_end = (offset + SECTION_HEADER_MAX).min(self.file_len);
         if offset < self.start || header_end > end {
             // Double the read size while sections are close together.
             let is_adjacent = offset <= end + READ_MIN;
             self.read_size =
                 if is_adjacent { (self.read_size * 2).min(READ_MAX) } else { READ_MIN };
-            let range = offset..(offset + self.read_size).min(self.len);
+            let range = offset..(offset + self.read_size).min(self.file_len);
             self.bytes = self.files.read(self.path, range).await?.unwrap_or_default();
             self.start = offset;
         }
@@ -62,25 +61,25 @@ impl Window<'_> {
 /// archive.
 async fn data_range(files: &dyn Files, path: &str, len: u64) -> Result<Result<Range<u64>, String>> {
     // The header's length is unknown, so read a growing prefix of the file until it parses.
-    let mut head = Vec::new();
+    let mut prefix = Vec::new();
     let mut read_len = READ_MIN;
     loop {
-        while (head.len() as u64) < read_len.min(len) {
-            let from = head.len() as u64;
+        while (prefix.len() as u64) < read_len.min(len) {
+            let from = prefix.len() as u64;
             let part = files.read(path, from..read_len.min(len).min(from + READ_MAX)).await?;
             match part {
-                Some(part) if !part.is_empty() => head.extend_from_slice(&part),
+                Some(part) if !part.is_empty() => prefix.extend_from_slice(&part),
                 _ => return Ok(Err("the file no longer exists".into())),
             }
         }
 
-        match CarReader::new(&head[..]) {
+        match CarReader::new(&prefix[..]) {
             Ok(reader) => {
                 let header = reader.header_of();
                 let end = header.data_size.map_or(len, |size| header.data_offset + size);
                 return Ok(Ok(reader.first_section()..end.min(len)));
             }
-            Err(CarError::Truncated { .. }) if read_len < len && read_len < HEADER_MAX => {
+            Err(CarError::Truncated { .. }) if read_len < len && read_len < CAR_HEADER_MAX => {
                 read_len *= 8;
             }
             Err(error) => return Ok(Err(error.to_string())),
@@ -93,44 +92,49 @@ async fn data_range(files: &dyn Files, path: &str, len: u64) -> Result<Result<Ra
 ///
 /// # Errors
 /// Propagates errors from the backend and from `visit`.
-pub(super) async fn sections(
+pub(super) async fn visit_sections(
     files: &dyn Files,
     path: &str,
     len: u64,
-    visit: EachSection<'_>,
+    visit: SectionVisitor<'_>,
 ) -> Result<Option<String>> {
     let Range { start: mut offset, end } = match data_range(files, path, len).await? {
         Ok(range) => range,
         Err(damage) => return Ok(Some(damage)),
     };
 
-    let mut window =
-        Window { files, path, len, start: 0, bytes: Bytes::new(), read_size: READ_MIN };
+    let mut buffer = ReadBuffer {
+        files,
+        path,
+        file_len: len,
+        start: 0,
+        bytes: Bytes::new(),
+        read_size: READ_MIN,
+    };
     while offset < end {
-        let head = window.bytes_from(offset).await?;
+        let section = buffer.bytes_from(offset).await?;
         let damage = |problem: &str| Ok(Some(format!("at byte {offset}: {problem}")));
-        let Ok((section_len, rest)) = unsigned_varint::decode::u64(&head) else {
+        let Ok((section_len, after_length)) = unsigned_varint::decode::u64(&section) else {
             return damage("invalid length");
         };
-        let mut data = rest;
+        let mut data = after_length;
         let Ok(id) = Cid::read_bytes(&mut data) else {
             return damage("invalid CID");
         };
 
-        let prefix_len = (head.len() - rest.len()) as u64;
-        let cid_len = (rest.len() - data.len()) as u64;
-        let Some(len) =
-            section_len.checked_sub(cid_len).filter(|len| *len <= Block::MAX_LEN as u64)
-        else {
+        let varint_len = (section.len() - after_length.len()) as u64;
+        let cid_len = (after_length.len() - data.len()) as u64;
+        let data_len = section_len.checked_sub(cid_len);
+        let Some(data_len) = data_len.filter(|len| *len <= Block::MAX_LEN as u64) else {
             return damage("a section exceeds the maximum block size or is shorter than its CID");
         };
 
-        let next = offset + prefix_len + section_len;
-        if next > end {
+        let section_end = offset + varint_len + section_len;
+        if section_end > end {
             return damage("it is truncated");
         }
-        visit(id, offset + prefix_len + cid_len, len as u32)?;
-        offset = next;
+        visit(id, offset + varint_len + cid_len, data_len as u32)?;
+        offset = section_end;
     }
 
     Ok(None)

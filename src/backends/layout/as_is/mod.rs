@@ -6,7 +6,8 @@
 //! rescan. Until the first scan completes, a block that is not in the index may still exist.
 //!
 //! Nothing is ever written, so other users of the storage are unaffected. The backend holds no
-//! names, so a volume cannot be recovered from it alone.
+//! names (the mutable pointers from which recovery starts), so a volume cannot be recovered from it
+//! alone.
 
 mod backend;
 mod car;

@@ -23,7 +23,7 @@ use crate::types::{Block, Cid, cid};
 
 /// Name of the directory entry that holds the label.
 pub(crate) const LABEL: &str = ".cairn";
-/// Maximum blocks per bundle, so that the encoded dead set fits in 100 characters.
+/// Maximum blocks per bundle, so that an encoded [`Dead`] set fits in 100 characters.
 pub(super) const BLOCKS_MAX: usize = 512;
 /// Maximum bytes of block data per bundle, unless a single block is larger.
 pub(super) const BYTES_MAX: usize = 128 << 20;
@@ -36,12 +36,12 @@ pub(crate) struct Bundle {
     /// The label, which lists the blocks.
     pub label: Block,
     /// The encoded directory.
-    node: Bytes,
+    directory: Bytes,
     blocks: Vec<Block>,
 }
 
 /// Returns the raw-codec CID with the same multihash.
-fn raw(id: &Cid) -> Cid {
+fn raw_cid(id: &Cid) -> Cid {
     Cid::new_v1(cid::RAW, *id.hash())
 }
 
@@ -68,12 +68,14 @@ impl Bundle {
             vec![Ipld::Bytes(block.cid.to_bytes()), len]
         };
 
-        let id = Uuid::from_u128(number.into());
+        // The number is stored in the label, so it changes the root.
+        let bundle_id = Uuid::from_u128(number.into());
         let label =
-            label::encode(backend_id, id, 0, blocks.iter().map(row)).map_err(build_error)?;
+            label::encode(backend_id, bundle_id, 0, blocks.iter().map(row)).map_err(build_error)?;
         let label = Block::raw(label.into());
+
         let entry = |name: String, id: &Cid, len: usize| {
-            let link = Link { cid: raw(id), size: 0, tsize: len as u64 };
+            let link = Link { cid: raw_cid(id), size: 0, tsize: len as u64 };
             DirectoryEntry { name, link }
         };
         let mut entries: Vec<DirectoryEntry> = blocks
@@ -90,10 +92,10 @@ impl Bundle {
         let link =
             build_directory(&Profile::UNIXFS_V1_2025, entries, &mut sink).map_err(build_error)?;
         // More than one node would mean that the directory has been sharded.
-        let Ok([node]) = <[Bytes; 1]>::try_from(nodes) else {
+        let Ok([directory]) = <[Bytes; 1]>::try_from(nodes) else {
             return Err(build_error("too many for one directory"));
         };
-        Ok(Self { root: link.cid, label, node, blocks: blocks.to_vec() })
+        Ok(Self { root: link.cid, label, directory, blocks: blocks.to_vec() })
     }
 
     /// Encodes the bundle as a `CARv1`, with its single root first.
@@ -101,15 +103,16 @@ impl Bundle {
     /// # Errors
     /// Propagates encoder errors, which do not occur in practice.
     pub fn archive(&self) -> Result<VecDeque<Bytes>, BackendError> {
-        let first = [(self.root, &self.node), (self.label.cid, &self.label.data)];
+        let metadata = [(self.root, &self.directory), (self.label.cid, &self.label.data)];
         let mut seen = HashSet::new();
-        let blocks = self.blocks.iter().map(|block| (raw(&block.cid), &block.data));
-        let sections = first.into_iter().chain(blocks).filter(|(id, _)| seen.insert(*id));
+        let blocks = self.blocks.iter().map(|block| (raw_cid(&block.cid), &block.data));
+        // Blocks with the same hash share one raw CID, and are written once.
+        let sections = metadata.into_iter().chain(blocks).filter(|(id, _)| seen.insert(*id));
         archive(&[self.root], sections).map_err(build_error)
     }
 }
 
-/// Positions of the deleted blocks in a bundle.
+/// The *dead set* of a bundle: the positions in its label of the blocks that have been deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Dead {
     pub(super) positions: BTreeSet<u32>,
@@ -146,18 +149,19 @@ impl Dead {
 }
 
 /// Splits blocks into groups that each fit in one bundle.
-pub(super) fn parts(blocks: Vec<Block>) -> Vec<Vec<Block>> {
+pub(super) fn split_into_bundles(blocks: Vec<Block>) -> Vec<Vec<Block>> {
     let mut parts: Vec<Vec<Block>> = Vec::new();
-    let mut bytes = 0;
+    let mut last_part_bytes = 0;
     for block in blocks {
         let len = block.data.len();
-        let fits = |part: &&mut Vec<Block>| part.len() < BLOCKS_MAX && bytes + len <= BYTES_MAX;
+        let fits =
+            |part: &&mut Vec<Block>| part.len() < BLOCKS_MAX && last_part_bytes + len <= BYTES_MAX;
         if let Some(part) = parts.last_mut().filter(fits) {
             part.push(block);
-            bytes += len;
+            last_part_bytes += len;
         } else {
             parts.push(vec![block]);
-            bytes = len;
+            last_part_bytes = len;
         }
     }
 
@@ -245,7 +249,9 @@ mod tests {
 
     #[test]
     fn blocks_are_split_by_count_and_bytes() {
-        let sizes = |blocks: Vec<Block>| parts(blocks).iter().map(Vec::len).collect::<Vec<_>>();
+        let sizes = |blocks: Vec<Block>| {
+            split_into_bundles(blocks).iter().map(Vec::len).collect::<Vec<_>>()
+        };
         assert_eq!(sizes(vec![]), [0usize; 0]);
         assert_eq!(sizes(vec![block(0, 1); 1025]), [512, 512, 1]);
         assert_eq!(sizes(vec![block(0, 2 << 20); 65]), [64, 1]);

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, RwLock};
 use uuid::Uuid;
 
-use self::archive::{folder_id, parts};
+use self::archive::{folder_id, split_into_bundles};
 use super::pack::{
     BlockLocation, Index,
     label::{self, Label, Offsets, ParsedLabel, Row, SizedCid},
@@ -70,7 +70,8 @@ pub(crate) struct EntryPage {
     pub next: Option<String>,
 }
 
-/// A service account that stores bundles. It stores names itself, through [`NameStore`].
+/// A service account that stores bundles. Through [`NameStore`], it also stores the backend's
+/// *names*, which are mutable pointers to CIDs.
 #[async_trait]
 pub(crate) trait Account: NameStore {
     /// Returns the value for [`Backend::kind`].
@@ -112,13 +113,14 @@ pub(crate) struct BundleBackend<A> {
     /// Known bundles, keyed as in the index by their root CID string.
     entries: Mutex<HashMap<String, Entry>>,
     /// Set once all bundles have been listed.
-    opened: OnceCell<()>,
+    index_loaded: OnceCell<()>,
     /// Held while the account's listing is read.
-    refreshing: AsyncMutex<()>,
+    refresh_lock: AsyncMutex<()>,
+    /// Serializes concurrent uploads of the same block.
     put_locks: PutLocks,
     /// Shared by uploads and exclusive for deletion and compaction, so that a block an upload finds
     /// present is not removed concurrently.
-    changes: RwLock<()>,
+    deletion_lock: RwLock<()>,
 }
 
 fn index_error(error: &std::io::Error) -> BackendError {
@@ -142,14 +144,14 @@ impl<A: Account> BundleBackend<A> {
             backend_id,
             index,
             entries: Mutex::default(),
-            opened: OnceCell::new(),
-            refreshing: AsyncMutex::default(),
+            index_loaded: OnceCell::new(),
+            refresh_lock: AsyncMutex::default(),
             put_locks: PutLocks::default(),
-            changes: RwLock::default(),
+            deletion_lock: RwLock::default(),
         })
     }
 
-    fn contended(&self) -> BackendError {
+    fn contention_error(&self) -> BackendError {
         let message =
             format!("{} keeps being modified by other writers", self.account.display_url());
         BackendError::new(ErrorKind::Other, message)
@@ -169,8 +171,8 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Loads the index on first use.
-    async fn ready(&self) -> Result<()> {
-        self.opened.get_or_try_init(|| self.refresh(Refresh::AllBundles)).await.map(drop)
+    async fn ensure_index_loaded(&self) -> Result<()> {
+        self.index_loaded.get_or_try_init(|| self.refresh(Refresh::AllBundles)).await.map(drop)
     }
 
     fn is_known(&self, entry: &Entry) -> bool {
@@ -181,34 +183,40 @@ impl<A: Account> BundleBackend<A> {
     /// Updates the index from the account's listing of its bundles.
     async fn refresh(&self, scope: Refresh) -> Result<()> {
         let is_full_scan = scope == Refresh::AllBundles;
-        let _refreshing = self.refreshing.lock().await;
-        let mut from = None::<String>;
-        let mut listed = BTreeSet::new();
+        let _refreshing = self.refresh_lock.lock().await;
+        let mut cursor = None::<String>;
+        let mut listed_keys = BTreeSet::new();
         loop {
-            let page = self.account.page(from.as_deref()).await?;
-            let count = page.entries.len();
-            let (indexed, new): (Vec<_>, Vec<_>) =
+            let page = self.account.page(cursor.as_deref()).await?;
+            let is_empty_page = page.entries.is_empty();
+            let (known_entries, new_entries): (Vec<_>, Vec<_>) =
                 page.entries.into_iter().partition(|entry| self.is_known(entry));
-            listed.extend(indexed.iter().chain(&new).map(|entry| entry.root.to_string()));
-            if listed.len() > BUNDLES_MAX {
+            listed_keys.extend(
+                known_entries.iter().chain(&new_entries).map(|entry| entry.root.to_string()),
+            );
+            if listed_keys.len() > BUNDLES_MAX {
                 let message =
                     format!("{} has more than {BUNDLES_MAX} bundles", self.account.display_url());
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
             // The listing is newest first, so a page without new bundles ends a partial refresh.
-            let has_caught_up = !is_full_scan && count > 0 && new.is_empty();
-            indexed.iter().for_each(|entry| self.record_entry(entry));
-            let loads: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
+            let has_caught_up = !is_full_scan && !is_empty_page && new_entries.is_empty();
+            known_entries.iter().for_each(|entry| self.record_entry(entry));
+            let loads: Vec<_> = new_entries.iter().map(|entry| self.load_bundle(entry)).collect();
             iter(loads).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+
+            // A service that repeats its cursor must not cause an endless loop.
             match page.next {
-                Some(next) if !has_caught_up && from.as_ref() != Some(&next) => from = Some(next),
+                Some(next) if !has_caught_up && cursor.as_ref() != Some(&next) => {
+                    cursor = Some(next);
+                }
                 _ => break,
             }
         }
 
         if is_full_scan {
-            self.forget_removed(&listed).await?;
+            self.forget_removed(&listed_keys).await?;
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the bundle index");
             }
@@ -217,9 +225,9 @@ impl<A: Account> BundleBackend<A> {
         Ok(())
     }
 
-    /// Drops the indexed bundles that are not `listed` and no longer exist.
-    async fn forget_removed(&self, listed: &BTreeSet<String>) -> Result<()> {
-        for key in self.index.pack_names().into_iter().filter(|key| !listed.contains(key)) {
+    /// Drops the indexed bundles that are not in `listed_keys` and no longer exist.
+    async fn forget_removed(&self, listed_keys: &BTreeSet<String>) -> Result<()> {
+        for key in self.index.pack_names().into_iter().filter(|key| !listed_keys.contains(key)) {
             // A listing may be stale or skip entries that move between pages, so confirm the
             // removal.
             if self.current_entry(&key).await?.is_none() {
@@ -324,6 +332,7 @@ impl<A: Account> BundleBackend<A> {
                 keys.extend(self.lookup(id)?.map(|location| location.pack));
             }
             if !self.confirm_bundles(keys).await? {
+                // A bundle has been removed. Its blocks may also be in other bundles.
                 continue;
             }
             return cids
@@ -332,7 +341,7 @@ impl<A: Account> BundleBackend<A> {
                 .collect();
         }
 
-        Err(self.contended())
+        Err(self.contention_error())
     }
 
     /// Returns the live location of a block. Its `pack` is the key of the bundle.
@@ -357,7 +366,7 @@ impl<A: Account> BundleBackend<A> {
             }
         }
 
-        Err(self.contended())
+        Err(self.contention_error())
     }
 
     /// Uploads the blocks that have no live copy of the right length.
@@ -365,21 +374,24 @@ impl<A: Account> BundleBackend<A> {
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         let stored_lens = self.live_lengths(&cids).await?;
         let mut seen = HashSet::new();
-        let missing = blocks
-            .iter()
-            .zip(stored_lens)
-            .filter(|(block, len)| *len != Some(block.data.len() as u64) && seen.insert(block.cid));
+        let mut missing: Vec<Block> = Vec::new();
+        for (block, stored_len) in blocks.iter().zip(stored_lens) {
+            let is_stored = stored_len == Some(block.data.len() as u64);
+            if !is_stored && seen.insert(block.cid) {
+                missing.push(block.clone());
+            }
+        }
 
-        let missing: Vec<Block> = missing.map(|(block, _)| block.clone()).collect();
         self.refuse_beyond_capacity(missing.iter().map(|block| block.data.len() as u64).sum())?;
 
-        for part in parts(missing) {
+        for part in split_into_bundles(missing) {
             self.upload_bundle(&part).await?;
         }
         Ok(())
     }
 
-    /// Fails with `Full` if `added_bytes` would exceed `capacity=`.
+    /// Fails with `Full` if `added_bytes` would exceed `capacity=`, unless the call runs
+    /// within `with_reserve`.
     fn refuse_beyond_capacity(&self, added_bytes: u64) -> Result<()> {
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
         if self.index.bytes().saturating_add(added_bytes) > capacity && !may_use_reserve() {
@@ -427,7 +439,7 @@ impl<A: Account> BundleBackend<A> {
             return Ok(bytes);
         }
 
-        Err(self.contended())
+        Err(self.contention_error())
     }
 
     /// Marks blocks as dead, and removes bundles that have no live blocks left.
@@ -439,7 +451,7 @@ impl<A: Account> BundleBackend<A> {
             }
         }
 
-        let changes = newly_dead.into_iter().map(|(key, positions)| async move {
+        let updates = newly_dead.into_iter().map(|(key, positions)| async move {
             let Some(mut entry) = self.current_entry(&key).await? else {
                 self.forget(&key);
                 return Ok(());
@@ -455,17 +467,17 @@ impl<A: Account> BundleBackend<A> {
             }
             Ok::<(), BackendError>(())
         });
-        iter(changes).buffered(CONCURRENCY).try_collect::<()>().await
+        iter(updates).buffered(CONCURRENCY).try_collect::<()>().await
     }
 
     /// Rewrites the live blocks of one bundle that is at least half dead. Returns whether more such
     /// bundles remain.
     async fn compact_one(&self) -> Result<bool> {
-        let due = self.due_for_compaction();
-        let Some(entry) = due.first() else { return Ok(false) };
-        let has_more = due.len() > 1;
+        let candidates = self.compaction_candidates();
+        let Some(entry) = candidates.first() else { return Ok(false) };
+        let has_more = candidates.len() > 1;
 
-        let _exclusive = self.changes.write().await;
+        let _exclusive = self.deletion_lock.write().await;
         let key = entry.root.to_string();
         let Some(entry) = self.account.fetch_entry(entry).await? else {
             self.forget(&key);
@@ -480,7 +492,7 @@ impl<A: Account> BundleBackend<A> {
             }
         }
         let blocks: Vec<Block> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
-        for part in parts(blocks) {
+        for part in split_into_bundles(blocks) {
             self.upload_bundle(&part).await?;
         }
 
@@ -491,12 +503,12 @@ impl<A: Account> BundleBackend<A> {
 
     /// Returns up to two bundles that are at least half dead: enough to compact one, and to know
     /// whether another follows.
-    fn due_for_compaction(&self) -> Vec<Entry> {
+    fn compaction_candidates(&self) -> Vec<Entry> {
         let entries = self.entries.lock();
-        let due = entries.iter().filter(|(key, entry)| {
+        let half_dead = entries.iter().filter(|(key, entry)| {
             !entry.dead.is_empty() && entry.dead.positions.len() * 2 >= self.index.rows(key)
         });
-        due.take(2).map(|(_, entry)| entry.clone()).collect()
+        half_dead.take(2).map(|(_, entry)| entry.clone()).collect()
     }
 
     /// Downloads a block from the bundle `entry`. Fails if it is missing or corrupt.
@@ -533,19 +545,19 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
 
-        self.ready().await?;
+        self.ensure_index_loaded().await?;
         let _block_locks = self.put_locks.lock_blocks(blocks).await;
-        let _shared = self.changes.read().await;
+        let _shared = self.deletion_lock.read().await;
         self.put_all(blocks).await
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        self.ready().await?;
+        self.ensure_index_loaded().await?;
         check::slice(cid, range, self.read_block(cid).await?)
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        self.ready().await?;
+        self.ensure_index_loaded().await?;
         let mut lengths = self.live_lengths(cids).await?;
         if lengths.iter().any(Option::is_none) {
             // The missing blocks may be in another writer's bundles.
@@ -561,14 +573,14 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
-        self.ready().await?;
-        let _exclusive = self.changes.write().await;
+        self.ensure_index_loaded().await?;
+        let _exclusive = self.deletion_lock.write().await;
         self.refresh(Refresh::NewBundles).await?;
         self.mark_dead(cids).await
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
-        self.ready().await?;
+        self.ensure_index_loaded().await?;
         let limit = limit.clamp(1, PAGE_MAX);
         let last: Option<Cid> = match from {
             None => {
@@ -608,7 +620,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
 
     /// Reports bytes of block data. Dead blocks count until their bundle is compacted.
     async fn usage(&self) -> Result<Usage> {
-        self.ready().await?;
+        self.ensure_index_loaded().await?;
         let used = self.index.bytes();
         let capacity = self.account.options().capacity;
         let available = capacity.map(|capacity| capacity.saturating_sub(used));
@@ -623,7 +635,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
         if self.account.options().read_only {
             return Ok(false);
         }
-        self.ready().await?;
+        self.ensure_index_loaded().await?;
         self.compact_one().await
     }
 }

@@ -1,9 +1,12 @@
 //! S3 Object Lock: tests that a store enforces it, and renews the locks of existing objects.
 //!
 //! A locked object cannot be deleted before its retention date. New checkpoints and backups keep
-//! referring to old packs, so an object must stay locked for as long as it is in use. Each object
-//! is locked for a quarter longer than `lock=` asks for, and all locks are renewed before that
-//! extra quarter has passed.
+//! referring to old objects, so an object must stay locked for as long as it is in use. *Renewing*
+//! a lock moves its retention date forward.
+//!
+//! The URL setting `lock=` gives the *period* for which deleted data must stay recoverable. Each
+//! object is locked for a quarter longer than that, and all locks are renewed before the extra
+//! quarter has passed. A record in the bucket ([`Renewed`]) says when that last happened.
 
 mod renewal;
 mod transport;
@@ -19,7 +22,7 @@ use uuid::Uuid;
 
 pub(super) use self::renewal::Renewal;
 pub(super) use self::transport::{Lock, LockingTransport};
-use self::transport::{SCRATCH, in_time, retain_until, unsent};
+use self::transport::{SCRATCH_FOLDER, request_build_error, retain_until, with_stall_timeout};
 use super::LOCK_PERIODS;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::kinds::object::error::http_status::{
@@ -33,9 +36,14 @@ const LAST_RENEWAL: &str = "tmp/lock-renewal";
 /// the requests of a machine whose clock is further off.
 const CLOCK_SKEW: Duration = Duration::from_mins(16);
 const NEEDS_LOCK: &str = "lock= needs a bucket with Object Lock enabled";
+/// The maximum number of objects that are renewed concurrently.
 const CONCURRENCY: usize = 8;
 /// The pause before the second attempt to renew an object.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long the test object is locked, in addition to [`CLOCK_SKEW`].
+const TEST_LOCK_DURATION: Duration = Duration::from_mins(4);
+/// The amount by which the test then extends that lock.
+const TEST_LOCK_EXTENSION: Duration = Duration::from_mins(1);
 
 fn unix_time(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
@@ -62,12 +70,13 @@ pub(crate) struct Renewed {
     /// `lock=`.
     #[serde(default)]
     checked: u64,
+    /// Whether `lock_mode=` was `governance` instead of `compliance`.
     #[serde(default)]
     is_governance: bool,
 }
 
 impl Renewed {
-    /// Returns when the first lock ends.
+    /// Returns the earliest time at which a lock that this renewal set can end.
     pub fn until(self) -> SystemTime {
         retain_until(unix_time(self.started), Duration::from_secs(self.period))
     }
@@ -98,7 +107,7 @@ impl Renewed {
 pub(super) async fn read_record(operator: &Operator, location: &str) -> Result<Option<Renewed>> {
     use opendal::ErrorKind::{NotFound, PermissionDenied};
 
-    let record = match in_time(operator.read(LAST_RENEWAL)).await {
+    let record = match with_stall_timeout(operator.read(LAST_RENEWAL)).await {
         Ok(text) => serde_json::from_slice::<Renewed>(&text.to_vec()).ok(),
         // Keys that may not list the bucket get 403 for a missing object.
         Err(error) if matches!(error.kind(), NotFound | PermissionDenied) => None,
@@ -130,9 +139,11 @@ impl ObjectLock {
     /// # Errors
     /// `Invalid` if the store rejects a locked upload, and `Unsupported` if the lock does not hold.
     pub async fn test(&self) -> Result<()> {
-        let key = format!("{SCRATCH}lock-test-{}", Uuid::new_v4());
+        let key = format!("{SCRATCH_FOLDER}lock-test-{}", Uuid::new_v4());
         let fail = |error| explain(&self.location, "test Object Lock in", error);
-        let until = unix_time(unix_seconds_now()) + CLOCK_SKEW + Duration::from_mins(4);
+        let until = unix_time(unix_seconds_now()) + CLOCK_SKEW + TEST_LOCK_DURATION;
+
+        // The object's content is its own key, which `find_defect` expects to read back.
         let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
             let is_rejected = status_of(&error) == Some(BAD_REQUEST);
             // `explain` gives the hint itself if the store names Object Lock.
@@ -145,7 +156,7 @@ impl ObjectLock {
         })?;
 
         let defect = self.find_defect(&key, version, until).await;
-        if let Err(error) = in_time(self.operator.delete(&key)).await {
+        if let Err(error) = with_stall_timeout(self.operator.delete(&key)).await {
             let error = explain(&self.location, "delete a test object from", error);
             tracing::warn!(%error, "a test object is left behind");
         }
@@ -177,18 +188,18 @@ impl ObjectLock {
         until: SystemTime,
     ) -> opendal::Result<Option<&'static str>> {
         let transport = &self.transport;
-        let later = until + Duration::from_mins(1);
+        let extended_until = until + TEST_LOCK_EXTENSION;
         let is_locked = transport.retention(key).await? >= Some(until);
         let version = match version {
             Some(version) if is_locked => version,
             _ => return Ok(Some("ignores the lock of an upload")),
         };
 
-        transport.set_retention(key, later).await?;
-        if in_time(self.operator.read(key)).await?.to_vec() != key.as_bytes() {
+        transport.set_retention(key, extended_until).await?;
+        if with_stall_timeout(self.operator.read(key)).await?.to_vec() != key.as_bytes() {
             return Ok(Some("overwrites an object when its lock is renewed"));
         }
-        if transport.retention(key).await? < Some(later) {
+        if transport.retention(key).await? < Some(extended_until) {
             return Ok(Some("does not extend a lock"));
         }
 
@@ -207,7 +218,7 @@ impl ObjectLock {
 
     /// Deletes the record of the last renewal, so that a URL without `lock=` locks nothing.
     pub async fn forget(&self) -> Result<()> {
-        let deleted = in_time(self.operator.delete(LAST_RENEWAL)).await;
+        let deleted = with_stall_timeout(self.operator.delete(LAST_RENEWAL)).await;
         deleted.map_err(|error| explain(&self.location, "end the renewals in", error))
     }
 
@@ -237,7 +248,8 @@ impl ObjectLock {
         }
 
         let fail = |error| explain(&self.location, "renew the locks in", error);
-        if self.renew_objects(since).await.map_err(fail)? == 0 {
+        let object_count = self.renew_objects(since).await.map_err(fail)?;
+        if object_count == 0 {
             let text = format!(
                 "{} has no objects to lock; if they were deleted, restore the data elsewhere before their locks end",
                 self.location
@@ -245,21 +257,25 @@ impl ObjectLock {
             return Err(BackendError::new(ErrorKind::NotFound, text));
         }
 
-        let text = serde_json::to_vec(&renewal).map_err(unsent).map_err(fail)?;
-        in_time(self.operator.write(LAST_RENEWAL, text)).await.map_err(fail)?;
+        let text = serde_json::to_vec(&renewal).map_err(request_build_error).map_err(fail)?;
+        with_stall_timeout(self.operator.write(LAST_RENEWAL, text)).await.map_err(fail)?;
         Ok(renewal)
     }
 
-    /// Renews the objects that were written after `since`. Returns the number of all objects.
+    /// Renews the objects that were written at or after `since`, or all of them if it is `None`.
+    /// Returns the number of objects outside the scratch folder, including those that were skipped.
     async fn renew_objects(&self, since: Option<SystemTime>) -> opendal::Result<u64> {
-        let lister = in_time(self.operator.lister_with("").recursive(true).into_future()).await?;
+        let lister =
+            with_stall_timeout(self.operator.lister_with("").recursive(true).into_future()).await?;
         let entries = futures_util::stream::try_unfold(lister, |mut lister| async move {
-            Ok::<_, opendal::Error>(in_time(lister.try_next()).await?.map(|entry| (entry, lister)))
+            let next_entry = with_stall_timeout(lister.try_next()).await?;
+            Ok::<_, opendal::Error>(next_entry.map(|entry| (entry, lister)))
         });
+
         let count = &AtomicU64::new(0);
         let renew = |entry: Entry| async move {
             let key = entry.path();
-            if key.starts_with(SCRATCH) || key.ends_with('/') {
+            if key.starts_with(SCRATCH_FOLDER) || key.ends_with('/') {
                 return Ok(());
             }
 
@@ -279,6 +295,7 @@ impl ObjectLock {
         Ok(count.load(Ordering::Relaxed))
     }
 
+    /// Extends the lock of one object. Succeeds if the object is gone or already has a longer lock.
     async fn renew_object(&self, key: &str) -> opendal::Result<()> {
         let transport = &self.transport;
         let until = retain_until(unix_time(unix_seconds_now()), transport.lock.period);

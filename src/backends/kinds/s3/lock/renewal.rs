@@ -24,9 +24,10 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(30);
 /// The state that a [`Renewal`] shares with its background task.
 struct State {
     lock: ObjectLock,
-    /// The last renewal. It is read from the store only until this process has renewed the locks,
-    /// because anyone with the keys can rewrite the stored record.
-    last: Mutex<Option<Renewed>>,
+    /// The last renewal. Once this process has renewed the locks, the stored record is no longer
+    /// read, because anyone with the keys can rewrite it.
+    last_renewal: Mutex<Option<Renewed>>,
+    /// Whether a renewal has succeeded in this process.
     has_renewed: AtomicBool,
     /// Whether the store rejected the last locked upload. An ordinary probe would not notice,
     /// because its write is not locked.
@@ -37,18 +38,18 @@ impl State {
     /// Renews the locks if that is due. Until it has succeeded once in this process, it always
     /// runs.
     async fn renew_if_due(&self) -> Result<(), BackendError> {
-        let mut last = *self.last.lock();
+        let mut last = *self.last_renewal.lock();
         if !self.has_renewed.load(Ordering::Acquire) {
             last = self.lock.last_renewal().await?;
-            *self.last.lock() = last;
+            *self.last_renewal.lock() = last;
         } else if last.is_some_and(|last| SystemTime::now() < last.due()) {
             return Ok(());
         }
 
-        let renewed = self.lock.renew_after(last).await;
-        let is_rejected = renewed.as_ref().is_err_and(|error| error.kind == ErrorKind::Invalid);
+        let result = self.lock.renew_after(last).await;
+        let is_rejected = result.as_ref().is_err_and(|error| error.kind == ErrorKind::Invalid);
         self.rejects_uploads.store(is_rejected, Ordering::Release);
-        *self.last.lock() = Some(renewed?);
+        *self.last_renewal.lock() = Some(result?);
         self.has_renewed.store(true, Ordering::Release);
         Ok(())
     }
@@ -70,7 +71,7 @@ impl Renewal {
     pub fn new(lock: ObjectLock) -> Self {
         let state = State {
             lock,
-            last: Mutex::default(),
+            last_renewal: Mutex::default(),
             has_renewed: AtomicBool::new(false),
             rejects_uploads: AtomicBool::new(false),
         };
@@ -91,8 +92,8 @@ impl Extension for Renewal {
     /// Reports no space, but starts a renewal check if one is due. The volume calls this method at
     /// every probe interval even while it is idle, so it serves as the timer.
     async fn space(&self, _: &OperationContext) -> opendal::Result<Space> {
-        let mut last = self.last_check.lock();
-        let is_due = last.as_ref().is_none_or(|check| {
+        let mut last_check = self.last_check.lock();
+        let is_due = last_check.as_ref().is_none_or(|check| {
             check.task.is_finished() && check.started.elapsed() > CHECK_INTERVAL
         });
         if is_due {
@@ -101,12 +102,13 @@ impl Extension for Renewal {
                 let failure = state.renew_if_due().await.err().map(|error| error.message);
                 state.lock.transport.inner.notices.set(Topic::LockRenewal, failure);
             }));
-            *last = Some(Check { started: Instant::now(), task: task.abort_handle() });
+            *last_check = Some(Check { started: Instant::now(), task: task.abort_handle() });
         }
 
         Ok(Space::UNKNOWN)
     }
 
+    /// Repeats the Object Lock test for as long as the store rejects locked uploads.
     async fn probe(&self) -> Result<(), BackendError> {
         if self.state.rejects_uploads.load(Ordering::Acquire) {
             self.state.lock.test().await?;
@@ -116,6 +118,6 @@ impl Extension for Renewal {
     }
 
     fn locked_until(&self) -> Option<SystemTime> {
-        self.state.last.lock().map(Renewed::until)
+        self.state.last_renewal.lock().map(Renewed::until)
     }
 }

@@ -23,9 +23,10 @@ use crate::backends::kinds::s3::credentials::Credentials;
 use crate::backends::marker::{MARKER, SECOND_MARKER};
 use crate::runtime::progress::unless_stalled;
 
-const REQUEST_DEADLINE: Duration = Duration::from_mins(2);
-/// The objects in this folder are not locked.
-pub(super) const SCRATCH: &str = "tmp/";
+/// How long a request may go without progress.
+const STALL_TIMEOUT: Duration = Duration::from_mins(2);
+/// The folder of *scratch objects*: temporary objects whose uploads are not locked by default.
+pub(super) const SCRATCH_FOLDER: &str = "tmp/";
 
 /// The values of `lock=` and `lock_mode=`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,9 +41,11 @@ pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
     time + period + period / 4
 }
 
-/// Returns whether the object at the URL path `path` is a scratch object, which is not locked. Only
-/// the last folder counts, because the backend's prefix may also contain a folder named `tmp`. For
-/// the same reason a marker, which lies directly in the prefix, is never one.
+/// Returns whether the URL path `path` names a scratch object.
+///
+/// The backend's prefix may itself contain a folder named `tmp`, so only the object's parent folder
+/// is checked. The marker files, which identify the backend, are directly in the prefix. They are
+/// excluded by name, in case the prefix ends in `tmp`.
 fn is_scratch(path: &str) -> bool {
     let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
     let is_marker = [MARKER, SECOND_MARKER].iter().any(|name| path.ends_with(name));
@@ -54,14 +57,14 @@ fn format_date(time: SystemTime) -> String {
 }
 
 /// Returns the error for a request that could not be built.
-pub(super) fn unsent(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
+pub(super) fn request_build_error(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::new(ErrorKind::Unexpected, "cannot build or sign the request").set_source(cause)
 }
 
-/// Awaits `request`, and fails once it has made no progress for [`REQUEST_DEADLINE`].
-pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+/// Awaits `request`, and fails once it has made no progress for [`STALL_TIMEOUT`].
+pub(super) async fn with_stall_timeout<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
     let timed_out = || Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
-    unless_stalled(REQUEST_DEADLINE, None, request).await.unwrap_or_else(timed_out)
+    unless_stalled(STALL_TIMEOUT, None, request).await.unwrap_or_else(timed_out)
 }
 
 /// A transport that signs each request, and locks the objects that it uploads.
@@ -94,9 +97,10 @@ impl LockingTransport {
         operator.with_context(OperationContext::new().with_http_transport(transporter))
     }
 
+    /// Returns the headers that lock an uploaded object until `until`.
     fn lock_headers(&self, until: SystemTime) -> Result<HeaderMap> {
         let mut headers = HeaderMap::new();
-        let until = HeaderValue::try_from(format_date(until)).map_err(unsent)?;
+        let until = HeaderValue::try_from(format_date(until)).map_err(request_build_error)?;
         headers.insert("x-amz-object-lock-retain-until-date", until);
         headers.insert("x-amz-object-lock-mode", HeaderValue::from_static(self.lock.mode));
         Ok(headers)
@@ -113,9 +117,9 @@ impl LockingTransport {
     ) -> Result<Response<Buffer>> {
         let url = format!("{}{}{query}", self.root, percent_encode_path(key));
         let request = Request::builder().method(method).uri(url).header(CONTENT_LENGTH, body.len());
-        let mut request = request.body(Buffer::from(body)).map_err(unsent)?;
+        let mut request = request.body(Buffer::from(body)).map_err(request_build_error)?;
         request.headers_mut().extend(headers);
-        in_time(Box::pin(async {
+        with_stall_timeout(Box::pin(async {
             let (parts, mut body) = self.fetch(request).await?.into_parts();
             Ok(Response::from_parts(parts, body.to_buffer().await?))
         }))
@@ -135,6 +139,7 @@ impl LockingTransport {
         Ok(version.and_then(|id| id.to_str().ok()).map(str::to_owned))
     }
 
+    /// Sets the end of the lock of an existing object (`PutObjectRetention`).
     pub(super) async fn set_retention(&self, key: &str, until: SystemTime) -> Result<()> {
         let body = format!(
             "<Retention xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Mode>{}</Mode>\
@@ -149,10 +154,12 @@ impl LockingTransport {
     pub(super) async fn retention(&self, key: &str) -> Result<Option<SystemTime>> {
         let response =
             self.send(Method::GET, key, "?retention", HeaderMap::new(), String::new()).await?;
-        let until = element(&String::from_utf8_lossy(&response.body().to_vec()), "RetainUntilDate");
+        let xml = response.body().to_vec();
+        let until = element(&String::from_utf8_lossy(&xml), "RetainUntilDate");
         Ok(until.and_then(|text| humantime::parse_rfc3339(&text).ok()))
     }
 
+    /// Deletes one version permanently. A store must reject this while the version is locked.
     pub(super) async fn delete_version(&self, key: &str, version: &str) -> Result<()> {
         let query = format!("?versionId={}", percent_encode_path(version));
         self.send(Method::DELETE, key, &query, HeaderMap::new(), String::new()).await.map(drop)
@@ -163,6 +170,7 @@ impl HttpTransport for LockingTransport {
     async fn fetch(&self, request: Request<Buffer>) -> Result<Response<HttpBody>> {
         let (mut parts, body) = request.into_parts();
         if parts.method == Method::PUT {
+            // S3 requires a checksum on requests that set a retention date.
             if !parts.headers.contains_key("x-amz-checksum-crc32c") {
                 set_md5(&mut parts, CONTENT_MD5, "", &body.to_bytes());
             }
@@ -175,7 +183,7 @@ impl HttpTransport for LockingTransport {
         }
 
         let expires_in = None;
-        self.signer.sign(&mut parts, expires_in).await.map_err(unsent)?;
+        self.signer.sign(&mut parts, expires_in).await.map_err(request_build_error)?;
         parts.headers.remove(HOST);
         self.inner.fetch(Request::from_parts(parts, body)).await
     }
