@@ -18,11 +18,12 @@ pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {
         users.add(user);
     }
 
-    Ok((!users.is_empty()).then(|| {
-        format!(
-            "These programs will see the files disappear. Stop any that syncs the folder:{users}"
-        )
-    }))
+    if users.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "These programs will see the files disappear. Stop any that syncs the folder:{users}"
+    )))
 }
 
 /// Returns the line of a plan about the bind mounts that will not show the new mount.
@@ -33,26 +34,29 @@ pub(super) fn describe_bind_mounts(folder: &Path) -> Result<Option<String>> {
         folder_mount.root.join(folder.strip_prefix(&folder_mount.point).map_err(failed)?);
     // A bind mount of the folder, or of something in it, keeps showing the underlying filesystem.
     // So does a private bind mount of an ancestor, because new mounts do not propagate to it.
-    let is_left_behind = |mount: &&Mount| {
+    let misses_new_mount = |mount: &&Mount| {
         let binds_ancestor = path_in_filesystem.starts_with(&mount.root) && mount.is_private;
         mount.device == folder_mount.device
             && (mount.root.starts_with(&path_in_filesystem) || binds_ancestor)
     };
 
     let mut binds = Findings::default();
-    for mount in own_mounts.iter().filter(is_left_behind).filter(|mount| *mount != folder_mount) {
-        binds.add(printable(&mount.point.to_string_lossy()));
+    for mount in own_mounts.iter().filter(misses_new_mount) {
+        if mount != folder_mount {
+            binds.add(printable(&mount.point.to_string_lossy()));
+        }
     }
     for (process, mounts) in other_mount_tables() {
-        for mount in mounts.iter().filter(is_left_behind) {
+        for mount in mounts.iter().filter(misses_new_mount) {
             binds.add(printable(&format!("{}, for {process}", mount.point.display())));
         }
     }
 
-    Ok((!binds.is_empty()).then(|| {
-        format!(
-            "These bind mounts and containers will not see the files. Restart them afterwards, or \
-             bind the folder's parent with rslave:{binds}"
-        )
-    }))
+    if binds.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "These bind mounts and containers will not see the files. Restart them afterwards, or \
+         bind the folder's parent with rslave:{binds}"
+    )))
 }

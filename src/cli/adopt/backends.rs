@@ -17,21 +17,22 @@ use crate::runtime::{Medium, is_usb_disk};
 use crate::types::error::{Result, failed, usage};
 
 /// Returns `path`, or its nearest ancestor that exists.
-pub(super) fn existing(path: &Path) -> &Path {
+pub(super) fn nearest_existing(path: &Path) -> &Path {
     path.ancestors().find(|path| path.exists()).unwrap_or(path)
 }
 
-/// Resolves the part of an absolute path that exists, so that it does not lead through the folder.
-pub(super) fn resolved(path: &Path) -> Result<PathBuf> {
-    let start = existing(path);
-    let mut canonical = start.canonicalize().map_err(failed)?;
-    canonical.extend(path.strip_prefix(start).map_err(failed)?);
+/// Canonicalizes the part of an absolute path that exists, and appends the rest unchanged. The
+/// result does not depend on a symlink inside the folder that is being adopted.
+pub(super) fn resolve_existing_part(path: &Path) -> Result<PathBuf> {
+    let ancestor = nearest_existing(path);
+    let mut canonical = ancestor.canonicalize().map_err(failed)?;
+    canonical.extend(path.strip_prefix(ancestor).map_err(failed)?);
     Ok(canonical)
 }
 
 /// Returns the filesystem that holds `path`, or will hold it.
 pub(super) fn device_of(path: &Path) -> Result<u64> {
-    let metadata = std::fs::metadata(existing(path));
+    let metadata = std::fs::metadata(nearest_existing(path));
     Ok(metadata.map_err(|error| failed(format!("{}: {error}", path.display())))?.dev())
 }
 
@@ -39,25 +40,26 @@ pub(super) fn device_of(path: &Path) -> Result<u64> {
 fn disks_at(path: &Path) -> Result<BTreeSet<String>> {
     let device = device_of(path)?;
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    Ok(Medium::of(&device, existing(path)).map_err(failed)?.disks)
+    Ok(Medium::of(&device, nearest_existing(path)).map_err(failed)?.disks)
 }
 
 /// Returns the value of `key` in the query of the backend's URL.
-fn setting(spec: &BackendSpec, key: &str) -> Option<String> {
+fn url_setting(spec: &BackendSpec, key: &str) -> Option<String> {
     let url = Url::parse(&spec.url).ok()?;
     url.query_pairs().find(|(name, _)| name == key).map(|(_, value)| value.into_owned())
 }
 
-/// Returns the disks, the server or the bucket with which a backend would be lost.
-fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>> {
-    if let Some(domain) = setting(spec, "domain") {
+/// Returns a backend's failure domains: the disks, the server or the bucket with which it would be
+/// lost. A `domain=` in its URL replaces them. The set is empty for a filesystem in memory.
+fn failure_domains(spec: &BackendSpec) -> Result<BTreeSet<String>> {
+    if let Some(domain) = url_setting(spec, "domain") {
         return Ok([format!("domain {domain}")].into());
     }
     if let Some(path) = spec.path() {
         return disks_at(&path);
     }
     let url = Url::parse(&spec.url).map_err(usage)?;
-    let endpoint = setting(spec, "endpoint").unwrap_or_default();
+    let endpoint = url_setting(spec, "endpoint").unwrap_or_default();
     Ok([format!("{} {endpoint}", url.host_str().unwrap_or(url.scheme()))].into())
 }
 
@@ -66,22 +68,24 @@ fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>> {
 pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec<BackendSpec>> {
     let mut specs = known.to_vec();
     for url in urls {
-        let unnamed = BackendSpec::parse(url, &[]).map_err(usage)?;
-        if specs.iter().any(|other| other.is_same_backend(&unnamed)) {
+        let candidate = BackendSpec::parse(url, &[]).map_err(usage)?;
+        if specs.iter().any(|other| other.is_same_backend(&candidate)) {
             continue;
         }
 
-        let taken: Vec<_> = specs.iter().map(|other| other.id.clone()).collect();
-        let spec = BackendSpec::parse(url, &taken).map_err(usage)?;
+        let used_ids: Vec<_> = specs.iter().map(|other| other.id.clone()).collect();
+        let spec = BackendSpec::parse(url, &used_ids).map_err(usage)?;
         spec.check_parent().map_err(usage)?;
-        let disk = spec.disk_name().filter(|name| !name.is_local() && !taken.contains(name));
-        let id = BackendSpec::given_id(url).map_err(usage)?.or(disk).unwrap_or(spec.id);
+        let disk_name =
+            spec.disk_name().filter(|name| !name.is_local() && !used_ids.contains(name));
+        let id = BackendSpec::given_id(url).map_err(usage)?.or(disk_name).unwrap_or(spec.id);
         specs.push(BackendSpec { id, url: spec.url });
     }
 
     Ok(specs.split_off(known.len()))
 }
 
+/// Returns the backend's URL with `id=` appended, so that parsing it again yields the same ID.
 pub(super) fn url_with_id(spec: &BackendSpec) -> String {
     let separator = if spec.url.contains('?') { '&' } else { '?' };
     format!("{}{separator}id={}", spec.url, spec.id)
@@ -90,13 +94,13 @@ pub(super) fn url_with_id(spec: &BackendSpec) -> String {
 /// Counts the writable backends that share no disk, server or bucket with the volume directory or
 /// with a backend that was counted before them.
 fn count_independent(volume: &Path, backends: &[BackendSpec]) -> Result<u8> {
-    let mut used = disks_at(volume)?;
+    let mut used_domains = disks_at(volume)?;
     let mut independent = 0u8;
     for spec in backends.iter().filter(|spec| !spec.is_read_only()) {
-        let needed = dependencies(spec)?;
-        if !needed.is_empty() && used.is_disjoint(&needed) {
+        let domains = failure_domains(spec)?;
+        if !domains.is_empty() && used_domains.is_disjoint(&domains) {
             independent = independent.saturating_add(1);
-            used.extend(needed);
+            used_domains.extend(domains);
         }
     }
     Ok(independent)
@@ -127,16 +131,17 @@ pub(super) fn attainable_policy(
 /// on a USB disk, and a capacity alarm of at least `alarm_bytes`.
 pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<BackendSpec> {
     let mut settings = BTreeMap::new();
-    if let Some(path) = spec.path()
-        && disks_at(&path)?.iter().any(|disk| is_usb_disk(disk))
-    {
+    let is_on_usb = match spec.path() {
+        Some(path) => disks_at(&path)?.iter().any(|disk| is_usb_disk(disk)),
+        None => false,
+    };
+    if is_on_usb {
         settings.insert("removable".to_owned(), "1".to_owned());
     }
 
     // `complete=1` gives a backend every file. A removable disk gets them all without that setting.
-    // So far, `settings` is non-empty only for a USB disk.
     let is_removable =
-        spec.is_removable() || (!settings.is_empty() && setting(spec, "removable").is_none());
+        spec.is_removable() || (is_on_usb && url_setting(spec, "removable").is_none());
     if !is_removable && !spec.is_read_only() {
         settings.insert("complete".to_owned(), "1".to_owned());
     }
@@ -144,6 +149,7 @@ pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<Back
     if spec.settings().alarm_bytes < alarm_bytes {
         settings.insert("alarm".to_owned(), alarm_bytes.to_string());
     }
-    settings.retain(|key, _| setting(spec, key).is_none());
+
+    settings.retain(|key, _| url_setting(spec, key).is_none());
     if settings.is_empty() { Ok(spec.clone()) } else { spec.with(&settings).map_err(usage) }
 }

@@ -2,6 +2,8 @@
 //!
 //! The command makes a [`Plan`], has the user confirm it, moves the files into a volume, and mounts
 //! that volume on the emptied folder. After an interruption, the same command continues.
+//!
+//! While it is not mounted, an adopted folder is *closed*: only root can list or write to it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::Serialize;
 
-use super::backends::{resolved, url_with_id};
+use super::backends::{resolve_existing_part, url_with_id};
 use super::dialogue::{
     confirm, mounted_at, report_exceptions, resolve_folder, stale_directory_note, stop_on_signal,
     with_volume,
@@ -91,7 +93,7 @@ pub(crate) struct Adopt {
 
 /// The output of `cairn adopt`.
 #[derive(Serialize)]
-struct Adopted<'a> {
+struct AdoptOutput<'a> {
     mountpoint: String,
     volume: String,
     files: u64,
@@ -111,8 +113,9 @@ impl Extras {
     /// Decides on the extras. Any question is asked before the move, which may take hours.
     fn choose(request: &Adopt, folder: &Path, volume: &Path) -> Result<Self> {
         let may_prompt = !request.yes && is_interactive();
-        let autostart = request.autostart || may_prompt && wants_autostart(folder)?;
-        Ok(Self { autostart, snapshots: may_prompt && wants_snapshots(volume)? })
+        let autostart = request.autostart || (may_prompt && wants_autostart(folder)?);
+        let snapshots = may_prompt && wants_snapshots(volume)?;
+        Ok(Self { autostart, snapshots })
     }
 }
 
@@ -167,12 +170,12 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
 
     // The systemd unit is enabled first, so that the mount goes through it. If that fails, the
     // folder is still mounted, and the error is returned at the end.
-    let enabled = if extras.autostart { enable_autostart(folder, volume) } else { Ok(()) };
+    let autostart_result = if extras.autostart { enable_autostart(folder, volume) } else { Ok(()) };
     mount_existing(volume, folder, output).map_err(|failure| failure.with_hint(&hint))?;
     if let Some(note) = &shell_note {
         output.note(note);
     }
-    finish_and_report(&extras, folder, volume, &moved, output).and(enabled)
+    finish_and_report(&extras, folder, volume, &moved, output).and(autostart_result)
 }
 
 /// Sets up the [`Extras`] for a folder on which `volume` is mounted already.
@@ -188,10 +191,11 @@ fn set_up_mounted(request: &Adopt, folder: &Path, volume: &Path, output: &Output
     finish_and_report(&extras, folder, volume, &Moved::default(), output)
 }
 
-/// Selects the directory of the volume that will receive `folder`, and checks that it may.
+/// Selects the directory of the volume that will receive `folder`. Without `--merge`, fails if
+/// that volume belongs to another folder.
 fn enter_volume(request: &Adopt, folder: &Path, output: &Output) -> Result<PathBuf> {
     let volume = match &request.volume {
-        Some(named) => resolved(&volume_dir(Some(named))?)?,
+        Some(named) => resolve_existing_part(&volume_dir(Some(named))?)?,
         None => choose_volume(folder, &request.backends)?,
     };
     output.set_volume(&volume);
@@ -207,18 +211,19 @@ fn enter_volume(request: &Adopt, folder: &Path, output: &Output) -> Result<PathB
 /// Replaces the emptied folder with a new directory, so that a program that is still inside it
 /// cannot write files that the mount hides. If that fails, warns of each such program.
 fn renew_or_warn(folder: &Path, output: &Output) {
-    if renew(folder).is_err() {
-        for user in uses_below(folder).iter().filter(|user| user.kind == UseKind::WorkingDirectory)
-        {
-            output.note(&format!(
-                "warning: {user}; until it enters the folder again, its new files lie beneath the \
-                 mount, hidden and unprotected"
-            ));
-        }
+    if renew(folder).is_ok() {
+        return;
+    }
+
+    for user in uses_below(folder).iter().filter(|user| user.kind == UseKind::WorkingDirectory) {
+        output.note(&format!(
+            "warning: {user}; until it enters the folder again, its new files lie beneath the \
+             mount, hidden and unprotected"
+        ));
     }
 }
 
-/// Restarts the daemon of a mounted folder under its unit, unless a program uses the folder.
+/// Restarts the daemon of a mounted folder under its systemd unit, unless the folder is in use.
 fn hand_over_to_unit(folder: &Path, volume: &Path, output: &Output) -> Result<()> {
     if !has_systemd() || Unit::of(folder).map_err(failed)?.is_active() {
         return Ok(());
@@ -240,10 +245,13 @@ fn hand_over_to_unit(folder: &Path, volume: &Path, output: &Output) -> Result<()
     }
 }
 
-/// Fails unless the mount is the result that the request asks for.
+/// Fails unless the existing mount already satisfies the request: it shows the requested volume,
+/// has the requested backends, hides no files, and is not part of an unfinished move.
 fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
+    // The target is built only to check that the folder and `--volume` name the same volume.
     Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone())?;
     Transition::Left.refuse(volume)?;
+
     let busy = |hint: String| {
         let problem = format!("{} is already a mount", shown(folder));
         Err(Error::new(ErrorCode::Busy, problem).with_hint(hint))
@@ -265,7 +273,7 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Creates the volume, or adapts the existing one.
+/// Creates the volume, or gives the existing one the plan's backends, policy and local store role.
 fn prepare_volume(plan: &Plan, output: &Output) -> Result<()> {
     let dir = &plan.volume;
     let local = plan.local;
@@ -343,7 +351,8 @@ fn raise_capacity_alarms(plan: &Plan, config: &Settings, output: &Output) -> Res
     Ok(())
 }
 
-/// Returns the status once it is `ok`, or the queue has stopped shrinking.
+/// Returns the status once it is `ok`, or once the replication queue has not shrunk for
+/// [`SETTLE_TIME`].
 fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
     let target = Target::of_volume(Some(volume.to_owned()))?;
     let mut least_pending = u64::MAX;
@@ -424,7 +433,7 @@ fn finish_and_report(
 
     let mountpoint = folder.display().to_string();
     let dir = named_path(volume).display().to_string();
-    output.lines(&Adopted { mountpoint, volume: dir, files, bytes, state, moved }, &lines);
+    output.lines(&AdoptOutput { mountpoint, volume: dir, files, bytes, state, moved }, &lines);
     output.note(&describe_autostart(folder, volume)?);
 
     if state == VolumeState::Ok {

@@ -23,9 +23,9 @@ use crate::volume::Volume;
 use crate::volume::startup::Intent;
 
 /// Returns the canonical path of the folder, after detaching a dead mount from it.
-pub(super) fn resolve_folder(typed: &Path) -> Result<PathBuf> {
+pub(super) fn resolve_folder(argument: &Path) -> Result<PathBuf> {
     let path =
-        std::path::absolute(expand_home(typed.to_owned()).map_err(usage)?).map_err(failed)?;
+        std::path::absolute(expand_home(argument.to_owned()).map_err(usage)?).map_err(failed)?;
     crate::fuse::clear_dead(&path).map_err(failed)?;
     match Directory::open(&path).and_then(|folder| folder.canonical_path()) {
         Ok(folder) => Ok(folder),
@@ -81,13 +81,15 @@ pub(super) fn refuse_unknown_move(folder: &Path) -> Result<()> {
 /// Shows the plan, and fails unless the user agrees.
 pub(super) fn confirm(plan: &[String], yes: bool) -> Result<()> {
     plan.iter().for_each(print_stderr);
-    if !yes && !is_interactive() {
-        Err(usage("nothing was changed; add --yes to carry out this plan"))
-    } else if yes || ask("Continue?").map_err(failed)? {
-        Ok(())
-    } else {
-        Err(failed("nothing was changed"))
+    if yes {
+        return Ok(());
     }
+    if !is_interactive() {
+        return Err(usage("nothing was changed; add --yes to carry out this plan"));
+    }
+
+    let is_confirmed = ask("Continue?").map_err(failed)?;
+    if is_confirmed { Ok(()) } else { Err(failed("nothing was changed")) }
 }
 
 /// Makes SIGINT and SIGTERM print `hint` and end the process.
@@ -102,11 +104,11 @@ pub(super) fn stop_on_signal(hint: String) -> Result<()> {
         std::process::exit(128 + signal)
     }
 
-    let mut is_repeated = false;
+    let mut was_signalled = false;
     on_termination(move |signal| {
-        let is_urgent = std::mem::replace(&mut is_repeated, true);
+        let is_repeated = std::mem::replace(&mut was_signalled, true);
         let guard = SET_ASIDE.try_lock();
-        if is_urgent || guard.is_some() {
+        if is_repeated || guard.is_some() {
             exit(signal, &hint);
         }
 
@@ -122,7 +124,8 @@ pub(super) fn stop_on_signal(hint: String) -> Result<()> {
     })
 }
 
-/// Runs `work` on the volume in this process, with a progress display.
+/// Runs `work` on the volume in this process, with a progress display. The volume is closed
+/// afterwards in any case, and an error of `work` takes precedence over one from closing.
 pub(super) fn with_volume<T>(
     dir: &Path,
     intent: Intent,
@@ -133,10 +136,10 @@ pub(super) fn with_volume<T>(
     let volume = Target::of_volume(Some(dir.to_owned()))?.open(intent)?;
     let mut bar = output.progress();
     let result = work(&volume, &mut |report| bar.show(&report));
-    let closed = volume.close();
+    let close_result = volume.close();
 
     let value = result?;
-    closed?;
+    close_result?;
     Ok(value)
 }
 
@@ -153,7 +156,8 @@ pub(super) fn report_exceptions(moved: &Moved, output: &Output) {
     }
 }
 
-/// Returns a note for the shell that started this command inside the folder.
+/// Returns a note if the command was started inside the folder. The shell's working directory then
+/// stays the former directory, which does not show the files.
 pub(super) fn stale_directory_note(folder: &Path) -> Option<String> {
     let current = std::env::current_dir().ok().filter(|dir| dir.starts_with(folder))?;
     let command = Suggestion::program("cd").path(current);

@@ -2,6 +2,9 @@
 //!
 //! The files move out of the volume, which becomes read-only. Its backends keep their copies, so
 //! `cairn adopt` can later return the folder to the same volume.
+//!
+//! A marker file in the volume directory ([`Transition::Left`]) records that the move has begun.
+//! Steps that are complete are skipped, so the same command continues after an interruption.
 
 use std::path::{Path, PathBuf};
 
@@ -49,7 +52,7 @@ pub(crate) struct Leave {
 
 /// The output of `cairn leave`.
 #[derive(Serialize)]
-struct Left {
+struct LeaveOutput {
     folder: String,
     volume: String,
     files: u64,
@@ -91,6 +94,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     let status = target.call(&GetStatus {}, output)?;
     confirm(&describe_plan(folder, volume, status.files, status.bytes)?, request.yes)?;
 
+    // A working directory inside the mount would keep it busy.
     std::env::set_current_dir("/").map_err(failed)?;
     let leave_command = Suggestion::cairn("leave").path(folder).on(volume);
     stop_on_signal(format!("no file is lost; continue with {leave_command}"))?;
@@ -125,14 +129,14 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     report_exceptions(&moved, output);
 
     let lines = describe_result(folder, volume);
-    let left = Left {
+    let result = LeaveOutput {
         folder: folder.display().to_string(),
         volume: named_path(volume).display().to_string(),
         files: status.files,
         bytes: status.bytes,
         moved,
     };
-    output.lines(&left, &lines);
+    output.lines(&result, &lines);
     Ok(())
 }
 
@@ -189,6 +193,6 @@ fn make_read_only(
         return Err(failure);
     }
 
-    let forced = Suggestion::cairn("leave --force").path(folder).on(volume);
-    Err(failure.with_hint(format!("to go on without the backends, run {forced}")))
+    let force_command = Suggestion::cairn("leave --force").path(folder).on(volume);
+    Err(failure.with_hint(format!("to go on without the backends, run {force_command}")))
 }

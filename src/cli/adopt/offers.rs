@@ -14,16 +14,16 @@ use crate::types::error::{Error, Result, failed};
 use crate::volume::mountpoint::memory::remember;
 
 const SCHEDULE_NAME: &str = "daily";
-const KEPT_DAYS: u32 = 30;
+const RETENTION_DAYS: u32 = 30;
 
-fn cannot_set_up(error: std::io::Error) -> Error {
+fn autostart_error(error: std::io::Error) -> Error {
     failed(format!("cannot set up the mount at {}: {error}", boot_or_login()))
 }
 
 /// Asks whether to mount the folder automatically. Returns `false` without asking if its unit is
 /// enabled already, or if it cannot have one.
 pub(crate) fn wants_autostart(folder: &Path) -> Result<bool> {
-    let is_enabled = Unit::of(folder).map_err(cannot_set_up)?.is_enabled();
+    let is_enabled = Unit::of(folder).map_err(autostart_error)?.is_enabled();
     if is_enabled || !has_systemd() || check_program().is_err() {
         return Ok(false);
     }
@@ -33,12 +33,12 @@ pub(crate) fn wants_autostart(folder: &Path) -> Result<bool> {
 
 /// Records which volume the folder has, and enables the systemd unit that mounts it.
 pub(crate) fn enable_autostart(folder: &Path, volume: &Path) -> Result<()> {
-    remember(folder, volume).and_then(|()| Unit::of(folder)?.enable()).map_err(cannot_set_up)
+    remember(folder, volume).and_then(|()| Unit::of(folder)?.enable()).map_err(autostart_error)
 }
 
 /// Returns the note that says how the folder is mounted again after a restart.
 pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String> {
-    let unit = Unit::of(folder).map_err(cannot_set_up)?;
+    let unit = Unit::of(folder).map_err(autostart_error)?;
     let when = boot_or_login();
     let mount = Suggestion::cairn("mount").path(folder).on(volume);
     Ok(match (unit.is_enabled(), has_systemd()) {
@@ -66,19 +66,22 @@ pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
     if is_scheduled {
         return Ok(false);
     }
-    propose(&format!("Keep a snapshot of each day for {KEPT_DAYS} days?")).map_err(failed)
+    propose(&format!("Keep a snapshot of each day for {RETENTION_DAYS} days?")).map_err(failed)
 }
 
+/// Adds a schedule that takes a snapshot every day, and keeps `RETENTION_DAYS` of them.
 pub(crate) fn schedule_snapshots(volume: &Path, output: &Output) -> Result<()> {
     let schedule = ScheduleSpec {
         name: SCHEDULE_NAME.to_owned(),
         task: ScheduleTask::Snapshot,
         every: "1d".to_owned(),
-        keep_daily: Some(KEPT_DAYS),
+        keep_daily: Some(RETENTION_DAYS),
         ..ScheduleSpec::default()
     };
     let request = SetSchedule { schedule, replace: false };
     Target::of_volume(Some(volume.to_owned()))?.call(&request, output)?;
-    output.note(&format!("the schedule \"{SCHEDULE_NAME}\" keeps snapshots for {KEPT_DAYS} days"));
+    output.note(&format!(
+        "the schedule \"{SCHEDULE_NAME}\" keeps snapshots for {RETENTION_DAYS} days"
+    ));
     Ok(())
 }

@@ -3,11 +3,17 @@
 //! An adoption moves the user's only copy of their files, so whatever can be checked is checked
 //! before anything changes. [`Plan::new`] surveys the folder and makes those checks, and
 //! [`Plan::describe`] yields the text that the user confirms.
+//!
+//! A volume has *left* a folder once `cairn leave` has moved its files out to that folder. Adopting
+//! the folder into the same volume again is a *return*. An adoption is *resumed* if it continues
+//! one that was interrupted.
 
 use std::path::{Path, PathBuf};
 
 use super::affected::{describe_bind_mounts, describe_users};
-use super::backends::{attainable_policy, device_of, existing, new_backends, with_defaults};
+use super::backends::{
+    attainable_policy, device_of, nearest_existing, new_backends, with_defaults,
+};
 use super::dialogue::{refuse_shared, refuse_unknown_move, with_volume};
 use super::refusals::refuse_files_needed_to_mount;
 use crate::admin::adopt::folder::{RESERVE_BYTES, spare_bytes};
@@ -42,10 +48,12 @@ pub(super) struct Plan {
     /// The backends that the volume does not have yet.
     pub added: Vec<BackendSpec>,
     pub policy: Policy,
+    /// The changes to the role and the cache size of the local store.
     pub local: LocalChange,
     /// Whether the folder returns to a volume that it left with `cairn leave`.
     pub is_return: bool,
-    /// Present if the volume exists, and the adoption has yet to begin.
+    /// How the folder's files compare with those of an existing volume. `None` for a new volume, a
+    /// resumed adoption, or a folder without files that does not return.
     overlap: Option<Overlap>,
     pub survey: Survey,
     /// The restrictions of the folder's filesystem, such as `nosuid`.
@@ -85,8 +93,10 @@ fn has_left(volume: &Path, folder: &Path) -> bool {
         && Transition::Left.folder(volume).is_ok_and(|left| left.as_deref() == Some(folder))
 }
 
-/// Returns the role that a volume had before `cairn leave` made it a cache. Only an adoption into a
-/// cache lowers the target to the number of backends.
+/// Infers the role that the local store had before `cairn leave` made it a cache.
+///
+/// An adoption lowers the policy's target to the number of possible copies. A lowered target that
+/// the backends alone can meet therefore suggests that the local store did not count as a copy.
 fn former_role(config: &Config) -> LocalRole {
     let target = config.policy().target;
     let is_lowered =
@@ -98,58 +108,62 @@ fn former_role(config: &Config) -> LocalRole {
 pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     // A volume is remembered by path. It may belong to an earlier folder of this path, which has
     // since been moved elsewhere together with its parent.
-    let is_its_own = |volume: &PathBuf| {
+    let belongs_to_folder = |volume: &PathBuf| {
         volume.is_dir()
             && AdoptedFolder::of_volume(volume).is_none_or(|adopted| adopted.is_at(folder))
     };
-    if let Some(volume) = remembered(folder).filter(is_its_own) {
+    if let Some(volume) = remembered(folder).filter(belongs_to_folder) {
         return with_same_owner(folder, &volume);
     }
 
     let preferred = preferred_volume_path(folder)?;
     // Try `NAME`, `NAME-2`, `NAME-3` and so on until one is unused. If the folder can return to one
     // of the volumes on the way, the last of those is chosen instead.
-    let mut unused = preferred.clone();
+    let mut candidate = preferred.clone();
     let mut number = 1;
-    let mut former = None;
-    while unused.exists() {
-        if can_return(&unused, folder, urls) {
-            former = Some(unused.clone());
+    let mut former_volume = None;
+    while candidate.exists() {
+        if can_return(&candidate, folder, urls) {
+            former_volume = Some(candidate.clone());
         }
         number += 1;
-        unused.clone_from(&preferred);
-        unused.as_mut_os_string().push(format!("-{number}"));
+        candidate.clone_from(&preferred);
+        candidate.as_mut_os_string().push(format!("-{number}"));
     }
 
-    Ok(former.unwrap_or(unused))
+    Ok(former_volume.unwrap_or(candidate))
 }
 
 /// Returns the path for a new volume. If possible it is on the folder's filesystem, where the
-/// originals make room for it. For root it is a path that no other user can replace.
+/// removed originals free space for it.
+///
+/// The user's data directory is the default. The alternative is a hidden directory beside the
+/// folder, which for root moves up the tree until no other user can replace it.
 fn preferred_volume_path(folder: &Path) -> Result<PathBuf> {
     let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
-    let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
-    let in_home = data.join("cairn").join(name);
-    let hidden = beside::name_for(name);
+    let data_directory = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let in_home = data_directory.join("cairn").join(name);
+
+    let hidden_name = beside::name_for(name);
     let is_root = rustix::process::geteuid().is_root();
-    let mut candidates = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
-    let beside = candidates.find(|path| !is_root || !is_replaceable(path));
+    let mut candidates = folder.ancestors().skip(1).map(|directory| directory.join(&hidden_name));
+    let Some(near_folder) = candidates.find(|path| !is_root || !is_replaceable(path)) else {
+        return Ok(in_home);
+    };
+
     let is_suitable = |path: &Path| -> Result<bool> {
         Ok(device_of(path)? == device_of(folder)?
             && !overlaps(path, folder).map_err(failed)?
-            && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
+            && rustix::fs::access(nearest_existing(path), rustix::fs::Access::WRITE_OK).is_ok())
     };
 
-    match beside {
-        Some(beside)
-            if !is_suitable(&in_home)?
-                && is_suitable(&beside)?
-                && check_folder(&beside).is_ok() =>
-        {
-            Ok(beside)
-        }
-        _ => Ok(in_home),
+    if is_suitable(&in_home)? {
+        return Ok(in_home);
     }
+    if is_suitable(&near_folder)? && check_folder(&near_folder).is_ok() {
+        return Ok(near_folder);
+    }
+    Ok(in_home)
 }
 
 /// Returns whether the volume has an unfinished adoption of this folder. Fails if either of them is
@@ -172,8 +186,8 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
 }
 
 fn available_bytes(path: &Path) -> Result<u64> {
-    let space =
-        DiskSpace::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
+    let space = DiskSpace::at(nearest_existing(path))
+        .map_err(|error| failed(format!("{}: {error}", shown(path))))?;
     Ok(space.available)
 }
 
@@ -270,8 +284,9 @@ impl Plan {
 
         let role = local.role.or(config.as_ref().map(|config| config.store.role));
         let role = role.unwrap_or(LocalRole::Replica);
+        // An existing volume keeps its policy, unless that is the default and the adoption is new.
         let policy = match config.as_ref().map(Config::policy) {
-            Some(own) if is_resumed || own != Policy::default() => own,
+            Some(current) if is_resumed || current != Policy::default() => current,
             _ => attainable_policy(&volume, role, &all_backends)?,
         };
         if config.is_none() {
@@ -297,9 +312,9 @@ impl Plan {
 
         let needed_bytes = space_needed(&folder, &volume, role, &survey)?;
 
-        let unexamined = |error| failed(format!("{}: {error}", shown(&folder)));
-        let mount_flags = crate::fuse::restrictions_of(&folder).map_err(unexamined)?;
-        let encryption = encryption_of(&folder).map_err(unexamined)?;
+        let folder_error = |error| failed(format!("{}: {error}", shown(&folder)));
+        let mount_flags = crate::fuse::restrictions_of(&folder).map_err(folder_error)?;
+        let encryption = encryption_of(&folder).map_err(folder_error)?;
         let encryption = encryption.or(survey.encrypted.as_ref().map(|_| "fscrypt"));
         let plan = Self {
             folder,
@@ -328,18 +343,18 @@ impl Plan {
     /// Describes how the volume directory would expose files that are encrypted at rest.
     fn decryption_problem(&self) -> Result<Option<String>> {
         let Some(product) = self.encryption else { return Ok(None) };
-        if encryption_of(existing(&self.volume)).map_err(failed)?.is_some() {
+        if encryption_of(nearest_existing(&self.volume)).map_err(failed)?.is_some() {
             return Ok(None);
         }
 
-        let is_whole = encryption_of(&self.folder).map_err(failed)?.is_some();
-        let encrypted = match &self.survey.encrypted {
-            Some(part) if !is_whole => part,
+        let is_folder_encrypted = encryption_of(&self.folder).map_err(failed)?.is_some();
+        let encrypted_path = match &self.survey.encrypted {
+            Some(part) if !is_folder_encrypted => part,
             _ => &self.folder,
         };
         Ok(Some(format!(
             "{} is encrypted with {product}, but the volume {} would hold its files in plaintext",
-            shown(encrypted),
+            shown(encrypted_path),
             shown(&self.volume)
         )))
     }
@@ -355,12 +370,13 @@ impl Plan {
         }
     }
 
-    /// Returns the lines about the protections that the folder has now.
+    /// Returns the lines about what becomes of the folder's encryption and mount restrictions.
     fn describe_protections(&self) -> Result<Vec<String>> {
         let mut lines = Vec::from_iter(self.decryption_problem()?.map(|problem| problem + "."));
         let is_plaintext = |spec: &BackendSpec| {
-            let disk = spec.path().and_then(|path| encryption_of(existing(&path)).ok().flatten());
-            !spec.is_encrypted() && disk.is_none()
+            let disk_encryption =
+                spec.path().and_then(|path| encryption_of(nearest_existing(&path)).ok().flatten());
+            !spec.is_encrypted() && disk_encryption.is_none()
         };
         if self.encryption.is_some() && self.backends.iter().any(is_plaintext) {
             lines.push(
@@ -391,7 +407,7 @@ impl Plan {
             ));
         }
 
-        if let Some(free) = free_inodes(existing(&self.volume))
+        if let Some(free) = free_inodes(nearest_existing(&self.volume))
             && free < VOLUME_INODES
         {
             return Err(failed(format!(
@@ -425,15 +441,18 @@ impl Plan {
     pub fn describe(&self) -> Result<Vec<String>> {
         let Self { folder, volume, survey, policy, .. } = self;
         let verb = if self.is_resumed { "Continue to adopt" } else { "Adopt" };
-        let age = if Identity::exists(volume) { "exists" } else { "new" };
+        let volume_state = if Identity::exists(volume) { "exists" } else { "new" };
         let files = counted(survey.files, "file or link", "files and links");
         let mut lines = vec![
             format!("{verb} {}: {files}, {} of data.", shown(folder), ByteSize(survey.bytes)),
-            format!("  volume   {} ({age})", shown(volume)),
+            format!("  volume   {} ({volume_state})", shown(volume)),
         ];
         lines.extend(self.backends.iter().map(|spec| {
-            let secrecy = if spec.is_encrypted() { "encrypted" } else { "not encrypted" };
-            format!("  backend  {} ({secrecy})", printable(&readable_url(&spec.without_auth().url)))
+            let encryption = if spec.is_encrypted() { "encrypted" } else { "not encrypted" };
+            format!(
+                "  backend  {} ({encryption})",
+                printable(&readable_url(&spec.without_auth().url))
+            )
         }));
 
         let copies = counted(policy.target.into(), "copy", "copies");
@@ -467,7 +486,7 @@ impl Plan {
             lines.push("The volume is a cache: only the backends keep every file.".into());
         }
 
-        if survey.bytes > spare_bytes(existing(volume)).map_err(failed)? {
+        if survey.bytes > spare_bytes(nearest_existing(volume)).map_err(failed)? {
             lines.push(
                 "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
             );

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::backends::resolved;
+use super::backends::resolve_existing_part;
 use crate::backends::BackendSpec;
 use crate::cli::client::{Target, is_same_directory};
 use crate::cli::output::{Output, shown};
@@ -76,22 +76,29 @@ fn credential_files(spec: &BackendSpec) -> Vec<PathBuf> {
     for source in &sources {
         // The value is a path, `file:PATH`, or a command with paths among its words.
         let value = source.split_once('=').map_or("", |(_, value)| value);
-        let whole = value.strip_prefix("file:").unwrap_or(value);
+        let whole_path = value.strip_prefix("file:").unwrap_or(value);
         let words = value.split([' ', '\'', '"', '=', ':', '<', ';', '|']);
-        for word in words.chain([whole]) {
-            let in_home = word.strip_prefix("~/").or_else(|| word.strip_prefix("$HOME/"));
-            files.extend(match in_home {
-                Some(relative) => home.as_ref().map(|home| home.join(relative)),
-                None => word.starts_with('/').then(|| word.into()),
-            });
+        for word in words.chain([whole_path]) {
+            if let Some(relative) = word.strip_prefix("~/").or_else(|| word.strip_prefix("$HOME/"))
+            {
+                files.extend(home.as_ref().map(|home| home.join(relative)));
+            } else if word.starts_with('/') {
+                files.push(PathBuf::from(word));
+            }
         }
     }
 
-    if sources.is_empty() {
-        let for_scheme =
-            USUAL_CREDENTIALS.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
-        files.extend(for_scheme.filter_map(|(_, relative)| Some(home.as_ref()?.join(relative))));
+    // Without a source in the URL, the client reads its default location.
+    if sources.is_empty()
+        && let Some(home) = &home
+    {
+        for (scheme, relative) in USUAL_CREDENTIALS {
+            if spec.url.starts_with(scheme) {
+                files.push(home.join(relative));
+            }
+        }
     }
+
     files.retain(|file| file.exists());
     files
 }
@@ -130,7 +137,7 @@ pub(super) fn refuse_files_needed_to_mount(folder: &Path, backends: &[BackendSpe
     });
 
     for Prerequisite { path, role, remedy } in prerequisites {
-        if resolved(&path)?.starts_with(folder) {
+        if resolve_existing_part(&path)?.starts_with(folder) {
             return Err(usage(format!(
                 "the folder holds {}, the {role}, which its mount needs first",
                 shown(&path)
@@ -149,11 +156,11 @@ pub(super) fn check_mountable(folder: &Path) -> Result<()> {
 
     // Try the mount beside the folder. If no directory can be created there, try inside the folder,
     // and lastly in the system's temporary directory.
-    let beside = folder.parent().map(mount_in);
-    let inside = || keeping_times(folder, || mount_in(folder));
-    let trial = match beside {
+    let trial_beside = folder.parent().map(trial_mount_in);
+    let try_inside = || preserve_mtime(folder, || trial_mount_in(folder));
+    let trial = match trial_beside {
         Some(Ok(trial)) => trial,
-        _ => inside().or_else(|_| mount_in(&std::env::temp_dir())).map_err(failed)?,
+        _ => try_inside().or_else(|_| trial_mount_in(&std::env::temp_dir())).map_err(failed)?,
     };
     trial.map_err(|error| {
         failed(format!(
@@ -170,20 +177,20 @@ pub(super) fn check_mountable(folder: &Path) -> Result<()> {
 
 /// Tries a mount on a temporary directory in `parent`. The outer error means that the directory
 /// could not be created, so nothing was tried. The inner result is the outcome of the trial.
-fn mount_in(parent: &Path) -> io::Result<io::Result<()>> {
+fn trial_mount_in(parent: &Path) -> io::Result<io::Result<()>> {
     let directory = tempfile::Builder::new().prefix(".cairn-trial-").tempdir_in(parent)?.keep();
     let mounted = crate::fuse::rehearse_mount(&directory);
-    // Nothing that another program has put there is removed.
+    // The removal is not recursive, so it spares anything that another program has put there.
     Ok(mounted.and(std::fs::remove_dir(&directory)))
 }
 
-/// Runs `work`, and gives `directory` its modification time back.
-fn keeping_times<T>(directory: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let opened = File::open(directory)?;
-    let times = FileTimes::new().set_modified(opened.metadata()?.modified()?);
+/// Runs `work`, and then restores the modification time of `directory`.
+fn preserve_mtime<T>(directory: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let handle = File::open(directory)?;
+    let times = FileTimes::new().set_modified(handle.metadata()?.modified()?);
     // This fails before anything has changed, if the user may not set the time.
-    opened.set_times(times)?;
+    handle.set_times(times)?;
 
     let result = work();
-    opened.set_times(times).and(result)
+    handle.set_times(times).and(result)
 }

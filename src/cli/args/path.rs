@@ -18,13 +18,16 @@ pub(crate) fn expand_home(path: PathBuf) -> Result<PathBuf> {
     let mut components = path.components();
     let Some(Component::Normal(first)) = components.next() else { return Ok(path) };
     let rest = components.as_path();
-    let is_bare = rest.as_os_str().is_empty();
-    let exists = || Path::new(first).symlink_metadata().is_ok();
+    let is_only_component = rest.as_os_str().is_empty();
+    let first_exists = || Path::new(first).symlink_metadata().is_ok();
+
+    // An existing file takes precedence over every reading except `~/...`.
     match first.as_bytes().trim_ascii_start() {
-        b"" if !is_bare && !exists() => Ok(Path::new("/").join(rest)),
-        b"~" if is_bare && exists() => Ok(path),
+        // The first component is only whitespace, as in ` /srv/data`.
+        b"" if !is_only_component && !first_exists() => Ok(Path::new("/").join(rest)),
+        b"~" if is_only_component && first_exists() => Ok(path),
         b"~" => Ok(parse_path("~")?.components().chain(rest.components()).collect()),
-        [b'~', ..] if !is_bare && !exists() => Err(usage(format!(
+        [b'~', ..] if !is_only_component && !first_exists() => Err(usage(format!(
             "the shell did not expand {}; remove the quotes or use the full path",
             first.display()
         ))),

@@ -64,6 +64,7 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
     Arguments::from_arg_matches_mut(&mut matches).map_err(ParseError::Clap)
 }
 
+/// Returns the value of the positional volume argument of the innermost subcommand.
 fn positional_volume(matches: &ArgMatches) -> Option<&PathBuf> {
     match matches.subcommand() {
         Some((_, inner)) => positional_volume(inner),

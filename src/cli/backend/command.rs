@@ -277,13 +277,13 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         }
         BackendVerb::Drain { id, dry_run: true, volume, .. } => {
             let preview = Target::of_volume(volume)?.call(&PreviewDrain { id }, output)?;
-            output.lines(&preview, &text::drain_preview(&preview));
+            output.lines(&preview, &text::describe_drain_preview(&preview));
             output.note("this was a dry run: nothing was changed");
         }
         BackendVerb::Drain { id, stop, wait, volume, .. } => {
             let request = DrainBackend { id, stop, wait };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.sentence(&response, &text::drained(&response));
+            output.sentence(&response, &text::describe_drain(&response));
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
             let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
@@ -304,7 +304,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::ReadOnly { id, off, volume } => {
             let request = SetReadOnly { id, off };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.lines(&response, &[text::read_only(&response)]);
+            output.lines(&response, &[text::describe_read_only(&response)]);
         }
         BackendVerb::Eject { id, force, undo, volume } => {
             super::eject::eject(EjectBackend { id, force, undo }, volume, output)?;
@@ -312,7 +312,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::Recover { id, wait, volume } => {
             let request = RecoverBackend { id, wait };
             let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.lines(&response, &[text::recovered(&response)]);
+            output.lines(&response, &[text::describe_recovery(&response)]);
         }
         #[cfg(feature = "rclone")]
         BackendVerb::Login { url, client } => super::login::login(&url, client, output)?,
@@ -342,7 +342,7 @@ fn show(id: &str, volume: Option<PathBuf>, output: &Output) -> Result<()> {
 
 fn remove(request: &RemoveBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let response = Target::of_volume(volume)?.call(request, output)?;
-    output.lines(&response, &text::removed(&response));
+    output.lines(&response, &text::describe_removal(&response));
     for path in &response.given_up_paths {
         output.note(&format!("no verified copy remains of {}", printable(path)));
     }
@@ -351,7 +351,7 @@ fn remove(request: &RemoveBackend, volume: Option<PathBuf>, output: &Output) -> 
 
 fn import(request: &ImportBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let response = Target::of_volume(volume)?.call(request, output)?;
-    output.lines(&response, &text::adopted(&response));
+    output.lines(&response, &text::describe_import(&response));
     for damage in &response.archives_damaged {
         output.note(&format!("an archive was only partly read: {damage}"));
     }
@@ -367,9 +367,10 @@ fn export(
     output: &Output,
 ) -> Result<()> {
     let target = Target::of_volume(volume)?;
-    let out = OutputFile::open(file)?;
-    let prints_summary = !out.is_stdout();
-    let exported = out.write(|fd| {
+    let archive = OutputFile::open(file)?;
+    // A summary on standard output would corrupt an archive that is written there.
+    let prints_summary = !archive.is_stdout();
+    let exported = archive.write(|fd| {
         let exported = target.call(&ExportBackend { id, fd, version }, output)?;
         warn_of_import_limit(exported.blocks, output);
         Ok(exported)
@@ -383,10 +384,11 @@ fn export(
 
 /// Returns the volume if `word` is an existing mountpoint or volume directory.
 pub(super) fn volume_named_by(word: &str) -> Option<Target> {
-    let TargetPath { target, path: inner } = Target::of_path(Path::new(word)).ok()?;
-    inner.is_empty().then_some(target)
+    let TargetPath { target, path } = Target::of_path(Path::new(word)).ok()?;
+    path.is_empty().then_some(target)
 }
 
+/// Runs `cairn backend replace`. `id` is the ID for the new backend.
 fn replace(
     mut request: ReplaceBackend,
     id: Option<&BackendId>,
@@ -394,9 +396,10 @@ fn replace(
     output: &Output,
 ) -> Result<()> {
     // A mount or a volume cannot be a backend, so in the place of the URL it names the volume.
-    let mount = selection
-        .mountpoint
-        .or_else(|| request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from));
+    let mut mount = selection.mountpoint;
+    if mount.is_none() {
+        mount = request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from);
+    }
     let target = Target::of_volume_or_path(mount, selection.volume)?;
     request.url = request.url.map(|url| resolve_url(&url, id)).transpose()?;
     ensure_keys_of(&target, &request.url, output)?;
@@ -439,10 +442,10 @@ fn set(
     output: &Output,
 ) -> Result<()> {
     let is_mount = |word: &String| {
-        volume_named_by(word).is_some() || !word.contains('=') && Path::new(word).exists()
+        volume_named_by(word).is_some() || (!word.contains('=') && Path::new(word).exists())
     };
-    let count = arguments.len();
-    let mount = arguments.pop_if(|word| count > 1 && is_mount(word)).map(PathBuf::from);
+    let has_several = arguments.len() > 1;
+    let mount = arguments.pop_if(|word| has_several && is_mount(word)).map(PathBuf::from);
     let request = SetBackend { id, values: parse_settings(&arguments)? };
 
     let target = Target::of_volume_or_path(mount, volume)?;
@@ -459,7 +462,7 @@ fn set(
     }
 
     let response = target.call(&request, output)?;
-    output.lines(&response, &[text::changed(&response)]);
+    output.lines(&response, &[text::describe_change(&response)]);
     if let Some(warning) = &response.warning {
         output.note(&format!("warning: {warning}"));
     }
@@ -495,13 +498,14 @@ fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) 
     let added = target.call(&request, output)?;
     print_added(&added, output);
 
-    let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
+    let is_id_derived =
+        !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
     let default_id = BackendSpec::parse(&request.url, &[]).map_err(usage)?.id;
-    // An ID is poor if it had to be altered to be unique, or is just `cairn`. Scripts rely on how
-    // IDs are derived, so a poor one is only pointed out.
-    let is_poor = (added.id != default_id || default_id.as_str() == "cairn")
+    // An ID is unclear if it had to be altered to be unique, or is just `cairn`. Scripts rely on
+    // how IDs are derived, so an unclear one is only pointed out.
+    let is_id_unclear = (added.id != default_id || default_id.as_str() == "cairn")
         && Removable::of(&added.url).is_none();
-    if is_derived && is_poor {
+    if is_id_derived && is_id_unclear {
         let id = &added.id;
         output.note(&format!(
             "the ID {id} comes from the address; for a clearer one, run `cairn backend remove \
@@ -512,11 +516,11 @@ fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) 
 }
 
 fn print_added(added: &AddedBackend, output: &Output) {
-    output.lines(added, &[text::added(added)]);
-    if let Some(twin) = &added.same_place_as {
+    output.lines(added, &[text::describe_addition(added)]);
+    if let Some(other_id) = &added.same_place_as {
         let id = &added.id;
         output.note(&format!(
-            "warning: this backend is on the same device as `{twin}`, so copies on both count as one. Use \
+            "warning: this backend is on the same device as `{other_id}`, so copies on both count as one. Use \
              another disk or, if they do fail separately, run `cairn backend set {id} domain=NAME`"
         ));
     }
@@ -533,6 +537,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
     }
 }
 
+/// Prints the safety warnings of the volume's current status.
 fn note_safety_warnings(target: &Target, output: &Output) -> Result<()> {
     let status = target.call(&GetStatus {}, output)?;
     for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {

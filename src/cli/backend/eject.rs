@@ -1,5 +1,7 @@
 //! `cairn backend eject`, for all of the user's mounted folders that have a backend on the disk.
 //!
+//! Ejecting a backend brings it up to date and closes it. `--undo` puts it back into use.
+//!
 //! A disk can be unmounted only when no volume has it open. The named backend is ejected first, and
 //! then every backend of another mounted folder that lies on the same filesystem. A failure in one
 //! of those folders does not stop the others.
@@ -23,7 +25,8 @@ use crate::types::{Suggestion, printable};
 
 /// The output of `cairn backend eject`.
 #[derive(Serialize)]
-struct Ejected {
+struct EjectOutput {
+    /// The backend that the user named.
     #[serde(flatten)]
     named: EjectedBackend,
     /// The backends of other folders on the same disk.
@@ -51,21 +54,23 @@ fn backends_of(target: &Target) -> Result<Vec<BackendSpec>> {
 
 /// Returns the filesystem of a backend, unless it also holds the volume and so cannot be removed.
 fn disk_of(spec: &BackendSpec, target: &Target) -> Option<String> {
-    filesystem_of(&spec.path()?)
-        .filter(|disk| Some(disk) != filesystem_of(target.volume()).as_ref())
+    let disk = filesystem_of(&spec.path()?)?;
+    let holds_volume = filesystem_of(target.volume()).as_ref() == Some(&disk);
+    if holds_volume { None } else { Some(disk) }
 }
 
 fn mounted_folders() -> impl Iterator<Item = Folder> {
     own_folders().into_iter().filter(|folder| folder.is_mounted)
 }
 
-fn is_named(spec: &BackendSpec, name: &str) -> bool {
+/// Returns whether `name` is the backend's ID, the name of its disk, or a path above it.
+fn matches_name(spec: &BackendSpec, name: &str) -> bool {
     spec.id.as_str() == name || spec.is_on_disk(name)
 }
 
-/// Returns a mounted folder with a backend that `name` stands for, preferring one whose backend is
-/// on a separate disk that is present. Fails if `name` stands for several such disks.
-fn folder_with(name: &str) -> Result<Option<Target>> {
+/// Returns a mounted volume with a backend that matches `name`, preferring one whose backend is on
+/// a separate disk that is present. Fails if `name` matches backends on several such disks.
+fn find_volume_with_backend(name: &str) -> Result<Option<Target>> {
     struct Candidate {
         target: Target,
         /// The removable filesystem of its backend, if it has one.
@@ -75,7 +80,7 @@ fn folder_with(name: &str) -> Result<Option<Target>> {
     let mut candidate: Option<Candidate> = None;
     for Folder { target, .. } in mounted_folders() {
         let backends = backends_of(&target)?;
-        let Some(spec) = backends.iter().find(|spec| is_named(spec, name)) else { continue };
+        let Some(spec) = backends.iter().find(|spec| matches_name(spec, name)) else { continue };
 
         let disk = disk_of(spec, &target);
         match &candidate {
@@ -93,7 +98,7 @@ fn folder_with(name: &str) -> Result<Option<Target>> {
     Ok(candidate.map(|candidate| candidate.target))
 }
 
-/// Ejects the backends that `folder` has on `disk`.
+/// Ejects the backends that `folder` has on `disk`, or with `--undo` puts them back into use.
 fn eject_from(
     folder: &Folder,
     disk: &str,
@@ -134,9 +139,11 @@ fn eject_from(
 
 fn warn_unless_removable(backend: &EjectedBackend, target: &Target, output: &Output) {
     if backend.ejected && !backend.removable {
-        let set = Suggestion::cairn("backend set").arg(&backend.id).words("removable=1");
-        let set = set.on(target.volume());
-        output.note(&format!("its absence counts as an outage, unless you run {set}"));
+        let command = Suggestion::cairn("backend set")
+            .arg(&backend.id)
+            .words("removable=1")
+            .on(target.volume());
+        output.note(&format!("its absence counts as an outage, unless you run {command}"));
     }
 }
 
@@ -148,11 +155,13 @@ fn select_volume(volume: Option<PathBuf>, name: &str) -> Result<Target> {
     }
 
     match Target::of_volume(None) {
-        Ok(default) if backends_of(&default)?.iter().any(|spec| is_named(spec, name)) => {
+        Ok(default) if backends_of(&default)?.iter().any(|spec| matches_name(spec, name)) => {
             Ok(default)
         }
-        Ok(default) => Ok(folder_with(name)?.unwrap_or(default)),
-        Err(error) if error.code == ErrorCode::NotFound => folder_with(name)?.ok_or(error),
+        Ok(default) => Ok(find_volume_with_backend(name)?.unwrap_or(default)),
+        Err(error) if error.code == ErrorCode::NotFound => {
+            find_volume_with_backend(name)?.ok_or(error)
+        }
         Err(error) => Err(error),
     }
 }
@@ -163,6 +172,7 @@ pub(super) fn eject(
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<()> {
+    // A path is made absolute here, because the daemon has another working directory.
     if request.id.contains('/') {
         request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
     }
@@ -174,7 +184,7 @@ pub(super) fn eject(
     let disk = spec.and_then(|spec| disk_of(&spec, &target));
 
     let mut others = Vec::new();
-    let mut failure = None;
+    let mut first_failure = None;
     let is_other = |folder: &Folder| !is_same_directory(folder.target.volume(), target.volume());
     for folder in mounted_folders().filter(is_other) {
         let Some(disk) = &disk else { break };
@@ -187,29 +197,34 @@ pub(super) fn eject(
             }
             Err(error) => {
                 let context = format!("{} uses the disk too", shown(&folder.path));
-                failure.get_or_insert(error.after(&context));
+                first_failure.get_or_insert(error.after(&context));
             }
         }
     }
 
-    let ejected = Ejected { named, others };
-    output.lines(&ejected, &describe(&ejected, &target, failure.is_none()));
-    failure.map_or(Ok(()), Err)
+    let ejected = EjectOutput { named, others };
+    output.lines(&ejected, &describe(&ejected, &target, first_failure.is_none()));
+    first_failure.map_or(Ok(()), Err)
 }
 
 /// Returns one line for each backend. `is_disk_free` means that no other folder failed to eject it.
-fn describe(ejected: &Ejected, target: &Target, is_disk_free: bool) -> Vec<String> {
-    let Ejected { named, others } = ejected;
+fn describe(ejected: &EjectOutput, target: &Target, is_disk_free: bool) -> Vec<String> {
+    let EjectOutput { named, others } = ejected;
     if others.is_empty() {
-        return vec![text::ejected(named, is_disk_free)];
+        return vec![text::describe_ejection(named, is_disk_free)];
     }
 
     // The disk is mentioned once, after all folders.
     let mentions_disk = false;
     let folder = target.mountpoint().unwrap_or(target.volume().into());
-    let mut lines = vec![format!("{}: {}", shown(&folder), text::ejected(named, mentions_disk))];
+    let mut lines =
+        vec![format!("{}: {}", shown(&folder), text::describe_ejection(named, mentions_disk))];
     for other in others {
-        lines.push(format!("{}: {}", other.folder, text::ejected(&other.backend, mentions_disk)));
+        lines.push(format!(
+            "{}: {}",
+            other.folder,
+            text::describe_ejection(&other.backend, mentions_disk)
+        ));
     }
     if named.ejected && is_disk_free {
         lines.push("The disk can be unmounted.".to_owned());

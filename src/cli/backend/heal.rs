@@ -1,4 +1,8 @@
 //! `cairn heal` and `cairn trim`: create missing replicas and release surplus ones.
+//!
+//! Both commands send one request and summarize its [`HealReport`]. The report counts *contents*,
+//! which are files with identical ones counted once. A content is *due* if it needed work when the
+//! request began.
 
 use std::path::PathBuf;
 
@@ -13,6 +17,7 @@ use crate::protocol::operations::backend::heal::{self, HealReport, Trim};
 use crate::types::error::Result;
 use crate::types::{ByteSize, grouped, printable, printable_path};
 
+/// Runs `cairn heal`.
 pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
     let Scope { target, path } = resolve_scope(args.path.or(args.mountpoint), args.volume)?;
     let mut scope = match &path {
@@ -25,23 +30,27 @@ pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
 
     let request = heal::Heal { backend: args.backend, path, wait: args.wait };
     let report = target.call(&request, output)?;
-    let due = files(report.due);
+    let due_files = files(report.due);
     let size = ByteSize(report.due_bytes);
-    let text = match (report.due, args.wait) {
+    let summary = match (report.due, args.wait) {
         (0, _) if report.cannot.is_empty() => {
             format!("Nothing to heal: checked {} {scope}.", files(report.contents))
         }
         (0, _) => format!("No missing copy {scope} can be created now."),
-        (_, false) => format!("Healing {due} ({size}) {scope}{}.", time_left(report.eta_s)),
-        (_, true) if report.left == 0 => format!("Healed {due} ({size}) {scope}."),
+        (_, false) => format!("Healing {due_files} ({size}) {scope}{}.", time_left(report.eta_s)),
+        (_, true) if report.left == 0 => format!("Healed {due_files} ({size}) {scope}."),
         (_, true) => {
-            format!("Healed {} of {due} {scope}; the rest stay queued.", grouped(report.healed))
+            format!(
+                "Healed {} of {due_files} {scope}; the rest stay queued.",
+                grouped(report.healed)
+            )
         }
     };
-    print_report(&report, text, output);
+    print_report(&report, summary, output);
     Ok(())
 }
 
+/// Runs `cairn trim`.
 pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result<()> {
     let Scope { target, path } = resolve_scope(target.mountpoint, target.volume)?;
     if path.is_some() {
@@ -49,20 +58,20 @@ pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result
     }
 
     let report = target.call(&Trim { wait }, output)?;
-    let due = files(report.due);
-    let text = match (report.due, wait) {
+    let due_files = files(report.due);
+    let summary = match (report.due, wait) {
         (0, _) if report.contents == 0 => {
             "Nothing to trim: no file has more copies than its policy's max.".to_owned()
         }
         (0, _) => "No surplus copy can be released now.".to_owned(),
-        (_, false) => format!("Releasing the surplus copies of {due}."),
-        (_, true) if report.left == 0 => format!("Released the surplus copies of {due}."),
+        (_, false) => format!("Releasing the surplus copies of {due_files}."),
+        (_, true) if report.left == 0 => format!("Released the surplus copies of {due_files}."),
         (_, true) => format!(
-            "Released the surplus copies of {} of {due}; the rest stay queued.",
+            "Released the surplus copies of {} of {due_files}; the rest stay queued.",
             grouped(report.healed)
         ),
     };
-    print_report(&report, text, output);
+    print_report(&report, summary, output);
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `cairn simulate-loss`: reports the impact of losing one or more backends.
 //!
-//! The daemon computes the report and changes nothing. This module words it: what would be lost,
+//! The daemon computes the report and changes nothing. This module formats it: what would be lost,
 //! which files would have too few copies, and what healing (creating replacement copies on the
 //! remaining backends) would take.
 
@@ -22,6 +22,7 @@ use crate::types::error::{Result, usage};
 use crate::types::input::duration::format_duration;
 use crate::types::{BackendId, ByteSize, counted, grouped, printable};
 
+/// Runs `cairn simulate-loss`. The last of the backend arguments may name the volume instead.
 pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<()> {
     let mut ids = args.backends;
     let mount = match ids.last() {
@@ -34,7 +35,7 @@ pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<()> {
 
     let target = Target::of_volume_or_path(mount.map(PathBuf::from), args.volume)?;
     let report = target.call(&heal::SimulateLoss { ids }, output)?;
-    output.lines(&report, &lines(&report));
+    output.lines(&report, &report_lines(&report));
     Ok(())
 }
 
@@ -51,11 +52,11 @@ fn names_volume(word: &str, volume: Option<&PathBuf>, output: &Output) -> Result
     Ok(target.call(&ListBackends {}, output)?.iter().all(|location| location.id != word))
 }
 
-fn joined(ids: &[BackendId]) -> String {
+fn join_ids(ids: &[BackendId]) -> String {
     ids.iter().map(BackendId::as_str).collect::<Vec<_>>().join(", ")
 }
 
-fn amount(tally: &LossTally) -> String {
+fn format_tally(tally: &LossTally) -> String {
     // `contents` counts identical files once. It is the fallback for an older daemon, which does
     // not report `files`.
     format!("{} ({})", files(tally.files.max(tally.contents)), ByteSize(tally.bytes))
@@ -63,24 +64,24 @@ fn amount(tally: &LossTally) -> String {
 
 /// Returns the report's first sentence, which says whether data would be lost.
 fn verdict(report: &LossReport) -> String {
-    let gone = joined(&report.gone);
+    let lost_ids = join_ids(&report.gone);
     if report.lost.contents > 0 {
-        format!("Without {gone}, {} would be lost.", amount(&report.lost))
+        format!("Without {lost_ids}, {} would be lost.", format_tally(&report.lost))
     } else if report.uncertain.contents > 0 {
-        format!("Without {gone}, data might be lost.")
+        format!("Without {lost_ids}, data might be lost.")
     } else if report.lost_versions > 0 {
-        format!("Without {gone}, no present file would be lost.")
+        format!("Without {lost_ids}, no present file would be lost.")
     } else {
-        format!("Without {gone}, no data would be lost.")
+        format!("Without {lost_ids}, no data would be lost.")
     }
 }
 
-fn lines(report: &LossReport) -> Vec<String> {
+fn report_lines(report: &LossReport) -> Vec<String> {
     let mut lines = vec![verdict(report)];
 
-    let including = if report.lost.contents > 0 { ", including lost files" } else { "" };
-    let below_min = format!("would fall below the minimum number of copies{including}");
-    let below_target = format!("would fall below the target{including}");
+    let lost_suffix = if report.lost.contents > 0 { ", including lost files" } else { "" };
+    let below_min = format!("would fall below the minimum number of copies{lost_suffix}");
+    let below_target = format!("would fall below the target{lost_suffix}");
     for (tally, effect) in [
         (&report.uncertain, "would have only unverified or unreachable copies"),
         (&report.below_min, below_min.as_str()),
@@ -88,7 +89,7 @@ fn lines(report: &LossReport) -> Vec<String> {
         (&report.lost_before, "had no good copy to begin with"),
     ] {
         if tally.contents > 0 {
-            lines.push(format!("{} {effect}.", amount(tally)));
+            lines.push(format!("{} {effect}.", format_tally(tally)));
         }
     }
 
@@ -115,6 +116,7 @@ fn lines(report: &LossReport) -> Vec<String> {
     lines
 }
 
+/// Describes the replacement copies that healing would create, with the time and the cost.
 fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
     if heal.copies == 0 {
         return Vec::new();
@@ -137,7 +139,7 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
         None => format!(
             "The time is unknown: nothing was uploaded to {} since mounting, and no bandwidth= is \
              set.",
-            joined(&heal.not_measured)
+            join_ids(&heal.not_measured)
         ),
     });
 

@@ -1,4 +1,7 @@
 //! `cairn migrate`, and the options and report that all replica moves share.
+//!
+//! A *move* is a background job that transfers replicas between backends. `cairn migrate`,
+//! `cairn backend replace` and `cairn backend rebalance` each start one.
 
 use std::path::PathBuf;
 
@@ -13,7 +16,7 @@ use crate::replication::machine::plain_reason;
 use crate::types::error::Result;
 use crate::types::{ByteSize, counted};
 
-/// Words the state of a move as a sentence.
+/// Describes the state of a move as a sentence.
 fn summary(report: &MigrationReport) -> String {
     let job = &report.job;
     let route = match (&job.from, &job.to) {
@@ -22,25 +25,27 @@ fn summary(report: &MigrationReport) -> String {
     };
 
     let moved = format!("{} ({})", copies(job.moved), ByteSize(job.moved_bytes));
-    let left = format!("{} ({})", copies(job.left), ByteSize(job.left_bytes));
-    let replaced = match (&job.from, &job.to) {
+    let remaining = format!("{} ({})", copies(job.left), ByteSize(job.left_bytes));
+    let replacement = match (&job.from, &job.to) {
         (Some(old), Some(new)) if job.kind == "replace" => Some((old, new)),
         _ => None,
     };
     let is_idle = job.left == 0 && job.moved == 0 && job.waits.is_empty();
-    match replaced {
+    match replacement {
         _ if report.stopped => format!("Stopped moving copies {route}, after {moved}."),
         Some((old, new)) if report.done => {
             format!("Replaced {old} with {new}: moved {moved} and removed {old}.")
         }
         Some((old, new)) => format!(
-            "Replacing {old} with {new}: {left} to move. {old} is removed once it is empty; \
+            "Replacing {old} with {new}: {remaining} to move. {old} is removed once it is empty; \
              `cairn backend replace {old} --wait` follows the progress."
         ),
         None if is_idle => format!("There are no copies to move {route}."),
-        None if report.dry_run => format!("Would move {left} {route}."),
+        None if report.dry_run => format!("Would move {remaining} {route}."),
         None if report.done => format!("Moved {moved} {route}."),
-        None => format!("Moving {left} {route} in the background; --wait follows the progress."),
+        None => {
+            format!("Moving {remaining} {route} in the background; --wait follows the progress.")
+        }
     }
 }
 
@@ -77,6 +82,7 @@ fn note_unmoved(report: &MigrationReport, output: &Output) {
     }
 }
 
+/// Runs `cairn migrate`.
 pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
     let Scope { target, path } = match (args.path, args.mountpoint) {
         // An explicit --path keeps the job's scope even at the root, so --stop finds that job.

@@ -12,6 +12,9 @@ use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::types::{ByteSize, grouped, printable, readable_url};
 
+/// Width of the label column of `cairn backend show`.
+const LABEL_WIDTH: usize = 16;
+
 pub(crate) fn is_draining(location: &Location) -> bool {
     location.backend().is_some_and(|details| details.draining)
 }
@@ -96,7 +99,7 @@ pub(crate) fn encryption_state(location: &Location) -> Option<EncryptionState> {
     state
 }
 
-/// Returns the text of the column that a volume with an encrypted backend has.
+/// Returns the text of the `ENCRYPTION` column, which is shown only if some backend is encrypted.
 pub(crate) fn encryption_label(location: &Location) -> String {
     encryption_state(location).map_or("plaintext", EncryptionState::as_str).to_owned()
 }
@@ -178,9 +181,18 @@ pub(super) fn detail_lines(location: &Location) -> Vec<String> {
         ("Request cost", request_cost.map(|cost| format!("{cost} this month"))),
     ];
 
-    let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));
-    let notes = remarks(location).into_iter().map(|remark| ("Note", remark));
-    rows.chain(notes).map(|(label, value)| format!("{:16}{value}", format!("{label}:"))).collect()
+    let format_row =
+        |label: &str, value: &str| format!("{:LABEL_WIDTH$}{value}", format!("{label}:"));
+    let mut lines = Vec::new();
+    for (label, value) in rows {
+        if let Some(value) = value {
+            lines.push(format_row(label, &value));
+        }
+    }
+    for remark in remarks(location) {
+        lines.push(format_row("Note", &remark));
+    }
+    lines
 }
 
 /// Formats a table of the number and size of replicas by backend, whose column is named `heading`.

@@ -13,6 +13,8 @@ use crate::types::BackendId;
 use crate::types::error::{Result, usage};
 use crate::volume::lookup::unknown_backend;
 
+/// Runs the self-test on `backend`, which is an ID, a path or a URL, and prints the time of each
+/// step. `make` sets up a new location first.
 pub(super) fn test(
     backend: &str,
     make: bool,
@@ -52,9 +54,9 @@ fn test_by_id(
 
     // A bare name can also be a directory, and testing that needs no volume.
     let is_directory = make || Path::new(word).is_dir();
-    let is_named = volume.is_some();
+    let has_volume_option = volume.is_some();
     let target = match Target::of_volume(volume) {
-        Err(_) if is_directory && !is_named => return Ok(None),
+        Err(_) if is_directory && !has_volume_option => return Ok(None),
         target => target?,
     };
 

@@ -1,4 +1,4 @@
-//! Words the results of `cairn backend` as sentences.
+//! Formats the results of `cairn backend` as sentences.
 //!
 //! Each function takes the daemon's response to one subcommand, and returns the text that is
 //! printed without `--json`.
@@ -17,11 +17,13 @@ use crate::types::{ByteSize, counted, grouped, printable};
 
 /// Formats an estimate as the end of a sentence, or as nothing if no time is left or known.
 pub(super) fn time_left(eta_s: Option<u64>) -> String {
-    let left = eta_s.filter(|seconds| *seconds > 0).map(Duration::from_secs);
-    left.map(|left| format!(", about {} left", format_duration(left))).unwrap_or_default()
+    match eta_s {
+        None | Some(0) => String::new(),
+        Some(seconds) => format!(", about {} left", format_duration(Duration::from_secs(seconds))),
+    }
 }
 
-pub(super) fn added(added: &AddedBackend) -> String {
+pub(super) fn describe_addition(added: &AddedBackend) -> String {
     let id = &added.id;
     let url = shown_url(&added.url);
     if added.moved {
@@ -31,7 +33,7 @@ pub(super) fn added(added: &AddedBackend) -> String {
     }
 }
 
-pub(super) fn changed(backend: &ChangedBackend) -> String {
+pub(super) fn describe_change(backend: &ChangedBackend) -> String {
     let id = &backend.id;
     let url = shown_url(&backend.url);
     if backend.changed.is_empty() {
@@ -41,7 +43,7 @@ pub(super) fn changed(backend: &ChangedBackend) -> String {
     }
 }
 
-pub(super) fn removed(backend: &RemovedBackend) -> Vec<String> {
+pub(super) fn describe_removal(backend: &RemovedBackend) -> Vec<String> {
     let id = &backend.id;
     let mut lines = vec![format!("Removed the backend {id}. The data on it was not deleted.")];
     if backend.last_copies_given_up > 0 {
@@ -56,7 +58,7 @@ pub(super) fn removed(backend: &RemovedBackend) -> Vec<String> {
     lines
 }
 
-pub(super) fn read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> String {
+pub(super) fn describe_read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> String {
     if *read_only {
         format!("The backend {id} is now read-only. It still serves reads, and its copies count.")
     } else {
@@ -66,7 +68,7 @@ pub(super) fn read_only(ReadOnlyState { id, read_only, .. }: &ReadOnlyState) -> 
 
 /// Describes the ejection of a removable backend, or its return to use. `is_disk_free` says whether
 /// its disk can now be unmounted.
-pub(super) fn ejected(backend: &EjectedBackend, is_disk_free: bool) -> String {
+pub(super) fn describe_ejection(backend: &EjectedBackend, is_disk_free: bool) -> String {
     let id = &backend.id;
     if !backend.ejected {
         return format!("The backend {id} is in use again.");
@@ -81,7 +83,7 @@ pub(super) fn ejected(backend: &EjectedBackend, is_disk_free: bool) -> String {
     format!("Ejected the backend {id}. {state}{disk}.")
 }
 
-pub(super) fn recovered(backend: &RecoveredBackend) -> String {
+pub(super) fn describe_recovery(backend: &RecoveredBackend) -> String {
     let mut counts = vec![counted(backend.proven, "copy is verified", "copies are verified")];
     if backend.waiting > 0 {
         counts.push(format!("{} will be verified in the background", grouped(backend.waiting)));
@@ -92,30 +94,34 @@ pub(super) fn recovered(backend: &RecoveredBackend) -> String {
     format!("The backend {} is in service: {}.", backend.id, counts.join(", "))
 }
 
-pub(super) fn drained(DrainReport { id, draining, copies_left, eta_s }: &DrainReport) -> String {
+pub(super) fn describe_drain(
+    DrainReport { id, draining, copies_left, eta_s }: &DrainReport,
+) -> String {
     match (draining, *copies_left) {
         (false, _) => format!("The backend {id} is no longer draining and accepts copies again."),
         (true, 0) => {
             format!("The backend {id} is drained. Remove it with `cairn backend remove {id}`.")
         }
-        (true, left) => format!(
+        (true, remaining) => format!(
             "Draining the backend {id}: {} to move{}. --wait follows the progress.",
-            copies(left),
+            copies(remaining),
             time_left(*eta_s)
         ),
     }
 }
 
-pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
+pub(super) fn describe_drain_preview(preview: &DrainPreview) -> Vec<String> {
     let id = &preview.id;
     if preview.copies == 0 {
         return vec![format!("The backend {id} holds no copies, so nothing would move.")];
     }
 
-    let held = copies(preview.copies);
+    let stored_copies = copies(preview.copies);
     let size = ByteSize(preview.bytes);
-    let mut lines =
-        vec![format!("The backend {id} holds {held} ({size}) of {}.", files(preview.files))];
+    let mut lines = vec![format!(
+        "The backend {id} holds {stored_copies} ({size}) of {}.",
+        files(preview.files)
+    )];
     if preview.blocked_copies > 0 {
         let count = copies(preview.blocked_copies);
         let size = ByteSize(preview.blocked_bytes);
@@ -139,7 +145,7 @@ pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
 }
 
 /// Describes the data that a backend already held, and that now counts as copies of files.
-pub(super) fn adopted(report: &AdoptionReport) -> Vec<String> {
+pub(super) fn describe_import(report: &AdoptionReport) -> Vec<String> {
     let verb = if report.dry_run { "Would adopt" } else { "Adopted" };
     let count = copies(report.adopted);
     let size = ByteSize(report.adopted_bytes);

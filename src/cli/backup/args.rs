@@ -3,6 +3,9 @@
 //! The groups that several subcommands share, such as retention rules, exclusions and keys, are
 //! separate types. Each converts itself to the form that the backup code takes. A passphrase comes
 //! from a file or the environment, and never from an argument.
+//!
+//! A *target* is the directory or bucket that stores backups. Their data is split into archive
+//! files, which are called *parts*.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
@@ -253,11 +256,12 @@ impl ExcludeArguments {
         let lines = self.exclude_file.as_deref().map(Patterns::read_file).transpose()?;
         let lines = lines.unwrap_or_default();
 
-        let mut outside = lines.iter().chain(&self.exclude).filter(|line| source.misses(line));
-        if let Some(first) = outside.next() {
+        let mut outside_lines =
+            lines.iter().chain(&self.exclude).filter(|line| source.misses(line));
+        if let Some(first) = outside_lines.next() {
             output.note(&format!(
                 "warning: {} outside the directory that is backed up, such as `{}`",
-                counted(1 + outside.count() as u64, "excluded path is", "excluded paths are"),
+                counted(1 + outside_lines.count() as u64, "excluded path is", "excluded paths are"),
                 printable(first)
             ));
         }
@@ -374,8 +378,10 @@ impl KeyArguments {
     }
 }
 
-/// Reads [`PASSPHRASE_VARIABLE`]. Fails if root had set it before it became the volume's owner,
-/// because the variable is not passed on.
+/// Reads [`PASSPHRASE_VARIABLE`].
+///
+/// When root selects another user's volume, the command runs again as that user, without the
+/// variable. If root had set it, this fails rather than continue without a passphrase.
 fn passphrase_from_environment() -> Result<Option<String>> {
     match std::env::var(PASSPHRASE_VARIABLE) {
         Ok(passphrase) => Ok(Some(passphrase)),

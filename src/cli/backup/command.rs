@@ -83,9 +83,10 @@ pub(in crate::cli) fn with_progress<T>(
 /// Warns of a target that is lost together with the volume directory.
 pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &Output) {
     let Location::Directory(path) = target else { return };
-    let device =
+    // A path that does not exist yet gets the device of its nearest existing ancestor.
+    let device_of =
         |path: &Path| path.ancestors().find_map(|ancestor| Some(ancestor.metadata().ok()?.dev()));
-    if device(path) == device(volume.volume()) {
+    if device_of(path) == device_of(volume.volume()) {
         output.note(&format!(
             "warning: {target} is on the same disk as the volume, and would be lost with it; if it \
              should be on another disk, check that this is mounted"
@@ -93,10 +94,10 @@ pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &O
     }
 }
 
-/// Returns the folders of this user's mounted volumes, and of `named` or else the default volume.
+/// Returns the directories of this user's mounted volumes, and of `named` or else the default one.
 fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
-    let named = named.map_or_else(default_volume, |target| target.volume().to_owned());
-    let dirs = mounts().into_iter().map(|mount| mount.volume).chain([named]);
+    let named_dir = named.map_or_else(default_volume, |target| target.volume().to_owned());
+    let dirs = mounts().into_iter().map(|mount| mount.volume).chain([named_dir]);
     dirs.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
 }
 
@@ -115,7 +116,7 @@ fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Re
     }
 
     let until = humantime::format_rfc3339_seconds(renewed.until()).to_string();
-    output.sentence(&RenewedLocks { locked_until: Some(&until) }, &text::locked(&until));
+    output.sentence(&RenewedLocks { locked_until: Some(&until) }, &text::describe_lock(&until));
     Ok(())
 }
 
@@ -133,8 +134,7 @@ fn stop_renewing(
     match locks::stop(target) {
         Ok(had_lock) if had_lock || was_recorded => {}
         Ok(_) => return Err(not_found(format!("{target} has no lock"))),
-        // The target may be gone for good, and the volumes have forgotten it, which is what
-        // matters.
+        // The target may no longer exist. The volumes have stopped renewing its lock all the same.
         Err(error) if was_recorded => output.note(&format!("warning: {error}")),
         Err(error) => return Err(error),
     }
@@ -165,7 +165,7 @@ fn drill_backups(
         let drilled = with_progress(output, Some(&terminated), |progress| {
             drill(&target, manifest, scratch, progress)
         })?;
-        output.lines(&drilled, &text::drilled(&drilled, target.has_met_archived()));
+        output.lines(&drilled, &text::describe_drill(&drilled, target.has_met_archived()));
 
         // The result is recorded in the log of the volume that was backed up, if that is on this
         // machine. After a failed drill nothing more is recorded, so that the failure stays the
@@ -188,6 +188,7 @@ fn drill_backups(
     outcome.map_err(|error| target.explain_damage(error))
 }
 
+/// Runs `cairn backup create`. Fails after the report if some files could not be read.
 fn create(arguments: Create, output: &Output) -> Result<()> {
     let TargetPath { target: volume, path } =
         Target::of_path_in(&arguments.path, arguments.volume)?;
@@ -206,10 +207,10 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
         output.note(&warning);
     }
 
-    let exclude = arguments.exclusions.patterns(Some(&arguments.path));
-    let from_file = arguments.exclusions.patterns_of_file(Some(&arguments.path), output)?;
+    let option_patterns = arguments.exclusions.patterns(Some(&arguments.path));
+    let file_patterns = arguments.exclusions.patterns_of_file(Some(&arguments.path), output)?;
     let options = create::Options {
-        exclude: [from_file, exclude].concat(),
+        exclude: [file_patterns, option_patterns].concat(),
         exclude_caches: arguments.exclusions.exclude_caches,
         full: arguments.full,
         compression: arguments.compress.into(),
@@ -220,7 +221,7 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
     let backend = arguments.backend;
     let request = CreateBackup { path, target, backend, options, credentials };
     let created = volume.call(&request, output)?;
-    output.lines(&created, &text::created(&created, &request.target));
+    output.lines(&created, &text::describe_creation(&created, &request.target));
     warn_of_shared_disk(&request.target, &volume, output);
 
     if created.unreadable.count > 0 {
@@ -234,26 +235,29 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
     Ok(())
 }
 
+/// Prints the entries at or below `path` in the backup that `at` selects. Damaged directories are
+/// skipped, and make the command fail at the end.
 fn list_files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
     let mut browser = Browser::open(target)?;
     let mut walk = Walk::new(path, browser.find(&target.select(at)?, path)?);
-    let mut damaged = 0;
+    let mut damaged_directories = 0;
     while let Some(visit) = walk.step(&mut browser)? {
         match visit {
             Visit::Entry(_, entry) if !walk.path.is_empty() => {
                 let file = BackupFile::from_entry(&walk.path, &entry);
-                output.sentence(&file, &text::file(&file));
+                output.sentence(&file, &text::describe_file(&file));
             }
             Visit::Damage(reason) => {
-                damaged += 1;
+                damaged_directories += 1;
                 output.note(&format!("cannot list /{}: {reason}", printable_path(&walk.path)));
             }
             _ => {}
         }
     }
 
-    if damaged > 0 {
-        let text = format!("{} damaged", counted(damaged, "directory is", "directories are"));
+    if damaged_directories > 0 {
+        let text =
+            format!("{} damaged", counted(damaged_directories, "directory is", "directories are"));
         return Err(Error::new(ErrorCode::Damaged, text));
     }
     Ok(())
@@ -274,6 +278,7 @@ fn check_backend(volume: Option<&PathBuf>, id: &str, output: &Output) -> Result<
     if ids().any(|other| other == id) { Ok(()) } else { Err(unknown_backend(id, ids())) }
 }
 
+/// Gives a restored `directory` the quota that the backup recorded as `limits`.
 fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
     let directory = directory.canonicalize().map_err(failed)?;
@@ -287,6 +292,8 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     volume.call(&SetQuota { path, bytes, inodes }, output).map(drop)
 }
 
+/// Runs `cairn backup restore`. In a mount, it then sets the quotas and waits for the copies that
+/// the policy requires.
 fn restore(arguments: Restore, output: &Output) -> Result<()> {
     check_time_zone(arguments.at.as_deref())?;
     let target = arguments.target.open()?;
@@ -297,7 +304,7 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
     if let Some(dir) = &volume
         && destination.metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     {
-        // This explains the refusal, if the mount is another user's.
+        // If the mount is another user's, this fails with a clearer error than "permission denied".
         own_volume(dir)?;
     }
 
@@ -328,20 +335,25 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         }
     }
 
-    let synced = match mount {
+    let sync_result = match mount {
         Some(mount) => mount.await_copies(&options.destination, output),
         None => Ok(()),
     };
     output.lines(
         &restored,
-        &text::restored(&restored, &manifest, &options.destination, target.has_met_archived()),
+        &text::describe_restore(
+            &restored,
+            &manifest,
+            &options.destination,
+            target.has_met_archived(),
+        ),
     );
 
     if let Some(id) = arguments.backend {
         replicate_restored(&options.destination, &id, output)?;
     }
     check_restored(&restored).map_err(|error| target.explain_damage(error))?;
-    synced
+    sync_result
 }
 
 /// Copies the files in `destination` to the backend `id`, and waits for that.
@@ -371,7 +383,7 @@ fn check_restored(restored: &Restored) -> Result<()> {
 }
 
 /// Holds, releases or removes one backup.
-fn change(backup: &OneBackup, state: BackupChange, output: &Output) -> Result<()> {
+fn change_backup(backup: &OneBackup, state: BackupChange, output: &Output) -> Result<()> {
     let id = backup.id.trim();
     let target = backup.target.open()?;
     match state {
@@ -391,7 +403,7 @@ fn change(backup: &OneBackup, state: BackupChange, output: &Output) -> Result<()
 fn verify(target: &Repository, fraction: f64, output: &Output) -> Result<()> {
     let verified =
         with_progress(output, None, |progress| check::verify(target, fraction, progress))?;
-    output.lines(&verified, &text::verified(&verified, target.has_met_archived()));
+    output.lines(&verified, &text::describe_verification(&verified, target.has_met_archived()));
     if verified.is_sound() {
         return Ok(());
     }
@@ -413,7 +425,7 @@ fn prune(arguments: &Prune, output: &Output) -> Result<()> {
     let pruned = with_progress(output, None, |progress| {
         prune::prune(&target, &pruning, arguments.dry_run, progress)
     })?;
-    output.lines(&pruned, &text::pruned(&pruned));
+    output.lines(&pruned, &text::describe_prune(&pruned));
     Ok(())
 }
 
@@ -423,7 +435,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
         BackupVerb::Create(arguments) => create(arguments, output),
         BackupVerb::Ls(target) => {
             let listed = ListedBackups::from_heads(target.open()?.heads()?);
-            output.lines(&listed, &text::listed(&listed));
+            output.lines(&listed, &text::describe_listing(&listed));
             Ok(())
         }
         BackupVerb::Files { target, at, path } => {
@@ -441,9 +453,9 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
             let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
             drill_backups(&target, at.as_deref(), &scratch, output)
         }
-        BackupVerb::Hold(backup) => change(&backup, BackupChange::Held, output),
-        BackupVerb::Release(backup) => change(&backup, BackupChange::Released, output),
-        BackupVerb::Rm(backup) => change(&backup, BackupChange::Removed, output),
+        BackupVerb::Hold(backup) => change_backup(&backup, BackupChange::Held, output),
+        BackupVerb::Release(backup) => change_backup(&backup, BackupChange::Released, output),
+        BackupVerb::Rm(backup) => change_backup(&backup, BackupChange::Removed, output),
         BackupVerb::Renew { from, stop, volume } => renew(&from, stop, volume, output),
         BackupVerb::Unlock { from } => {
             let removed_locks = Repository::unlock(&Location::parse(&from)?)?;

@@ -77,7 +77,7 @@ impl Mount {
     /// Asks the daemon to make `grafts` below the directory `top`, and serves its requests for
     /// blocks from `load` meanwhile. Returns one entry for each graft, which is `None` if it was
     /// made.
-    fn send(
+    fn send_grafts(
         &self,
         top: Vec<u8>,
         grafts: Vec<Graft>,
@@ -85,19 +85,20 @@ impl Mount {
     ) -> Result<Vec<Option<GraftFailure>>, BackupError> {
         let target =
             self.target.as_ref().ok_or_else(|| BackupError::Failed(FOREIGN_MOUNT.into()))?;
-        let (requests, request_end) = std::io::pipe()?;
-        let (response_end, responses) = std::io::pipe()?;
+        let (request_reader, request_writer) = std::io::pipe()?;
+        let (response_reader, response_writer) = std::io::pipe()?;
 
         // Each side closes its ends when it returns, which stops the other.
-        let serve = || serve_blocks(requests, responses, &mut |id| catch_damage(load(id)));
+        let serve =
+            || serve_blocks(request_reader, response_writer, &mut |id| catch_damage(load(id)));
         let call = move || {
-            let request_fd = request_end.as_raw_fd();
-            let response_fd = response_end.as_raw_fd();
+            let request_fd = request_writer.as_raw_fd();
+            let response_fd = response_reader.as_raw_fd();
             // JSON mode suppresses the progress display, since the restore shows its own.
             target.call(&MakeGrafts { top, grafts, request_fd, response_fd }, &Output::new(true))
         };
-        let (served, response) = side_by_side(serve, call)?;
-        served?;
+        let (serve_result, response) = side_by_side(serve, call)?;
+        serve_result?;
         response.map_err(|error| BackupError::Failed(error.to_string()))
     }
 }
@@ -107,11 +108,11 @@ impl Grafter for Mount {
         self.profile
     }
 
-    /// Returns why the daemon accepts no grafts, which an empty request finds out once. A node that
-    /// does not lead its cluster refuses them, and so does an earlier release.
+    /// Returns why the daemon accepts no grafts. The first call probes it with an empty request. A
+    /// node that does not lead its cluster refuses grafts, and so does an earlier release.
     fn obstacle(&self) -> Option<&str> {
         let probe = || {
-            let sent = self.send(Vec::new(), Vec::new(), &mut |_| Ok(Bytes::new()));
+            let sent = self.send_grafts(Vec::new(), Vec::new(), &mut |_| Ok(Bytes::new()));
             sent.err().map(|error| error.to_string())
         };
         self.obstacle.get_or_init(probe).as_deref()
@@ -124,6 +125,6 @@ impl Grafter for Mount {
         load: &mut dyn FnMut(&Cid) -> Result<Bytes, BackupError>,
     ) -> Result<Vec<Option<GraftFailure>>, BackupError> {
         let top = path_in_volume(top).map_err(|error| BackupError::Failed(error.to_string()))?;
-        self.send(top, grafts, load)
+        self.send_grafts(top, grafts, load)
     }
 }

@@ -3,8 +3,9 @@
 //! Each function converts one command's result to the lines that are printed without `--json`. A
 //! summary comes first, and any problems follow as lists of paths.
 //!
-//! A *part* is one of the files in which a backup target stores data. Where a function takes
-//! `has_archived`, it says whether some of the unreadable parts are only in an archive tier.
+//! A *part* is one of the files in which a backup target stores data, and a *head* is the root
+//! object of one backup. A *drill* is a trial restore. Where a function takes `has_archived`, it
+//! says whether some of the unreadable parts are only in an archive tier.
 
 use std::path::Path;
 
@@ -38,7 +39,7 @@ fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
     }
 }
 
-pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
+pub(super) fn describe_listing(listed: &ListedBackups) -> Vec<String> {
     if listed.backups.is_empty() {
         return vec!["The target has no backups.".into()];
     }
@@ -69,7 +70,7 @@ pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
 }
 
 /// Formats a line of `cairn backup files`.
-pub(super) fn file(file: &BackupFile) -> String {
+pub(super) fn describe_file(file: &BackupFile) -> String {
     let size =
         if file.kind == "file" { ByteSize(file.size).to_string() } else { file.kind.clone() };
     let line = format!("{}  {size:>10}  {}", or_dash(file.cid.as_ref()), file.path);
@@ -80,11 +81,11 @@ pub(super) fn file(file: &BackupFile) -> String {
     }
 }
 
-pub(super) fn locked(until: &str) -> String {
+pub(super) fn describe_lock(until: &str) -> String {
     format!("What the target holds now is locked until at least {}.", local_time(until))
 }
 
-pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
+pub(super) fn describe_creation(created: &Created, target: &Location) -> Vec<String> {
     let mut lines = vec![
         format!(
             "Backed up {} ({}, {}) as {}.",
@@ -100,7 +101,7 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
         ),
     ];
 
-    lines.extend(created.locked_until.as_deref().map(locked));
+    lines.extend(created.locked_until.as_deref().map(describe_lock));
     if created.unknown_parts > 0 {
         lines.push(format!(
             "{} could not be reused without the private key; pass --identity to do so.",
@@ -126,7 +127,7 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
 }
 
 /// Formats the result of `cairn backup verify`, which ends with the verdict.
-pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
+pub(super) fn describe_verification(verified: &Verified, has_archived: bool) -> Vec<String> {
     let mut lines = vec![format!(
         "Read {} of {} ({}).",
         grouped(verified.parts_read),
@@ -184,17 +185,17 @@ fn add_restore_problems(lines: &mut Vec<String>, restored: &Restored, has_archiv
     add_problems(lines, &format!("Not restored because of {cause}"), &restored.damaged);
 }
 
-pub(super) fn restored(
+pub(super) fn describe_restore(
     restored: &Restored,
     manifest: &Manifest,
-    to: &Path,
+    destination: &Path,
     has_archived: bool,
 ) -> Vec<String> {
     let mut lines = vec![format!(
         "Restored {} ({}) to {} from the backup of {}.",
         counted(restored.files, "file", "files"),
         ByteSize(restored.bytes),
-        shown(to),
+        shown(destination),
         local_time(&rfc3339(manifest.created))
     )];
     if restored.unchanged > 0 {
@@ -218,7 +219,7 @@ pub(super) fn restored(
     lines
 }
 
-pub(super) fn drilled(drilled: &Restored, has_archived: bool) -> Vec<String> {
+pub(super) fn describe_drill(drilled: &Restored, has_archived: bool) -> Vec<String> {
     let mut lines = vec![format!(
         "Restored {} ({}) of {}, compared them with their CIDs and deleted them again.",
         counted(drilled.files, "file", "files"),
@@ -229,7 +230,7 @@ pub(super) fn drilled(drilled: &Restored, has_archived: bool) -> Vec<String> {
     lines
 }
 
-pub(super) fn pruned(pruned: &Pruned) -> Vec<String> {
+pub(super) fn describe_prune(pruned: &Pruned) -> Vec<String> {
     let mut table = Table::new(&["ID", "ACTION", "KEPT BY"]);
     for backup in &pruned.backups {
         let action = if backup.kept_by.is_empty() { "remove" } else { "keep" };
