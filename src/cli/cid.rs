@@ -1,5 +1,8 @@
 //! `cairn cid`: queries the volume for paths in a mount, and hashes other paths from disk.
 //!
+//! A CID (content identifier) is the hash that addresses a file or a directory tree in IPFS. It
+//! depends on the *profile*, which says how the data is divided into blocks and encoded.
+//!
 //! A mount already knows the CID of every path, so no data is read there. For any other path, or
 //! with options that change the CID, the tree is walked and hashed in this process. The walk keeps
 //! its own stack, so a deep tree cannot overflow the call stack.
@@ -39,7 +42,7 @@ pub(super) fn cid(
     volume: Option<&Path>,
     output: &Output,
 ) -> Result<()> {
-    let requested: Option<Profile> = profile
+    let requested_profile: Option<Profile> = profile
         .map(|name| name.trim().to_ascii_lowercase().parse())
         .transpose()
         .map_err(|e: UnknownProfile| usage(e.to_string()))?;
@@ -48,11 +51,11 @@ pub(super) fn cid(
     let mut lines = Vec::new();
     for path in paths {
         // The volume's CID uses the volume's profile and includes hidden files.
-        let uses_volume_cid = requested.is_none() && !no_hidden;
+        let uses_volume_cid = requested_profile.is_none() && !no_hidden;
         let cid = match locate(path, volume, uses_volume_cid, output)? {
-            Source::Volume(cid) => cid,
-            Source::Disk(on_disk) => {
-                let profile = requested.unwrap_or(Profile::UNIXFS_V1_2025);
+            CidSource::Volume(cid) => cid,
+            CidSource::Disk(on_disk) => {
+                let profile = requested_profile.unwrap_or(Profile::UNIXFS_V1_2025);
                 hash_argument(path, &on_disk, &profile, no_hidden, output)?
             }
         };
@@ -65,41 +68,42 @@ pub(super) fn cid(
 }
 
 /// The source of an argument's CID.
-enum Source {
+enum CidSource {
     /// The volume has reported this CID.
     Volume(String),
     /// The files at this path must be hashed.
     Disk(PathBuf),
 }
 
-/// Asks the volume for the CID of `path` if that is possible and wanted, or else finds its files.
+/// Asks the volume for the CID of `path` if it is in one and `uses_volume_cid` is set. Otherwise
+/// returns where its files are on disk.
 fn locate(
     path: &Path,
     volume: Option<&Path>,
     uses_volume_cid: bool,
     output: &Output,
-) -> Result<Source> {
+) -> Result<CidSource> {
     let Some(volume) = volume else {
         if uses_volume_cid && let Some(cid) = cid_in_mount(path)? {
-            return Ok(Source::Volume(cid));
+            return Ok(CidSource::Volume(cid));
         }
-        return Ok(Source::Disk(path.to_owned()));
+        return Ok(CidSource::Disk(path.to_owned()));
     };
 
     let TargetPath { target, path: path_in_volume } =
         Target::of_path_in(path, Some(volume.to_owned()))?;
     if uses_volume_cid {
-        return Ok(Source::Volume(target.call(&GetCid { path: path_in_volume }, output)?.cid));
+        return Ok(CidSource::Volume(target.call(&GetCid { path: path_in_volume }, output)?.cid));
     }
 
     let text = "--profile and --no-hidden read the files; mount the volume first";
     let root = target.mountpoint().ok_or(usage(text))?;
-    Ok(Source::Disk(root.join(std::ffi::OsStr::from_bytes(&path_in_volume))))
+    Ok(CidSource::Disk(root.join(std::ffi::OsStr::from_bytes(&path_in_volume))))
 }
 
-/// Computes the CID of the argument `typed`, which is at `on_disk`, with a progress display.
+/// Computes the CID of the path `argument`, whose files are at `on_disk`, with a progress display.
 fn hash_argument(
-    typed: &Path,
+    argument: &Path,
     on_disk: &Path,
     profile: &Profile,
     no_hidden: bool,
@@ -109,7 +113,7 @@ fn hash_argument(
     let Some(link) = cid_on_disk(on_disk, profile, no_hidden, &mut progress)? else {
         return Err(usage(format!(
             "{} is a device, pipe or socket, which UnixFS cannot represent",
-            typed.display()
+            argument.display()
         )));
     };
     Ok(link.cid.to_string())
@@ -165,7 +169,7 @@ impl HashProgress {
 }
 
 /// A directory whose entries are being hashed.
-struct Frame {
+struct PendingDirectory {
     name: String,
     /// The entries that are still to be hashed.
     pending: Vec<PathBuf>,
@@ -203,7 +207,7 @@ fn hash_file_or_symlink(
     link.map(Some).map_err(|e| failure(path, e))
 }
 
-fn open_directory(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
+fn open_directory(path: &Path, name: String, no_hidden: bool) -> Result<PendingDirectory> {
     let mut pending = Vec::new();
     for entry in std::fs::read_dir(path).map_err(|e| failure(path, e))? {
         let entry = entry.map_err(|e| failure(path, e))?;
@@ -211,7 +215,7 @@ fn open_directory(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
             pending.push(entry.path());
         }
     }
-    Ok(Frame { name, pending, hashed: Vec::new() })
+    Ok(PendingDirectory { name, pending, hashed: Vec::new() })
 }
 
 /// Computes the CID of `path` by reading it. Returns `None` for devices, pipes and sockets.

@@ -46,16 +46,19 @@ pub(super) struct MountEntry {
 
 /// Returns the FUSE mounts whose source is a path, without accessing any of them.
 fn fuse_mounts() -> Vec<MountEntry> {
-    let entry = |mount: crate::runtime::Mount| {
+    let mut entries = Vec::new();
+    for mount in crate::runtime::Mount::all().unwrap_or_default() {
         // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
         let is_fuse = matches!(mount.filesystem.as_str(), "fuse" | "fuse.cairn");
-        (is_fuse && mount.source.is_absolute()).then(|| MountEntry {
-            volume: moved_with(&mount.point, &mount.source).unwrap_or(mount.source),
-            mountpoint: mount.point,
-            root: from_root(&mount.root),
-        })
-    };
-    crate::runtime::Mount::all().unwrap_or_default().into_iter().filter_map(entry).collect()
+        if is_fuse && mount.source.is_absolute() {
+            entries.push(MountEntry {
+                volume: moved_with(&mount.point, &mount.source).unwrap_or(mount.source),
+                mountpoint: mount.point,
+                root: from_root(&mount.root),
+            });
+        }
+    }
+    entries
 }
 
 /// Returns the present path of a volume that was mounted from the path `volume`. It differs if the
@@ -72,25 +75,24 @@ pub(super) fn mounts() -> Vec<MountEntry> {
 }
 
 /// Returns the error for a path in a mount whose volume directory belongs to another user.
-fn not_permitted(path: &Path) -> Option<Error> {
+fn permission_error(path: &Path) -> Option<Error> {
     let absolute = std::path::absolute(path).ok()?;
-    let is_denied = |dir: &Path| {
-        dir.read_dir().is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied)
-    };
-    let holder =
-        fuse_mounts().into_iter().rfind(|mount| absolute.starts_with(&mount.mountpoint))?;
-    is_denied(&holder.volume).then(|| {
-        not_found(format!(
-            "no permission to use {}, the volume directory of {}",
-            printable(&holder.volume.to_string_lossy()),
-            printable(&path.to_string_lossy())
-        ))
-        .with_hint("run this as the user who mounted it")
-    })
+    let mount = fuse_mounts().into_iter().rfind(|mount| absolute.starts_with(&mount.mountpoint))?;
+    let error = mount.volume.read_dir().err()?;
+    if error.kind() != std::io::ErrorKind::PermissionDenied {
+        return None;
+    }
+
+    let problem = format!(
+        "no permission to use {}, the volume directory of {}",
+        printable(&mount.volume.to_string_lossy()),
+        printable(&path.to_string_lossy())
+    );
+    Some(not_found(problem).with_hint("run this as the user who mounted it"))
 }
 
 /// Returns the error for a mountpoint whose volume is not mounted.
-fn not_mounted(path: &Path) -> Option<Error> {
+fn not_mounted_error(path: &Path) -> Option<Error> {
     let volume = remembered(path).filter(|volume| Identity::exists(volume))?;
     let mount = Suggestion::cairn("mount").path(path.canonicalize().ok()?).on(&volume);
     let problem = format!("{} is not mounted", printable(&path.to_string_lossy()));
@@ -102,7 +104,7 @@ fn not_mounted(path: &Path) -> Option<Error> {
 }
 
 /// Maximum number of mounts that an error lists.
-const LISTED_MOUNTS: usize = 10;
+const MAX_LISTED_MOUNTS: usize = 10;
 
 /// Adds the mounted volumes, and how to name one, to the error for a volume that was not found.
 pub(super) fn volume_not_found(problem: &str) -> Error {
@@ -116,15 +118,15 @@ pub(super) fn volume_not_found(problem: &str) -> Error {
 
     let advice = "name a volume with --volume DIR, or run the command inside its mount";
     let mut lines = vec![format!("{advice}; these are mounted:")];
-    for MountEntry { mountpoint, volume, .. } in mounts.iter().take(LISTED_MOUNTS) {
+    for MountEntry { mountpoint, volume, .. } in mounts.iter().take(MAX_LISTED_MOUNTS) {
         lines.push(printable(&format!(
             "  {}  (volume {})",
             mountpoint.display(),
             volume.display()
         )));
     }
-    if mounts.len() > LISTED_MOUNTS {
-        lines.push(format!("  and {} more", mounts.len() - LISTED_MOUNTS));
+    if mounts.len() > MAX_LISTED_MOUNTS {
+        lines.push(format!("  and {} more", mounts.len() - MAX_LISTED_MOUNTS));
     }
     error.with_hint(lines.join("\n"))
 }
@@ -167,16 +169,16 @@ pub(super) fn mount_containing(path: &Path) -> Result<Option<MountedPath>> {
 /// Like [`mount_containing`], but takes an absolute path as it is written, and follows no link in
 /// it.
 pub(super) fn mount_containing_literal(absolute: &Path) -> Option<MountedPath> {
-    let holders = mounts().into_iter().filter_map(|mount| {
-        let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
-        Some((below, mount))
+    let candidates = mounts().into_iter().filter_map(|mount| {
+        let relative = absolute.strip_prefix(&mount.mountpoint).ok()?;
+        Some((relative, mount))
     });
 
     // The innermost mount wins, and the newest of those on one mountpoint.
-    let (below, mount) =
-        holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()))?;
-    let is_top = below.as_os_str().is_empty();
-    let path_in_volume = if is_top { mount.root } else { mount.root.join(below) };
+    let (relative, mount) =
+        candidates.max_by_key(|(relative, _)| std::cmp::Reverse(relative.as_os_str().len()))?;
+    let is_mountpoint = relative.as_os_str().is_empty();
+    let path_in_volume = if is_mountpoint { mount.root } else { mount.root.join(relative) };
     Some(MountedPath { volume: mount.volume, path: path_in_volume.into_os_string().into_vec() })
 }
 
@@ -186,8 +188,9 @@ fn volume_of_working_directory() -> Option<PathBuf> {
     Some(mounted.volume)
 }
 
-/// Returns why a directory shows no volume. It reads no identity, which may be another user's.
-fn missing_identity(dir: &Path) -> Option<Error> {
+/// Returns the reason why `dir` is not a volume, or `None` if it has an identity file. An existing
+/// file is not read, because it may be another user's.
+fn missing_identity_error(dir: &Path) -> Option<Error> {
     if Identity::exists(dir) { None } else { Identity::load(dir).err().map(Error::from) }
 }
 
@@ -230,8 +233,8 @@ impl Target {
     /// `--volume`.
     pub fn of_path(path: &Path) -> Result<TargetPath> {
         let path = expand_home(path.to_owned()).map_err(usage)?;
-        if let Some(found) = Self::try_of_path(&path)? {
-            return Ok(found);
+        if let Some(target_path) = Self::try_of_path(&path)? {
+            return Ok(target_path);
         }
         if Identity::exists(&path) {
             return Ok(TargetPath::root(Self::of_directory(&path)?));
@@ -239,13 +242,13 @@ impl Target {
 
         // A symlink outside any mount can only be meant as its target.
         if let Ok(resolved) = path.canonicalize()
-            && let Some(found) = Self::try_of_path(&resolved)?
+            && let Some(target_path) = Self::try_of_path(&resolved)?
         {
-            return Ok(found);
+            return Ok(target_path);
         }
 
-        let explained = not_permitted(&path).or_else(|| not_mounted(&path));
-        Err(explained.unwrap_or_else(|| {
+        let specific_error = permission_error(&path).or_else(|| not_mounted_error(&path));
+        Err(specific_error.unwrap_or_else(|| {
             volume_not_found(&format!("{} is not in a cairn mount", path.display()))
         }))
     }
@@ -253,8 +256,7 @@ impl Target {
     /// Resolves a command's path argument together with `--volume`.
     ///
     /// With a volume, `path` starts at that volume's root, so the volume need not be mounted. A
-    /// path that leads into a mount and names nothing from the root is still accepted, if the
-    /// mount is of the same volume.
+    /// path through a mount is accepted too, but fails if the mount is of another volume.
     pub fn of_path_in(path: &Path, volume: Option<PathBuf>) -> Result<TargetPath> {
         if volume.is_none() {
             return Self::of_path(path);
@@ -265,17 +267,17 @@ impl Target {
         // Decide whether `path` means a path through a mount, or one from the volume's root.
         let in_mount = match (path.components().next(), mount_containing(path)?) {
             // A leading `.` or `..` clearly refers to the working directory.
-            (Some(Component::CurDir | Component::ParentDir), found) => found,
+            (Some(Component::CurDir | Component::ParentDir), mounted) => mounted,
             // If the working directory is in a mount, so is every relative path, which says nothing
             // about what the user meant.
             (Some(Component::Normal(_)), _) if volume_of_working_directory().is_some() => None,
             // Both readings are possible, and the one from the volume's root wins.
             (_, Some(_)) if target.mounted_path_exists(&path_in_volume) => None,
-            (_, found) => found,
+            (_, mounted) => mounted,
         };
         match in_mount {
             Some(mounted) => {
-                let target = target.agreeing_with(&mounted.volume, path)?;
+                let target = target.require_same_volume(&mounted.volume, path)?;
                 Ok(TargetPath { target, path: mounted.path })
             }
             None => Ok(TargetPath { target, path: path_in_volume.into_os_string().into_vec() }),
@@ -307,41 +309,42 @@ impl Target {
     /// Selects the volume that `--volume` names, or the implied one for `None`.
     pub fn of_volume(volume: Option<PathBuf>) -> Result<Self> {
         let from_environment = || std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
-        let Some(named) = volume.or_else(|| from_environment().map(PathBuf::from)) else {
-            return Self::implied();
+        let Some(named_dir) = volume.or_else(|| from_environment().map(PathBuf::from)) else {
+            return Self::of_unnamed_volume();
         };
-        let named = expand_home(named).map_err(usage)?;
-        if let Some(mounted) = mount_containing(&named)?
+        let named_dir = expand_home(named_dir).map_err(usage)?;
+        if let Some(mounted) = mount_containing(&named_dir)?
             && mounted.path.is_empty()
         {
             return Self::of_directory(&mounted.volume);
         }
 
         // The name may be a path in a mount, or a symlink to one.
-        if !Identity::exists(&named)
-            && let Ok(resolved) = named.canonicalize()
-            && let Some(found) = Self::try_of_path(&resolved)?
+        if !Identity::exists(&named_dir)
+            && let Ok(resolved) = named_dir.canonicalize()
+            && let Some(target_path) = Self::try_of_path(&resolved)?
         {
-            return Ok(found.target);
+            return Ok(target_path.target);
         }
 
-        Self::of_directory(&named)
+        Self::of_directory(&named_dir)
     }
 
     /// Selects the volume that a positional argument or `--volume` names. If both are given, they
     /// must name the same one.
     pub fn of_volume_or_path(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<Self> {
         let Some(path) = path else { return Self::of_volume(volume) };
-        let holder = Self::of_path(&path)?.target;
+        let target = Self::of_path(&path)?.target;
         match volume {
-            Some(_) => Self::of_volume(volume)?.agreeing_with(&holder.volume, &path),
-            None => Ok(holder),
+            Some(_) => Self::of_volume(volume)?.require_same_volume(&target.volume, &path),
+            None => Ok(target),
         }
     }
 
+    /// Selects the volume in `dir`. Fails unless `dir` is a volume that this user may use.
     fn of_directory(dir: &Path) -> Result<Self> {
         let volume = std::path::absolute(dir).map_err(failed)?;
-        match missing_identity(&volume) {
+        match missing_identity_error(&volume) {
             Some(failure) if failure.code == ErrorCode::NotFound && !mounts().is_empty() => {
                 return Err(volume_not_found(&failure.to_string()));
             }
@@ -354,14 +357,17 @@ impl Target {
         Ok(Self::new(volume))
     }
 
-    /// Selects the volume of a command that names none.
-    fn implied() -> Result<Self> {
+    /// Selects the volume of a command that names none: that of the working directory's mount, or
+    /// else the default volume.
+    fn of_unnamed_volume() -> Result<Self> {
         if let Some(mounted) = volume_of_working_directory() {
             return Self::of_directory(&mounted);
         }
 
         let default = default_volume();
-        if missing_identity(&default).is_some_and(|failure| failure.code == ErrorCode::NotFound) {
+        if missing_identity_error(&default)
+            .is_some_and(|failure| failure.code == ErrorCode::NotFound)
+        {
             return Err(volume_not_found(&format!(
                 "no volume was named, the working directory is not in a mount, and there is no \
                  default volume in {}",
@@ -371,15 +377,15 @@ impl Target {
         Self::of_directory(&default)
     }
 
-    /// Fails unless `holder`, the volume that `path` names, is this volume.
-    fn agreeing_with(self, holder: &Path, path: &Path) -> Result<Self> {
-        if is_same_directory(&self.volume, holder) {
+    /// Fails unless `volume_of_path`, the volume that `path` names, is this volume.
+    fn require_same_volume(self, volume_of_path: &Path, path: &Path) -> Result<Self> {
+        if is_same_directory(&self.volume, volume_of_path) {
             return Ok(self);
         }
         Err(usage(format!(
             "{} belongs to the volume {}, but --volume names {}",
             printable(&path.to_string_lossy()),
-            holder.display(),
+            volume_of_path.display(),
             self.volume.display()
         ))
         .with_hint("name only one of them"))
@@ -466,19 +472,19 @@ impl Target {
         decode(response.map_err(classify)?)
     }
 
-    /// Passes the daemon's stream to `item` until that returns `false` or the stream ends. Returns
-    /// `None` if no daemon is running.
+    /// Passes the daemon's stream to `on_item` until that returns `false` or the stream ends.
+    /// Returns `None` if no daemon is running.
     pub fn subscribe<R: StreamRequest>(
         &self,
         request: &R,
-        item: &mut dyn FnMut(R::Item) -> bool,
+        on_item: &mut dyn FnMut(R::Item) -> bool,
     ) -> Option<Result<R::Response>> {
         let message = match Message::new(request) {
             Ok(message) => message,
             Err(failure) => return Some(Err(failure)),
         };
 
-        let mut decoder = StreamDecoder { item, failure: None };
+        let mut decoder = StreamDecoder { on_item, failure: None };
         let response =
             send(&self.volume, &message, &mut |_| {}, &mut |value| decoder.forward(value))?;
         Some(match decoder.failure {
@@ -492,9 +498,9 @@ impl Target {
     pub fn serve<R: StreamRequest>(
         &self,
         request: &R,
-        item: &mut dyn FnMut(R::Item) -> bool,
+        on_item: &mut dyn FnMut(R::Item) -> bool,
     ) -> Result<R::Response> {
-        if let Some(response) = self.subscribe(request, item) {
+        if let Some(response) = self.subscribe(request, on_item) {
             return response;
         }
 
@@ -502,9 +508,10 @@ impl Target {
         let terminated = termination_flag()?;
         let handler = offline(self.open(intent_of(request))?);
 
-        let mut decoder = StreamDecoder { item, failure: None };
+        let mut decoder = StreamDecoder { on_item, failure: None };
         let response = handler.call_stream(&message, &mut |value| {
-            value.is_none_or(|value| decoder.forward(value)) && !terminated.load(Ordering::Acquire)
+            let wants_more = value.is_none_or(|value| decoder.forward(value));
+            wants_more && !terminated.load(Ordering::Acquire)
         });
         handler.close()?;
 
@@ -517,7 +524,7 @@ impl Target {
 
 /// Decodes the items of a stream for a callback, and keeps the error that ended the stream.
 struct StreamDecoder<'a, T> {
-    item: &'a mut dyn FnMut(T) -> bool,
+    on_item: &'a mut dyn FnMut(T) -> bool,
     failure: Option<Error>,
 }
 
@@ -526,7 +533,7 @@ impl<T: serde::de::DeserializeOwned> StreamDecoder<'_, T> {
     /// ends it.
     fn forward(&mut self, value: Value) -> bool {
         match decode(value) {
-            Ok(decoded) => (self.item)(decoded),
+            Ok(decoded) => (self.on_item)(decoded),
             Err(error) => {
                 self.failure = Some(error);
                 false
@@ -535,6 +542,7 @@ impl<T: serde::de::DeserializeOwned> StreamDecoder<'_, T> {
     }
 }
 
+/// Returns the access with which a volume that has no daemon is opened for `request`.
 fn intent_of(request: &impl Request) -> Intent {
     if request.is_read_only() { Intent::Inspect } else { Intent::Own }
 }

@@ -17,22 +17,23 @@ pub fn main() -> ExitCode {
         return report_failure(&failure);
     }
 
-    let words: Vec<OsString> = std::env::args_os().collect();
-    let program_name = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
-    let words = match program_name.and_then(|name| name.to_str()) {
+    let original_argv: Vec<OsString> = std::env::args_os().collect();
+    let program_name =
+        original_argv.first().map(std::path::Path::new).and_then(|path| path.file_name());
+    let argv = match program_name.and_then(|name| name.to_str()) {
         // mount(8) runs the program under these names, with arguments in its own format.
         Some("mount.cairn" | "mount.fuse.cairn") => {
-            match super::mount::helper::translate(&words[1..]) {
-                Ok(Some(words)) => words,
+            match super::mount::helper::translate(&original_argv[1..]) {
+                Ok(Some(argv)) => argv,
                 Ok(None) => return ExitCode::SUCCESS,
                 Err(failure) => return report_failure(&failure),
             }
         }
-        _ => words,
+        _ => original_argv,
     };
 
-    super::owner::set_command_line(&words);
-    let arguments = match parse(words) {
+    super::owner::set_command_line(&argv);
+    let arguments = match parse(argv) {
         Ok(arguments) => arguments,
         Err(ParseError::Volume(failure)) => return report_failure(&failure),
         Err(ParseError::Clap(error)) => {

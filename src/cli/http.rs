@@ -1,4 +1,7 @@
 //! `cairn token`, `cairn open`, and `--http` of `cairn mount`.
+//!
+//! A mount can serve an HTTP API and a dashboard. A client of the API authenticates with a token,
+//! whose role limits what it may do. `cairn open` prints a link that signs a browser in.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -68,7 +71,7 @@ fn call<R: Request>(target: MountOrVolume, request: &R, output: &Output) -> Resu
     Target::of_volume_or_path(target.mountpoint, target.volume)?.call(request, output)
 }
 
-fn table(tokens: &[TokenSummary]) -> Vec<String> {
+fn token_table(tokens: &[TokenSummary]) -> Vec<String> {
     let mut table = Table::new(&["NAME", "ROLE", "USER", "CREATED", "EXPIRES"]);
     for token in tokens {
         table.row(vec![
@@ -98,7 +101,7 @@ pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<()> {
                 output.lines(&list, &[]);
                 output.note("no tokens; create one with `cairn token create NAME`");
             } else {
-                output.lines(&list, &table(&list.tokens));
+                output.lines(&list, &token_table(&list.tokens));
             }
         }
         TokenVerb::Revoke { name, target } => {

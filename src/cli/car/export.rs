@@ -1,5 +1,8 @@
 //! `cairn export`: writes a CAR archive or Filecoin pieces.
 //!
+//! A CAR archive holds the blocks of a directory tree in one file. A Filecoin *piece* is an archive
+//! of limited size, so a large tree is spread over several pieces, which a manifest lists.
+//!
 //! This process opens the destination with the user's permissions, and passes its descriptor to the
 //! volume, which writes the data.
 
@@ -93,12 +96,12 @@ fn export_pieces(
         )));
     }
 
-    let opened = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
-    let exported = target
-        .call(&ExportPieces { path: path_in_volume, fd: opened.as_raw_fd(), piece_size }, output)?;
+    let directory_file = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
+    let fd = directory_file.as_raw_fd();
+    let exported = target.call(&ExportPieces { path: path_in_volume, fd, piece_size }, output)?;
 
     // Sync the whole filesystem, because the directory itself may be new and not yet durable.
-    rustix::fs::syncfs(&opened).map_err(|error| failure(dir, error.into()))?;
+    rustix::fs::syncfs(&directory_file).map_err(|error| failure(dir, error.into()))?;
     let pieces = counted(exported.pieces, "piece", "pieces");
     let padded = ByteSize(exported.padded_bytes);
     let lines = [
@@ -114,13 +117,14 @@ fn export_pieces(
     Ok(())
 }
 
+/// Writes a tree as one archive, and then warns of anything that an import would not restore.
 fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
     let ExportArguments { path, car_version: version, metadata, salvage, volume, .. } = arguments;
     let file = arguments.output.unwrap_or_default();
     let TargetPath { target, path: path_in_volume } = Target::of_path_in(&path, volume)?;
-    let out = OutputFile::open(&file)?;
-    let prints_summary = !out.is_stdout();
-    let exported = out.write(|fd| {
+    let destination = OutputFile::open(&file)?;
+    let prints_summary = !destination.is_stdout();
+    let exported = destination.write(|fd| {
         target.call(&Export { path: path_in_volume, fd, version, metadata, salvage }, output)
     })?;
 

@@ -17,7 +17,7 @@ use crate::cli::backup::args::path_in_backup;
 use crate::cli::backup::command::with_progress;
 use crate::cli::exit::termination_flag;
 use crate::cli::output::{Output, line, print_stderr, shown};
-use crate::types::error::{Result, damaged, failed, not_found, usage};
+use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
 use crate::types::{ByteSize, FileKind, counted, printable, printable_path};
 
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ use crate::types::{ByteSize, FileKind, counted, printable, printable_path};
                   backup.car --to restored photos/2020 notes.txt\n  ssh host cat backup.car.zst | \
                   cairn car extract - --to restored"
 )]
-struct Declared {
+struct ClapArguments {
     /// Archives to read as one, or directories of them; `-` for standard input. They may be
     /// compressed with zstd or gzip. After --to: the only paths to extract.
     #[arg(required = true, value_name = "FILE")]
@@ -47,19 +47,21 @@ struct Declared {
 /// an archive.
 #[derive(Debug)]
 pub(in crate::cli) struct ExtractArguments {
-    declared: Declared,
+    /// The arguments as clap has parsed them, except that `files` holds only the archives.
+    flags: ClapArguments,
+    /// The paths to extract, or empty for all of them.
     paths: Vec<PathBuf>,
 }
 
 impl FromArgMatches for ExtractArguments {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let mut declared = Declared::from_arg_matches(matches)?;
+        let mut flags = ClapArguments::from_arg_matches(matches)?;
         let positions = matches.indices_of("files").into_iter().flatten();
         let files_before_to =
             positions.filter(|position| Some(*position) < matches.index_of("to")).count();
-        let archive_count = files_before_to.max(1).min(declared.files.len());
-        let paths = declared.files.split_off(archive_count);
-        Ok(Self { declared, paths })
+        let archive_count = files_before_to.max(1).min(flags.files.len());
+        let paths = flags.files.split_off(archive_count);
+        Ok(Self { flags, paths })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -69,11 +71,11 @@ impl FromArgMatches for ExtractArguments {
 
 impl Args for ExtractArguments {
     fn augment_args(command: Command) -> Command {
-        Declared::augment_args(command)
+        ClapArguments::augment_args(command)
     }
 
     fn augment_args_for_update(command: Command) -> Command {
-        Declared::augment_args_for_update(command)
+        ClapArguments::augment_args_for_update(command)
     }
 }
 
@@ -84,20 +86,20 @@ fn print_warning(archive: &Archive, output: &Output) {
 }
 
 pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<()> {
-    let ExtractArguments { declared, paths } = arguments;
-    let destination = expand_home(declared.to.clone()).map_err(usage)?;
-    let inputs = Inputs { files: &declared.files, roots: &declared.root };
+    let ExtractArguments { flags, paths } = arguments;
+    let destination = expand_home(flags.to.clone()).map_err(usage)?;
+    let inputs = Inputs { files: &flags.files, roots: &flags.root };
 
     // A compressed archive is first decompressed to a temporary copy, which is as large as the
     // extracted files. It is therefore put on the destination's disk.
     let absolute = std::path::absolute(&destination).map_err(usage)?;
     let copy_dir = absolute.ancestors().find(|ancestor| ancestor.is_dir());
-    let read = inputs.read(Tolerance::Damage, copy_dir, output)?;
-    let tree = Tree::of(&read.archive).map_err(|error| inputs.failure(&error))?;
-    print_warning(&read.archive, output);
+    let loaded = inputs.read(Tolerance::Damage, copy_dir, output)?;
+    let tree = Tree::of(&loaded.archive).map_err(|error| inputs.failure(&error))?;
+    print_warning(&loaded.archive, output);
 
     let paths = paths.iter().map(|path| path_in_backup(path)).collect();
-    let options = Options { destination, paths, overwrite: declared.overwrite };
+    let options = Options { destination, paths, overwrite: flags.overwrite };
     // A signal ends the extraction by an error, so that the incomplete file is deleted.
     let terminated = termination_flag()?;
     let extracted = with_progress(output, Some(&terminated), |progress| {
@@ -113,18 +115,15 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
     print_problems("warning:", &extracted.warnings, output);
     print_problems("cannot create", &extracted.failed, output);
 
-    let absent = (!extracted.not_found.is_empty()).then(|| {
-        not_found(format!("the archive has no `{}`", extracted.not_found.join("`, no `")))
-            .with_hint("`cairn car ls --paths` lists what it has")
-    });
+    let not_found_error = absent_paths_error(&extracted.not_found);
     // Only one error is returned, so absent paths become a note if there is a worse one.
     let has_worse_error = extracted.damaged.count > 0 || extracted.failed.count > 0;
-    if has_worse_error && let Some(error) = &absent {
+    if has_worse_error && let Some(error) = &not_found_error {
         output.note(&error.to_string());
     }
 
-    let fate_of_the_rest = if extracted.failed.count > 0 { "intact" } else { "extracted" };
-    salvage_outcome(&extracted.damaged, fate_of_the_rest, output)?;
+    let state_of_other_files = if extracted.failed.count > 0 { "intact" } else { "extracted" };
+    salvage_outcome(&extracted.damaged, state_of_other_files, output)?;
 
     if extracted.failed.count > 0 {
         return Err(failed(format!(
@@ -132,13 +131,22 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
             counted(extracted.failed.count, "path was", "paths were")
         )));
     }
-    absent.map_or(Ok(()), Err)
+    not_found_error.map_or(Ok(()), Err)
+}
+
+/// Returns the error for the requested `paths` that the archive lacks, if there are any.
+fn absent_paths_error(paths: &[String]) -> Option<Error> {
+    if paths.is_empty() {
+        return None;
+    }
+    let error = not_found(format!("the archive has no `{}`", paths.join("`, no `")));
+    Some(error.with_hint("`cairn car ls --paths` lists what it has"))
 }
 
 /// A row of `cairn car ls --paths --json`. The fields are sorted, like the keys of all JSON output.
 #[derive(Serialize)]
 struct PathRow {
-    /// The content of a file that is not empty.
+    /// The CID of a file that is not empty.
     cid: Option<String>,
     kind: &'static str,
     path: String,
@@ -147,19 +155,21 @@ struct PathRow {
 
 /// Prints one path on each line, or one JSON object.
 pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
-    let read = inputs.read(Tolerance::Damage, None, output)?;
-    let tree = Tree::of(&read.archive).map_err(|error| inputs.failure(&error))?;
-    print_warning(&read.archive, output);
+    let loaded = inputs.read(Tolerance::Damage, None, output)?;
+    let tree = Tree::of(&loaded.archive).map_err(|error| inputs.failure(&error))?;
+    print_warning(&loaded.archive, output);
 
     let mut damaged_paths = 0;
-    let walked = tree.walk_files(&mut |step| {
+    // The visitor must return an id for each entry that it creates. A listing creates none, so it
+    // always returns 0.
+    let walk_result = tree.walk_files(&mut |step| {
         let (path, node, dag) = match step {
             Step::Make { path, node, dag, .. } | Step::Link { path, original: node, dag, .. } => {
                 (path, node, dag)
             }
             Step::Lost { path, reason } => {
-                let path = Some(printable_path(&path.to_bytes())).filter(|path| !path.is_empty());
-                let path = path.as_deref().unwrap_or(".");
+                let path = printable_path(&path.to_bytes());
+                let path = if path.is_empty() { "." } else { path.as_str() };
                 print_stderr(format_args!("cairn: damaged: {path}: {}", printable(&reason)));
                 damaged_paths += 1;
                 return Ok(0);
@@ -182,7 +192,7 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
         }
         Ok(0)
     });
-    walked.map_err(|error| inputs.failure(&error))?;
+    walk_result.map_err(|error| inputs.failure(&error))?;
 
     if damaged_paths > 0 {
         let paths = counted(damaged_paths, "path", "paths");

@@ -11,6 +11,7 @@ use crate::types::{counted, grouped, printable};
 
 const ARCHIVE_SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
 
+/// Converts an error in the archive at `path`. Damage gets its own exit code.
 pub(super) fn archive_failure(path: &Path, error: &ArchiveError) -> Error {
     let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
     Error::new(code, format!("{}: {error}", path.display()))
@@ -76,10 +77,10 @@ pub(super) fn print_problems(title: &str, problems: &Problems, output: &Output) 
 }
 
 /// Prints the paths that were `lost` to damage in an archive, and fails if there are any.
-/// `fate_of_the_rest` completes the sentence "everything else was ...".
+/// `state_of_other_files` completes the sentence "everything else was ...".
 pub(super) fn salvage_outcome(
     lost: &Problems,
-    fate_of_the_rest: &str,
+    state_of_other_files: &str,
     output: &Output,
 ) -> Result<()> {
     print_problems("damaged:", lost, output);
@@ -87,5 +88,5 @@ pub(super) fn salvage_outcome(
         return Ok(());
     }
     let paths = counted(lost.count, "path", "paths");
-    Err(damaged(format!("damage affects {paths}; everything else was {fate_of_the_rest}")))
+    Err(damaged(format!("damage affects {paths}; everything else was {state_of_other_files}")))
 }

@@ -1,4 +1,8 @@
 //! `cairn import`: creates a tree from one or more CAR archives.
+//!
+//! This process opens the archives with the user's permissions, and passes their descriptors to the
+//! volume, which reads the data. Standard input, and an archive that lies in the same volume, are
+//! passed through a pipe.
 
 use std::fs::File;
 use std::io::Read;
@@ -46,28 +50,29 @@ pub(in crate::cli) struct ImportArguments {
 }
 
 /// Opens an archive, and returns a descriptor from which the daemon of `volume` may read it.
-fn open(file: &Path, volume: &Path) -> Result<OwnedFd> {
+fn open_for_daemon(file: &Path, volume: &Path) -> Result<OwnedFd> {
     if file == Path::new("-") {
-        return through_pipe(std::io::stdin(), "standard input".to_owned());
+        return copy_to_pipe(std::io::stdin(), "standard input".to_owned());
     }
     let opened = File::open(file).map_err(|error| failure(file, error))?;
     let device = opened.metadata().map_err(|error| failure(file, error))?.dev();
 
     // A daemon must not hold a file in its own mount (`runtime::own_mount`).
-    let is_own = |mount: Mount| mount.is_cairn() && is_same_directory(&mount.source, volume);
-    if Mount::of_device(device).is_some_and(is_own) {
-        return through_pipe(opened, shown(file));
+    let is_mount_of_volume =
+        |mount: Mount| mount.is_cairn() && is_same_directory(&mount.source, volume);
+    if Mount::of_device(device).is_some_and(is_mount_of_volume) {
+        return copy_to_pipe(opened, shown(file));
     }
     Ok(opened.into())
 }
 
 /// Copies `input` into a pipe on a new thread, and returns the pipe's read end. `name` identifies
 /// the input in an error message.
-fn through_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<OwnedFd> {
+fn copy_to_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<OwnedFd> {
     let (reader, mut writer) = std::io::pipe().map_err(failed)?;
     // The thread is not joined: it stops at end of input or when the process exits.
-    // A broken pipe means that the import has ended. After any other failure, it goes on to
-    // report a truncated archive, so the cause is printed first.
+    // A broken pipe means that the import has ended. After any other failure, the import goes on
+    // to report a truncated archive, so the cause is printed first.
     let copy = move || match copy_through_memory(&mut input, &mut writer) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             print_stderr(format_args!("cannot read {name}: {error}"));
@@ -89,8 +94,10 @@ pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Res
         setrlimit(Resource::Nofile, limit).map_err(failed)?;
     }
 
-    let inputs =
-        files.iter().map(|file| open(file, target.volume())).collect::<Result<Vec<_>, _>>()?;
+    let inputs = files
+        .iter()
+        .map(|file| open_for_daemon(file, target.volume()))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut fds = inputs.iter().map(AsRawFd::as_raw_fd);
     let fd = fds.next().ok_or_else(|| usage("name an archive"))?;
     let request = Import { path, fd, more_fds: fds.collect(), roots, as_car, salvage };

@@ -20,7 +20,7 @@ use crate::types::counted;
 use crate::types::error::{Result, failed, usage};
 
 /// Size in bytes above which a listing spills to a temporary file.
-const LISTING_IN_MEMORY: usize = 16 << 20;
+const MAX_LISTING_MEMORY_BYTES: usize = 16 << 20;
 
 /// A row of `cairn car ls --json`. The fields are sorted, like the keys of all JSON output.
 #[derive(Serialize)]
@@ -38,6 +38,7 @@ struct Verification {
     roots: Vec<String>,
     duplicates: u64,
     indexed: bool,
+    /// CIDs of blocks that are under no root.
     extra: Vec<String>,
 }
 
@@ -70,35 +71,35 @@ impl Verification {
 /// Lists the archive's sections. The listing is spooled to a temporary file because it can exceed
 /// memory, and a damaged archive must not print a partial listing.
 fn list(file: &Path, output: &Output) -> Result<()> {
-    let damaged = |error| archive_failure(file, &Decompressed::classify(error, 0).into());
+    let read_failure = |error| archive_failure(file, &Decompressed::classify(error, 0).into());
     let input = Decompressed::open(open(file)?).map_err(|e| failure(file, e))?;
-    let mut reader = CarReader::new(input).map_err(damaged)?.with_padding();
-    let mut listing = BufWriter::new(tempfile::spooled_tempfile(LISTING_IN_MEMORY));
-    let mut add = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(failed);
+    let mut reader = CarReader::new(input).map_err(read_failure)?.with_padding();
+    let mut listing = BufWriter::new(tempfile::spooled_tempfile(MAX_LISTING_MEMORY_BYTES));
+    let mut append = |text: std::fmt::Arguments<'_>| listing.write_fmt(text).map_err(failed);
     let is_json = output.is_json();
     let mut separator = "";
     if is_json {
-        add(format_args!("["))?;
+        append(format_args!("["))?;
     } else if std::io::stdout().is_terminal() {
         // Scripts read the listing from a pipe, so only a terminal gets a header.
-        add(format_args!("{:59} {:>12} {:>9}\n", "CID", "OFFSET", "BYTES"))?;
+        append(format_args!("{:59} {:>12} {:>9}\n", "CID", "OFFSET", "BYTES"))?;
     }
 
-    while let Some(section) = reader.next_section().map_err(damaged)? {
+    while let Some(section) = reader.next_section().map_err(read_failure)? {
         let cid = section.cid.to_string();
         let offset = section.offset;
         let bytes = section.data.len();
         if is_json {
             let row = serde_json::to_string(&SectionRow { bytes, cid, offset }).map_err(failed)?;
-            add(format_args!("{separator}{row}"))?;
+            append(format_args!("{separator}{row}"))?;
             separator = ",";
         } else {
-            add(format_args!("{cid} {offset:>12} {bytes:>9}\n"))?;
+            append(format_args!("{cid} {offset:>12} {bytes:>9}\n"))?;
         }
     }
 
     if is_json {
-        add(format_args!("]\n"))?;
+        append(format_args!("]\n"))?;
     }
 
     print_listing(listing.into_inner().map_err(failed)?)
@@ -117,8 +118,8 @@ fn print_listing(mut listing: tempfile::SpooledTempFile) -> Result<()> {
 }
 
 fn verify(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
-    let read = inputs.read(Tolerance::Nothing, None, output)?;
-    let archive = &read.archive;
+    let loaded = inputs.read(Tolerance::Nothing, None, output)?;
+    let archive = &loaded.archive;
     let summary = Verification {
         version: archive.header().version,
         blocks: archive.blocks(),

@@ -1,4 +1,7 @@
 //! Reads archives in this process, without a volume.
+//!
+//! Several archives are read as one, because the blocks of a tree may be spread over them. Every
+//! block is hashed as it is read, and the result is checked against the root CIDs.
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -50,7 +53,7 @@ pub(super) struct Inputs<'i> {
 }
 
 /// Archives that were read as one.
-pub(super) struct ReadArchives {
+pub(super) struct LoadedArchives {
     pub archive: Archive,
     /// The scanner's temporary directory, which is deleted on drop.
     _spool: TempDir,
@@ -71,7 +74,7 @@ impl Inputs<'_> {
         tolerance: Tolerance,
         copy_dir: Option<&Path>,
         output: &Output,
-    ) -> Result<ReadArchives> {
+    ) -> Result<LoadedArchives> {
         let roots: Result<Vec<_>, _> = self.roots.iter().map(|text| parse_cid(text)).collect();
         let roots = roots.map_err(usage)?;
         let files = archives_in(self.files)?;
@@ -86,16 +89,17 @@ impl Inputs<'_> {
 
         for file in &files {
             let is_stdin = file == Path::new("-");
-            let total = match std::fs::metadata(file) {
+            let file_size = match std::fs::metadata(file) {
                 Ok(metadata) if metadata.is_file() && !is_stdin => Some(metadata.len()),
                 _ => None,
             };
-            let report = ProgressReport { what: "bytes verified".into(), done: 0, total };
+            let report =
+                ProgressReport { what: "bytes verified".into(), done: 0, total: file_size };
             let mut input =
                 ProgressReader { input: open(file)?, display: output.progress(), report };
 
             // Only a regular file has a known size, and only such a file can be read again.
-            let rereadable = total.map(|_| Rereadable::Path(file.clone()));
+            let rereadable = file_size.map(|_| Rereadable::Path(file.clone()));
             scanner
                 .add(&mut input, rereadable, &mut |_| {})
                 .map_err(|e| archive_failure(file, &e))?;
@@ -106,13 +110,14 @@ impl Inputs<'_> {
 
         let roots = match tolerance {
             _ if !roots.is_empty() => Roots::Given(&roots),
-            // A verification needs no root, and takes each as it is named.
+            // Only `cairn car verify` tolerates nothing. It checks the roots exactly as the headers
+            // name them, and accepts an archive that names none.
             Tolerance::Nothing => Roots::Declared,
             Tolerance::Index | Tolerance::Damage => Roots::ToImport,
         };
         let archive = Archive::complete(scanner, roots)
             .and_then(|archive| archive.check_limits().map(|()| archive))
             .map_err(|error| self.failure(&error))?;
-        Ok(ReadArchives { archive, _spool: spool })
+        Ok(LoadedArchives { archive, _spool: spool })
     }
 }

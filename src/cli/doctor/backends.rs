@@ -27,13 +27,13 @@ use crate::types::{ByteSize, Suggestion};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of a successful probe.
-struct Probed {
+struct ProbeReport {
     usage: Usage,
     is_writable: bool,
 }
 
 /// Opens a backend without creating it, and runs the probe that a mount runs.
-fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
+fn probe(spec: BackendSpec, keys: KeyStore) -> Result<ProbeReport, BackendError> {
     let io_failure = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
     let timeout = || {
         let text = format!("no response within {} s", PROBE_TIMEOUT.as_secs());
@@ -48,7 +48,7 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
         };
         let bridge = Bridge::start(1).map_err(io_failure)?;
         let usage = bridge.wait_unless_stalled(PROBE_TIMEOUT, calls).map_err(|_| timeout())??;
-        Ok(Probed { usage, is_writable: !backend.capabilities().read_only })
+        Ok(ProbeReport { usage, is_writable: !backend.capabilities().read_only })
     };
     // Opening a backend can block too, so the whole probe has a timeout as well as its requests.
     unless_stalled_blocking(PROBE_TIMEOUT, work)
@@ -67,31 +67,32 @@ fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
     let is_directory = spec.path().is_some();
     let recover = Suggestion::cairn("backend recover").arg(id);
     let replace = Suggestion::cairn("backend replace").arg(id).words("URL");
-    let retry = format!("then run {recover}, which downloads its copies to verify them");
-    let if_lost = format!("if it is lost, run {replace}");
+    let then_recover = format!("then run {recover}, which downloads its copies to verify them");
+    let replace_if_lost = format!("if it is lost, run {replace}");
     if error.message.contains("RequestTimeTooSkewed") {
         return CLOCK_FIX.to_owned();
     }
 
     match error.kind {
         ErrorKind::Denied | ErrorKind::ReadOnly if is_directory => {
-            format!("make the directory writable for this user, {retry}")
+            format!("make the directory writable for this user, {then_recover}")
         }
         ErrorKind::Denied | ErrorKind::ReadOnly => {
-            format!("check the credentials and that they allow writing, {retry}")
+            format!("check the credentials and that they allow writing, {then_recover}")
         }
         ErrorKind::Full => format!("free space there, or run {replace}"),
         ErrorKind::Throttled => format!(
             "lower its rate with {}",
             Suggestion::cairn("backend set").arg(id).words("requests=N")
         ),
-        ErrorKind::Invalid | ErrorKind::Unsupported => format!("correct this, {retry}"),
-        _ if is_directory => format!("connect and mount its disk; {if_lost}"),
-        _ => format!("check the network and the server; {if_lost}"),
+        ErrorKind::Invalid | ErrorKind::Unsupported => format!("correct this, {then_recover}"),
+        _ if is_directory => format!("connect and mount its disk; {replace_if_lost}"),
+        _ => format!("check the network and the server; {replace_if_lost}"),
     }
 }
 
-/// Checks the store of a cluster's node, which admits only the cluster's mounts.
+/// Checks the copy of the volume that a cluster's node serves. It admits only the cluster's mounts,
+/// so it cannot be probed from here, and the finding relies on `mount_view`.
 fn check_node_store(name: &str, node: &str, mount_view: Option<&Location>) -> Finding {
     let check = Check(name);
     let Some(mount_view) = mount_view else {
@@ -115,26 +116,26 @@ fn check_node_store(name: &str, node: &str, mount_view: Option<&Location>) -> Fi
     }
 }
 
-/// Checks one backend. `reported` is its entry in the volume's status.
+/// Checks one backend. `location` is its entry in the volume's status.
 fn check_backend(
     spec: &BackendSpec,
-    reported: Option<&Location>,
+    location: Option<&Location>,
     keys: &KeyStore,
     is_mounted: bool,
 ) -> Finding {
     let name = format!("backend {}", spec.id);
     let check = Check(&name);
     let is_set_read_only =
-        reported.is_some_and(|reported| reported.is(|details| details.read_only));
+        location.is_some_and(|location| location.is(|details| details.read_only));
     let read_only = is_set_read_only || spec.is_read_only();
-    let mount_view = if is_mounted { reported } else { None };
+    let mount_view = if is_mounted { location } else { None };
     if let Some(node) = node_of(&spec.url) {
         return check_node_store(&name, node, mount_view);
     }
 
     let spec_to_probe = if read_only { spec.read_only() } else { spec.clone() };
-    let probed = match probe(spec_to_probe, keys.clone()) {
-        Ok(probed) => probed,
+    let report = match probe(spec_to_probe, keys.clone()) {
+        Ok(report) => report,
         Err(error) => return backend_problem(check, spec, error),
     };
 
@@ -149,13 +150,13 @@ fn check_backend(
         );
     }
 
-    if !probed.is_writable && !read_only {
+    if !report.is_writable && !read_only {
         let error = BackendError::new(ErrorKind::ReadOnly, "readable, but not writable");
         return backend_problem(check, spec, error);
     }
 
     let access = if read_only { "readable (set to read-only)" } else { "readable and writable" };
-    let Usage { available_bytes, capacity_bytes, .. } = probed.usage;
+    let Usage { available_bytes, capacity_bytes, .. } = report.usage;
     let Some(free) = available_bytes else { return check.ok(access) };
     let detail = format!("{access}, {} free", ByteSize(free));
     if !read_only && capacity_bytes.is_some_and(|total| is_low(free, total)) {
@@ -164,8 +165,9 @@ fn check_backend(
     check.ok(detail)
 }
 
-/// Reports locations that share a failure domain, whose copies count as one.
-fn shared_domains(locations: &[Location]) -> Vec<Finding> {
+/// Reports locations (backends and the local store) that share a failure domain, such as a disk.
+/// They can fail together, so their copies count as one.
+fn check_failure_domains(locations: &[Location]) -> Vec<Finding> {
     let mut by_domain = BTreeMap::<&str, Vec<&str>>::new();
     for location in locations {
         if !location.is_cache()
@@ -207,13 +209,13 @@ pub(super) fn check_all(
         if let Some(disk) = unplugged.find(|disk| disk.id == spec.id.as_str()) {
             return Check(&format!("backend {}", spec.id)).ok(&disk.detail);
         }
-        let reported = locations.iter().find(|location| location.id == spec.id.as_str());
-        check_backend(spec, reported, keys, is_mounted)
+        let location = locations.iter().find(|location| location.id == spec.id.as_str());
+        check_backend(spec, location, keys, is_mounted)
     });
 
-    findings.extend(shared_domains(locations));
+    findings.extend(check_failure_domains(locations));
     let fix = "accept it as shown, or remove the backend";
-    let public = specs.iter().filter_map(public_warning);
-    findings.extend(public.map(|warning| Check("privacy").warning(warning, fix)));
+    let public_warnings = specs.iter().filter_map(public_warning);
+    findings.extend(public_warnings.map(|warning| Check("privacy").warning(warning, fix)));
     findings
 }

@@ -50,13 +50,13 @@ struct Report {
 pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     let MountOrVolume { mountpoint, volume } = arguments.target;
     let from_environment = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());
-    let named = volume.clone().or(mountpoint.clone()).or(from_environment.map(PathBuf::from));
+    let named_dir = volume.clone().or(mountpoint.clone()).or(from_environment.map(PathBuf::from));
     let mut checks = vec![host::fuse()];
     let target = Target::of_volume_or_path(mountpoint, volume).map(Target::for_monitoring);
     let last_written = target.as_ref().ok().and_then(|target| last_written(target.volume()));
     checks.push(host::clock(SystemClock.now(), last_written, host::is_clock_synchronised()));
 
-    match (target, named) {
+    match (target, named_dir) {
         (Ok(target), _) => {
             let findings = check_volume(&target, output).into_iter();
             checks.extend(findings.map(|finding| finding.on(target.volume())));
@@ -64,9 +64,9 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
         (Err(failure), None) if failure.code == ErrorCode::NotFound => {
             checks.push(Check("volume").ok("none was named, so only this machine was checked"));
         }
-        (Err(failure), named) => {
+        (Err(failure), named_dir) => {
             if failure.code == ErrorCode::Failed
-                && let Some(dir) = &named
+                && let Some(dir) = &named_dir
             {
                 checks.push(directory::permissions(dir));
             }
@@ -86,11 +86,14 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     }
 }
 
-/// Returns the time of the newest local checkpoint. The status check reports one that is unreadable.
+/// Returns the time of the newest local checkpoint, which is a saved state of the volume's
+/// metadata. An unreadable one gives `None`, and is left for the status check to report.
 fn last_written(dir: &Path) -> Option<Timestamp> {
-    Some(newest_local_head(&dir.join("checkpoints")).ok()??.manifest.created)
+    let checkpoint = newest_local_head(&dir.join("checkpoints")).ok()??;
+    Some(checkpoint.manifest.created)
 }
 
+/// Runs the checks of one volume. It stops early if the directory or the settings are unusable.
 fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     let dir = target.volume();
     let permissions = directory::permissions(dir);
@@ -122,11 +125,11 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         is_mounted,
         output,
     ));
+
+    let has_node_stores = config.backends.iter().any(|spec| node_of(&spec.url).is_some());
     checks.push(match &status {
-        Ok(_) if !is_mounted && config.backends.iter().any(|spec| node_of(&spec.url).is_some()) => {
-            Check("files")
-                .warning("not checked, because their copies are in the cluster", "mount the volume")
-        }
+        Ok(_) if !is_mounted && has_node_stores => Check("files")
+            .warning("not checked, because their copies are in the cluster", "mount the volume"),
         Ok(status) => check_replication(status),
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
@@ -142,7 +145,7 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         checks.extend(directory::file_owner(dir, &mountpoint));
     }
 
-    // The check of the files may have reported the hidden ones already.
+    // The "files" check may already have reported the files that the mount hides.
     let is_new = |hidden: &Finding| checks.iter().all(|check| check.detail != hidden.detail);
     let hidden = directory::hidden_files(dir).filter(is_new);
     checks.extend(hidden);
@@ -160,7 +163,8 @@ fn check_backends(
     let locations = status.map_or(&[][..], |status| &status.backends);
     let safety = status.and_then(|status| status.safety.as_ref());
 
-    // A follower that cannot be elected needs no write access.
+    // A follower only reads what another machine writes. It needs write access only if it can be
+    // elected leader.
     let is_follower = safety.is_some_and(|safety| safety.following.is_some());
     let specs = if is_follower && !can_be_elected(target, output) {
         specs.iter().map(BackendSpec::read_only).collect()
@@ -185,6 +189,7 @@ fn check_cluster(target: &Target, output: &Output) -> Vec<Finding> {
     cluster.warnings.iter().map(finding).collect()
 }
 
+/// Returns whether this machine is a cluster node that may become the leader. A leecher only reads.
 fn can_be_elected(target: &Target, output: &Output) -> bool {
     let Ok(Some(cluster)) = target.call(&GetCluster {}, output) else { return false };
     cluster.nodes.iter().any(|node| node.id == cluster.node && node.role != ClusterRole::Leecher)

@@ -15,8 +15,8 @@ use crate::volume::mountpoint::hidden::HiddenFiles;
 
 /// Free space below which writes fail, or are about to: the local store keeps 80 MiB in reserve.
 const EXHAUSTED_BYTES: u64 = 96 << 20;
-/// Free space below which a disk is reported, unless that is a large share of it.
-const LOW_BYTES: u64 = 2 << 30;
+/// Free space below which a disk gets a warning. [`is_low`] adapts it to small and large disks.
+const LOW_SPACE_BYTES: u64 = 2 << 30;
 
 /// The read, write and execute bits of a file mode.
 const PERMISSION_BITS: u32 = 0o777;
@@ -26,12 +26,12 @@ const GROUP_AND_OTHER_BITS: u32 = 0o077;
 /// Checks that this user can write to the volume directory, and that other users cannot read it.
 pub(super) fn permissions(dir: &Path) -> Finding {
     let check = Check("permissions");
-    let shown = crate::cli::output::shown(dir);
+    let dir_name = crate::cli::output::shown(dir);
     let metadata = match std::fs::metadata(dir) {
         Ok(metadata) => metadata,
         Err(error) => {
             let fix = "run cairn as the user who owns the volume";
-            return check.problem(format!("cannot access {shown}: {error}"), fix);
+            return check.problem(format!("cannot access {dir_name}: {error}"), fix);
         }
     };
 
@@ -54,11 +54,12 @@ pub(super) fn permissions(dir: &Path) -> Finding {
 
     let mode = metadata.mode() & PERMISSION_BITS;
     if mode & GROUP_AND_OTHER_BITS != 0 {
-        let detail = format!("{shown} has mode {mode:o}, so other users may read the stored data");
+        let detail =
+            format!("{dir_name} has mode {mode:o}, so other users may read the stored data");
         return check
             .warning(detail, format!("run {}", Suggestion::program("chmod 700").path(dir)));
     }
-    check.ok(format!("{shown} is writable and private"))
+    check.ok(format!("{dir_name} is writable and private"))
 }
 
 /// Checks that the directory's filesystem supports locks, sockets and fsync.
@@ -71,10 +72,10 @@ pub(super) fn filesystem(dir: &Path) -> Finding {
     }
 }
 
-/// Returns whether a disk of `total` bytes is low on space: `free` is below both [`LOW_BYTES`] and
-/// 10% of the disk, or below 1% of it.
+/// Returns whether a disk of `total` bytes is low on space: `free` is below both
+/// [`LOW_SPACE_BYTES`] and 10% of the disk, or below 1% of it.
 pub(super) fn is_low(free: u64, total: u64) -> bool {
-    free < LOW_BYTES.min(total / 10) || free < total / 100
+    free < LOW_SPACE_BYTES.min(total / 10) || free < total / 100
 }
 
 pub(super) fn free_space(dir: &Path) -> Finding {
@@ -106,14 +107,14 @@ pub(super) fn mount(dir: &Path) -> Finding {
     else {
         return check.ok("not mounted");
     };
-    let shown = mount.mountpoint.display();
+    let mountpoint = mount.mountpoint.display();
     if Lock::is_held(dir) {
-        return check.ok(format!("mounted at {shown}"));
+        return check.ok(format!("mounted at {mountpoint}"));
     }
 
     let log = crate::types::named_path(dir).join("daemon.log");
     check.problem(
-        format!("{shown} is mounted, but its daemon has exited; see {}", log.display()),
+        format!("{mountpoint} is mounted, but its daemon has exited; see {}", log.display()),
         format!("run {}", Suggestion::cairn("mount").path(&mount.mountpoint).on(dir)),
     )
 }

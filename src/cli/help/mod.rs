@@ -1,4 +1,7 @@
 //! The top-level help: commands in groups, a first example and the exit codes.
+//!
+//! clap lists all subcommands under one heading, so the grouped lists are written into its help
+//! template.
 
 pub(super) mod generate;
 #[cfg(test)]

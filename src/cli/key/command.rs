@@ -1,4 +1,4 @@
-//! `cairn key`: has the volume's writer change the keyring and store it on the backends.
+//! `cairn key`: lists and changes the keyring, which holds the keys of the encrypted backends.
 //!
 //! The keyring has one slot for each passphrase or key that can open the encrypted backends. A
 //! change takes two steps: the keyring in the volume is edited, and then copied to every encrypted
@@ -166,19 +166,19 @@ fn write_private_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
 struct KeyCommand<'o> {
     target: Target,
     keys: KeyStore,
-    /// The encrypted backends.
-    specs: Vec<BackendSpec>,
+    encrypted_specs: Vec<BackendSpec>,
     output: &'o Output,
 }
 
 /// Runs a subcommand of `cairn key`.
 pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Target::of_volume(volume)?;
-    let mut specs = Settings::load(target.volume()).map_err(usage)?.config.backends;
-    specs.retain(BackendSpec::is_encrypted);
-    let command = KeyCommand { keys: KeyStore::of_volume(target.volume()), target, specs, output };
+    let mut encrypted_specs = Settings::load(target.volume()).map_err(usage)?.config.backends;
+    encrypted_specs.retain(BackendSpec::is_encrypted);
+    let command =
+        KeyCommand { keys: KeyStore::of_volume(target.volume()), target, encrypted_specs, output };
     match verb {
-        KeyVerb::Ls => command.print(None, &command.states()),
+        KeyVerb::Ls => command.print(None, &command.backend_states()),
         KeyVerb::Add(request) => command.add(&request),
         KeyVerb::Rm { slot, wait } => {
             command.edit(KeyEdit::Remove(slot.trim().to_lowercase()))?;
@@ -199,24 +199,26 @@ pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Re
 }
 
 impl KeyCommand<'_> {
+    /// Loads the volume's keyring. Fails if it has none.
     fn keyring(&self) -> Result<Keyring> {
         self.keys.load().and_then(|keyring| keyring.ok_or_else(no_keys)).map_err(key_failure)
     }
 
+    /// Changes the keyring, which must exist already.
     fn edit(&self, edit: KeyEdit) -> Result<()> {
         self.keyring()?;
         edit_keys(&self.target, edit, self.output)
     }
 
     /// Returns the state of the backends as the leader last saw it, or else as this machine did.
-    fn states(&self) -> Vec<EncryptedBackend> {
+    fn backend_states(&self) -> Vec<EncryptedBackend> {
         if has_joined(self.target.volume()) && self.target.mountpoint().is_some() {
             match self.target.call(&ListEncrypted {}, self.output) {
                 Ok(states) => return states,
                 Err(_) => self.output.note("no leader responds, so this may be out of date"),
             }
         }
-        remembered_states(self.target.volume(), &self.specs)
+        remembered_states(self.target.volume(), &self.encrypted_specs)
     }
 
     /// Prints `summary`, the slots of the keyring, and the state of the `backends`.
@@ -255,10 +257,11 @@ impl KeyCommand<'_> {
         Ok(())
     }
 
-    /// Stores the keyring on the backends. `change` says what was done to it.
+    /// Stores the keyring on the backends, and prints the result. `change` describes the preceding
+    /// edit. With `wait`, it also waits for old data to be re-encrypted, and fails if some remains.
     fn sync(&self, change: Option<String>, wait: bool) -> Result<()> {
         self.keyring()?;
-        if self.specs.is_empty() {
+        if self.encrypted_specs.is_empty() {
             return self.print(change, &[]);
         }
 
@@ -304,16 +307,15 @@ impl KeyCommand<'_> {
         let label = &request.label;
         // `None` stands for a recovery key, which is generated below.
         let slot = match &request.recipient {
-            Some(recipient) => Some(NewSlot::recipient(recipient, label)),
+            Some(recipient) => Some(NewSlot::recipient(recipient, label).map_err(key_failure)?),
             None if request.recovery => None,
-            None => Some(NewSlot::passphrase(
-                &request.passphrase.new_passphrase()?,
-                label,
-                post_quantum,
-            )),
+            None => {
+                let passphrase = request.passphrase.new_passphrase()?;
+                Some(NewSlot::passphrase(&passphrase, label, post_quantum).map_err(key_failure)?)
+            }
         };
 
-        let change = match (existing, slot.transpose().map_err(key_failure)?) {
+        let change = match (existing, slot) {
             (None, slot) => first_keys(post_quantum, slot)?,
             (Some(_), Some(slot)) => KeyChange { edit: KeyEdit::Add(slot), recovery_key: None },
             (Some(_), None) => {
@@ -322,17 +324,18 @@ impl KeyCommand<'_> {
             }
         };
 
-        let added = change.edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
+        let summary = change.edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
         change.commit(|edit| edit_keys(&self.target, edit, self.output))?;
         // A new slot does not re-encrypt any data.
         let wait = false;
-        self.sync(added, wait)
+        self.sync(summary, wait)
     }
 
+    /// Writes the keys of all epochs to the new file `file`, or to standard output for `-`.
     fn export(&self, file: &Path) -> Result<()> {
         let keyring = self.keyring()?;
         let post_quantum =
-            keyring.post_quantum || self.specs.iter().any(|spec| is_public(&spec.url));
+            keyring.post_quantum || self.encrypted_specs.iter().any(|spec| is_public(&spec.url));
         let text = keyring.export(post_quantum);
         if file == Path::new("-") {
             line(text.expose().trim_end());
@@ -362,10 +365,10 @@ impl KeyCommand<'_> {
     ) -> Result<()> {
         let specs = match from {
             Some(url) => vec![BackendSpec::parse(url, &[]).map_err(usage)?],
-            None => self.specs.clone(),
+            None => self.encrypted_specs.clone(),
         };
-        let mut unlocked = false;
-        let mut refusal = None;
+        let mut is_unlocked = false;
+        let mut last_failure = None;
         for spec in specs {
             let files = match keys::key_files(&spec) {
                 Ok(files) if files.is_empty() => continue,
@@ -377,24 +380,24 @@ impl KeyCommand<'_> {
             };
 
             match keys::unlock(&files, &self.keys, &|| options.credential(), trust) {
-                Ok(Some(dropped)) => {
-                    unlocked = true;
-                    for slot in &dropped {
-                        self.note_dropped(slot);
+                Ok(Some(dropped_slots)) => {
+                    is_unlocked = true;
+                    for slot in &dropped_slots {
+                        self.note_dropped_slot(slot);
                     }
                 }
                 Ok(None) => return Err(keys::credential_needed()),
-                Err(failure) => refusal = Some((spec.id, failure)),
+                Err(failure) => last_failure = Some((spec.id, failure)),
             }
         }
 
-        match refusal {
+        match last_failure {
             Some((id, failure)) => Err(failure.after(&format!("backend \"{id}\""))),
-            None if unlocked => {
+            None if is_unlocked => {
                 self.output.note("a mount uses the keys at its next probe, or after `cairn heal`");
                 self.print(
                     Some("The volume has the keys of its backends.".into()),
-                    &remembered_states(self.target.volume(), &self.specs),
+                    &remembered_states(self.target.volume(), &self.encrypted_specs),
                 )
             }
             None => Err(not_found("no reachable backend has a key file")),
@@ -402,7 +405,7 @@ impl KeyCommand<'_> {
     }
 
     /// Reports a slot that was left out when the local keyring and a backend's were merged.
-    fn note_dropped(&self, Slot { id, label, .. }: &Slot) {
+    fn note_dropped_slot(&self, Slot { id, label, .. }: &Slot) {
         self.output.note(&format!(
             "slot {} ({}) was in only one of the two keyrings, and was left out; unless it was \
              removed on purpose, run `cairn key add` again",

@@ -62,12 +62,12 @@ impl PassphraseOptions {
             return passphrase.for_new_key().map_err(usage);
         }
 
-        let first = prompt("New passphrase for the encrypted backends: ")?.ok_or_else(|| {
-            usage("encryption needs a passphrase").with_hint(
+        let Some(first) = prompt("New passphrase for the encrypted backends: ")? else {
+            return Err(usage("encryption needs a passphrase").with_hint(
                 "set CAIRN_PASSPHRASE, CAIRN_PASSPHRASE_FILE or CAIRN_PASSPHRASE_COMMAND, or use \
                  an age key: `cairn key add --recipient age1...`",
-            )
-        })?;
+            ));
+        };
         if first.given().chars().count() < SHORT_PASSPHRASE_CHARS {
             print_stderr(
                 "cairn: warning: anyone who can read a backend can guess a passphrase this short; \

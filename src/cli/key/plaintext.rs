@@ -1,4 +1,7 @@
 //! Warns before a backend or a backup gets plaintext while the user encrypts elsewhere.
+//!
+//! Encryption is chosen separately for each backend and each backup, so a user who has set it up
+//! for one may wrongly expect it for the next.
 
 use std::path::Path;
 
@@ -9,7 +12,8 @@ use crate::cli::owner::was_set;
 use crate::config::Settings;
 use crate::types::error::{Result, failed};
 
-/// Returns the backends of a volume. The command itself reports a file that cannot be read.
+/// Returns the backends of a volume, or none if its settings cannot be read. The calling command
+/// reports that error.
 fn backends_of(dir: &Path) -> Vec<BackendSpec> {
     Settings::load(dir).map(|settings| settings.config.backends).unwrap_or_default()
 }
@@ -62,8 +66,8 @@ pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<()> {
 pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output) {
     let backend_variable = BACKEND_VARIABLES.into_iter().find(|name| was_set(name));
     // Cairn does not read these variables, but a user may expect them by analogy.
-    let plausible_names = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
-    let unused_variable = plausible_names.into_iter().find(|name| was_set(name));
+    let unsupported_names = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
+    let unused_variable = unsupported_names.into_iter().find(|name| was_set(name));
     let reason = match (backend_variable, unused_variable) {
         (Some(name), _) => format!("{name} is for backends"),
         (None, Some(name)) => format!("{name} has no effect"),

@@ -1,7 +1,8 @@
 //! Sends changes of the keyring to the volume's writer, and creates the first keys.
 //!
 //! The keyring holds the keys of the encrypted backends. It has one *slot* for each passphrase,
-//! recovery key or age key that can unlock them.
+//! recovery key or age key that can unlock them. The *writer* is the process that may change the
+//! volume: its daemon, or in a cluster the leader.
 
 use std::path::Path;
 
@@ -44,7 +45,8 @@ pub(super) fn refuse_second_keyring(dir: &Path) -> Result<()> {
     }
 }
 
-/// Changes the keyring on the writer, which in a cluster is the leader.
+/// Has the writer change the keyring. A volume that has no encrypted backend and is in no cluster
+/// is changed directly.
 pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Result<()> {
     let dir = target.volume();
     let config = Settings::load(dir).map_err(usage)?;
@@ -124,9 +126,8 @@ fn create_if_needed<'u>(
     }
 
     // An error is ignored here, because a backend that has yet to be created cannot be opened.
-    if let Some(spec) =
-        specs.iter().find(|spec| key_files(spec).is_ok_and(|files| !files.is_empty()))
-    {
+    let has_keys = |spec: &&BackendSpec| key_files(spec).is_ok_and(|files| !files.is_empty());
+    if let Some(spec) = specs.iter().find(has_keys) {
         let url = shell_word(&spec.url);
         return Err(usage(format!("{url} already holds an encrypted volume")).with_hint(format!(
             "to get it back, run `cairn recover --from {url}`; if it is this volume's, run `cairn \

@@ -2,7 +2,8 @@
 //!
 //! Each mountpoint remembers the volume that was last mounted on it. If the command names no
 //! volume, that one competes with the default volume, and the wrong choice would show the user an
-//! empty folder.
+//! empty folder. That matters most for an *adopted* folder, whose files `cairn adopt` has moved
+//! into a volume.
 
 use std::path::{Path, PathBuf};
 
@@ -29,31 +30,41 @@ pub(super) struct Choice {
 }
 
 impl Choice {
+    fn new(volume: PathBuf) -> Self {
+        Self { volume, is_guest: false }
+    }
+
     /// Chooses the volume for `mountpoint`. A volume that the user names is used as it is.
     /// Otherwise the remembered one is used with `--remembered`, if the mountpoint was adopted into
     /// it, or if there is no default volume.
     pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self> {
-        let chosen = |volume| Ok(Self { volume, is_guest: false });
-        let named = request.volume.as_ref().or(options.volume.as_ref());
+        let named_volume = request.volume.as_ref().or(options.volume.as_ref());
         let remembered_volume = remembered(mountpoint);
         if request.remembered {
-            if named.is_some() {
+            if named_volume.is_some() {
                 return Err(usage("--remembered and --volume exclude each other"));
             }
-            return chosen(require_remembered(mountpoint, remembered_volume)?);
+            return Ok(Self::new(require_remembered(mountpoint, remembered_volume)?));
         }
 
-        let candidate = volume_dir(named)?;
-        let is_named = named.is_some()
-            || std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
-            || [&request.follow, &request.cluster, &options.follow, &options.cluster]
-                .iter()
-                .any(|url| url.is_some());
-        let wants_existing_default = !is_named && request.backends.is_empty() && !options.create;
-        if wants_existing_default
-            && remembered_volume.is_none()
-            && mountpoint.metadata().is_ok_and(|metadata| is_closed(&metadata))
-        {
+        let candidate = volume_dir(named_volume)?;
+        if named_volume.is_some() || is_volume_implied(request, options) {
+            return Ok(Self::new(candidate));
+        }
+
+        // From here on, `candidate` is the default volume.
+        let may_create = !request.backends.is_empty() || options.create;
+        if let Some(remembered_volume) = remembered_volume {
+            return Self::default_or_remembered(
+                mountpoint,
+                candidate,
+                &remembered_volume,
+                may_create,
+            );
+        }
+
+        // The mountpoint of an adopted folder is closed: only root can list it while unmounted.
+        if !may_create && mountpoint.metadata().is_ok_and(|metadata| is_closed(&metadata)) {
             return Err(not_found(format!(
                 "{} is closed like the mountpoint of an adopted folder, but remembers no volume",
                 shown(mountpoint)
@@ -63,31 +74,40 @@ impl Choice {
             ));
         }
 
-        let Some(remembered_volume) = remembered_volume.filter(|remembered_volume| {
-            !is_named && !is_same_directory(remembered_volume, &candidate)
-        }) else {
-            return chosen(candidate);
-        };
+        Ok(Self::new(candidate))
+    }
+
+    /// Chooses between the default volume and the one that `mountpoint` remembers. If neither can
+    /// be used, it fails unless `may_create` is set, and then chooses the default one.
+    fn default_or_remembered(
+        mountpoint: &Path,
+        default_volume: PathBuf,
+        remembered_volume: &Path,
+        may_create: bool,
+    ) -> Result<Self> {
+        if is_same_directory(remembered_volume, &default_volume) {
+            return Ok(Self::new(default_volume));
+        }
 
         // Any other volume would make an adopted folder look empty.
-        let is_adopted = is_adopted_into(&remembered_volume, mountpoint);
-        let can_use_default = Identity::exists(&candidate) && !is_adopted;
-        match (can_use_default, Identity::exists(&remembered_volume)) {
+        let is_adopted = is_adopted_into(remembered_volume, mountpoint);
+        let can_use_default = Identity::exists(&default_volume) && !is_adopted;
+        match (can_use_default, Identity::exists(remembered_volume)) {
             (true, true) => {
                 print_stderr(format_args!(
                     "cairn: warning: mounting the default volume, but {} was last the mountpoint of \
                      {}; for those files, unmount it and run {}",
                     shown(mountpoint),
-                    shown(&remembered_volume),
-                    Suggestion::cairn("mount").path(mountpoint).on(&remembered_volume)
+                    shown(remembered_volume),
+                    Suggestion::cairn("mount").path(mountpoint).on(remembered_volume)
                 ));
-                Ok(Self { volume: candidate, is_guest: true })
+                Ok(Self { volume: default_volume, is_guest: true })
             }
-            (false, true) => chosen(with_same_owner(mountpoint, &remembered_volume)?),
-            (false, false) if request.backends.is_empty() && !options.create => {
-                Err(missing(mountpoint, &remembered_volume))
+            (false, true) => Ok(Self::new(with_same_owner(mountpoint, remembered_volume)?)),
+            (false, false) if !may_create => {
+                Err(missing_volume_error(mountpoint, remembered_volume))
             }
-            (_, false) => chosen(candidate),
+            (_, false) => Ok(Self::new(default_volume)),
         }
     }
 
@@ -102,13 +122,21 @@ impl Choice {
     }
 }
 
+/// Returns whether `$CAIRN_VOLUME`, a backend to follow or a cluster decides the volume, so that
+/// the remembered one is not considered.
+fn is_volume_implied(request: &Mount, options: &Options) -> bool {
+    let urls = [&request.follow, &request.cluster, &options.follow, &options.cluster];
+    std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
+        || urls.iter().any(|url| url.is_some())
+}
+
 /// Returns the volume that `mountpoint` remembers. Fails if there is none, or it is missing.
 fn require_remembered(mountpoint: &Path, remembered_volume: Option<PathBuf>) -> Result<PathBuf> {
     match remembered_volume {
         Some(remembered_volume) if Identity::exists(&remembered_volume) => {
             with_same_identity(mountpoint, &remembered_volume)
         }
-        Some(remembered_volume) => Err(missing(mountpoint, &remembered_volume)),
+        Some(remembered_volume) => Err(missing_volume_error(mountpoint, &remembered_volume)),
         None => Err(usage(format!("{} remembers no volume", shown(mountpoint)))
             .with_hint("mount it once with --volume DIR")),
     }
@@ -121,7 +149,7 @@ fn is_adopted_into(volume: &Path, mountpoint: &Path) -> bool {
         || Transition::Adopting.folder(volume).is_ok_and(|folder| folder.is_some())
 }
 
-fn missing(mountpoint: &Path, volume: &Path) -> Error {
+fn missing_volume_error(mountpoint: &Path, volume: &Path) -> Error {
     not_found(format!(
         "{} is the mountpoint of the volume {}, which is missing",
         shown(mountpoint),

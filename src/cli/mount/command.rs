@@ -1,7 +1,8 @@
 //! `cairn mount`: chooses a volume, creates or adapts it if necessary, and serves it.
 //!
-//! A background mount spawns this program again with `--foreground`. The child reports notices, and
-//! then success or failure, to the parent through the `ready` pipe.
+//! A background mount spawns this program again with `--foreground`, as the daemon. The daemon
+//! reports to its parent through the `ready` pipe, one message per line: any number of notices, and
+//! then either `ok` or an exit code with an error message.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -16,7 +17,7 @@ use serde::Serialize;
 
 use super::choice::Choice;
 use super::options::Options;
-use super::sharing::{followed, prepare_shared, recall_cluster, sharing_of};
+use super::sharing::{followed_url, prepare_shared, recall_cluster, sharing_of};
 use super::supervision::{mount_through_unit, report_failure};
 use super::warnings::{
     warn_if_not_empty, warn_of_foreign_owner, warn_of_shared_devices, warn_of_too_few_stores,
@@ -57,9 +58,9 @@ const REMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the parent checks whether a daemon that has not reported yet has exited.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Prefix of an informational line in the `ready` pipe, after which the parent keeps waiting.
-const NOTICE: &str = "notice";
+const NOTICE_PREFIX: &str = "notice";
 /// Encodes a newline within a message in the `ready` pipe.
-const LINE_BREAK: &str = "\u{1f}";
+const ENCODED_NEWLINE: &str = "\u{1f}";
 
 /// The output of `cairn mount`.
 #[derive(Serialize)]
@@ -105,7 +106,7 @@ pub(crate) fn mount(request: &Mount, logging: LogOptions<'_>, output: &Output) -
         let text = format!(
             "{} {}\n",
             crate::cli::exit::exit_code(failure.code),
-            one_line(&failure.to_string())
+            encode_newlines(&failure.to_string())
         );
         if let Err(error) = crate::daemon::tell(ready, &text) {
             print_stderr(format_args!(
@@ -137,7 +138,9 @@ fn mount_with_options(request: &Mount, logging: LogOptions<'_>, output: &Output)
 fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Result<PreparedMount> {
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let mode = VolumeMode {
-        read_only: request.read_only || options.read_only || followed(request, &options).is_some(),
+        read_only: request.read_only
+            || options.read_only
+            || followed_url(request, &options).is_some(),
         access_times: options.access_times(),
         policy_override: options.policy.join(","),
         ..VolumeMode::default()
@@ -145,7 +148,7 @@ fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Resu
 
     crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
     if request.mkdir {
-        Directory::create_all(&mountpoint, 0o777).map_err(cannot("create", &mountpoint))?;
+        Directory::create_all(&mountpoint, 0o777).map_err(io_failure("create", &mountpoint))?;
     }
 
     let mut choice = Choice::of(request, &options, &mountpoint)?;
@@ -175,7 +178,9 @@ fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Resu
     let intent = mount_intent(request, &options, &mode);
     let start =
         StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
-    prepare(&dir, request, &options, &sharing, &start)?;
+    create_or_update_volume(&dir, request, &options, &sharing, &start)?;
+
+    // Only the daemon of a background mount has a `ready` pipe, and its parent has already warned.
     if request.ready.is_none() && !options.nonempty {
         warn_if_not_empty(&mountpoint, &dir);
     }
@@ -196,9 +201,11 @@ fn start_in_background(
         Sharing::Cluster(cluster) => cluster.store.as_ref().and_then(BackendSpec::path),
         _ => None,
     };
-    let sets_log = logging.level.is_some() || logging.format.is_some();
-    if sets_log || !mount_through_unit(request, dir, output) {
-        spawn(dir, mountpoint, store.as_deref(), request, logging)?;
+
+    // A systemd unit would not see the logging options.
+    let overrides_logging = logging.level.is_some() || logging.format.is_some();
+    if overrides_logging || !mount_through_unit(request, dir, output) {
+        spawn_daemon(dir, mountpoint, store.as_deref(), request, logging)?;
     }
 
     if !mode.read_only {
@@ -232,7 +239,7 @@ fn serve_in_foreground(
         tracing::warn!(%error, "cannot record the files that the mount hides");
     }
 
-    let kernel = MountOptions {
+    let mount_options = MountOptions {
         allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
         kernel_options: options.kernel,
         passthrough: options.passthrough,
@@ -240,7 +247,7 @@ fn serve_in_foreground(
     };
     let ready = request.ready.clone();
     let http = request.http.http;
-    let mount = MountRequest { volume: dir, mountpoint, mode, options: kernel, ready, http };
+    let mount = MountRequest { volume: dir, mountpoint, mode, options: mount_options, ready, http };
     run_mount_with(&mount, &start, &sharing)
 }
 
@@ -263,7 +270,8 @@ fn print_mounted(dir: &Path, mountpoint: &Path, mode: &VolumeMode, output: &Outp
     output.sentence(&mounted, &text);
 }
 
-/// Prints the warnings that follow a background mount. `store` is that of a cluster's node.
+/// Prints the warnings that follow a background mount. `store` is the directory in which a
+/// cluster's node keeps its copy of the volume.
 fn warn_of_setup(
     request: &Mount,
     dir: &Path,
@@ -345,8 +353,8 @@ pub(crate) fn mount_existing(volume: &Path, mountpoint: &Path, output: &Output) 
 }
 
 /// Encodes newlines, because the `ready` pipe carries one message per line.
-fn one_line(text: &str) -> String {
-    text.replace('\n', LINE_BREAK)
+fn encode_newlines(text: &str) -> String {
+    text.replace('\n', ENCODED_NEWLINE)
 }
 
 /// Returns a callback that shows notices to the user, through the `ready` pipe if this process is
@@ -355,7 +363,8 @@ fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
     Arc::new(move |notice| {
         let Some(ready) = &ready else { return print_stderr(format_args!("cairn: {notice}")) };
         tracing::warn!("{notice}");
-        if let Err(error) = crate::daemon::tell(ready, &format!("{NOTICE} {}\n", one_line(notice)))
+        if let Err(error) =
+            crate::daemon::tell(ready, &format!("{NOTICE_PREFIX} {}\n", encode_newlines(notice)))
         {
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
@@ -375,21 +384,21 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let dir = mounted_volume(&mountpoint)?;
     // Only root can remount. Another user's mount always has these flags, and must not lose them.
-    let (dir, kept_flags) = match ownership(&dir)? {
+    let (dir, required_flags) = match ownership(&dir)? {
         Ownership::Own(dir) => {
-            let kept_flags = Settings::load(&dir).map_err(usage)?.access.mount_flags();
-            (dir, kept_flags.unwrap_or_default())
+            let required_flags = Settings::load(&dir).map_err(usage)?.access.mount_flags();
+            (dir, required_flags.unwrap_or_default())
         }
         Ownership::Other(_) => (dir, vec!["nosuid", "nodev"]),
     };
 
-    let kernel = MountOptions {
+    let mount_options = MountOptions {
         read_only: request.read_only || options.read_only,
-        kernel_options: crate::fuse::with_restrictions(&options.kernel, &kept_flags),
+        kernel_options: crate::fuse::with_restrictions(&options.kernel, &required_flags),
         ..MountOptions::default()
     };
     let notify_daemon = || {
-        let read_only = kernel.read_only;
+        let read_only = mount_options.read_only;
         let access_times = options.access_times();
         let message = Message::new(&Remount { read_only, access_times })?;
         let no_response = || failed(format!("{}: daemon not responding", mountpoint.display()));
@@ -398,12 +407,12 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
 
     // The daemon may refuse to become writable, so it is asked before the kernel. For a read-only
     // remount it is notified afterwards.
-    if !kernel.read_only {
+    if !mount_options.read_only {
         notify_daemon()?;
     }
 
-    remount_in_kernel(&mountpoint, &kernel)?;
-    if kernel.read_only {
+    remount_in_kernel(&mountpoint, &mount_options)?;
+    if mount_options.read_only {
         notify_daemon()?;
     }
     Ok(())
@@ -411,14 +420,14 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
 
 /// Changes the kernel's flags of a mount, retrying for [`REMOUNT_TIMEOUT`] while it is busy.
 fn remount_in_kernel(mountpoint: &Path, options: &MountOptions) -> Result<()> {
-    let start = Instant::now();
+    let started = Instant::now();
     let pause = Shutdown::default();
     loop {
         let Err(error) = crate::fuse::remount(mountpoint, options) else { return Ok(()) };
 
         // The kernel counts a file as open until the daemon has received its close.
         let may_retry =
-            error.kind() == std::io::ErrorKind::ResourceBusy && start.elapsed() < REMOUNT_TIMEOUT;
+            error.kind() == std::io::ErrorKind::ResourceBusy && started.elapsed() < REMOUNT_TIMEOUT;
         if !may_retry || pause.wait(REMOUNT_RETRY_INTERVAL) {
             return Err(failed(format!("{}: remount: {error}", mountpoint.display())));
         }
@@ -427,7 +436,7 @@ fn remount_in_kernel(mountpoint: &Path, options: &MountOptions) -> Result<()> {
 
 /// Creates the volume folder if it does not exist; otherwise applies backends and local store
 /// options.
-fn prepare(
+fn create_or_update_volume(
     dir: &Path,
     request: &Mount,
     options: &Options,
@@ -446,10 +455,11 @@ fn prepare(
         drop(Lock::take(dir)?);
     }
 
-    let prepare_own = |backends: &[String], local| prepare_volume(dir, backends, local, start);
+    let prepare_standalone =
+        |backends: &[String], local| prepare_volume(dir, backends, local, start);
     match sharing {
-        Sharing::None => prepare_own(&request.backends, change)?,
-        _ => prepare_shared(dir, request, options, sharing, start, prepare_own)?,
+        Sharing::None => prepare_standalone(&request.backends, change)?,
+        _ => prepare_shared(dir, request, options, sharing, start, prepare_standalone)?,
     }
 
     if exists && change != LocalChange::default() {
@@ -481,6 +491,7 @@ fn prepare_volume(
     let mut new_urls = Vec::new();
     for url in backends {
         let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
+        // An attached backend whose URL differs only by its `disk=` parameter needs no notice.
         match config.backends.iter().find(|attached| attached.is_same_backend(&spec)) {
             Some(attached) if attached.url == spec.url || attached.unpinned().url == spec.url => {}
             Some(attached) => (start.notify)(&format!(
@@ -498,7 +509,8 @@ fn prepare_volume(
     Ok(())
 }
 
-fn cannot(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+/// Returns a function that turns an I/O error into "cannot ACTION PATH: CAUSE".
+fn io_failure(action: &str, path: &Path) -> impl FnOnce(std::io::Error) -> Error {
     move |error| failed(format!("cannot {action} {}: {error}", path.display()))
 }
 
@@ -522,7 +534,7 @@ impl ReadyPipe {
 }
 
 /// Starts the daemon and waits until it reports that the mount is ready.
-fn spawn(
+fn spawn_daemon(
     dir: &Path,
     mountpoint: &Path,
     store: Option<&Path>,
@@ -530,11 +542,11 @@ fn spawn(
     logging: LogOptions<'_>,
 ) -> Result<()> {
     let log_path = log_file::path_in(dir);
-    let log = log_file::open(&log_path).map_err(cannot("open the log", &log_path))?;
-    let temporary = std::env::temp_dir();
+    let log = log_file::open(&log_path).map_err(io_failure("open the log", &log_path))?;
+    let temporary_dir = std::env::temp_dir();
     let ReadyPipe { directory: _pipe_dir, path: ready, reader } = ReadyPipe::create()
-        .map_err(cannot("create a pipe in the temporary directory", &temporary))?;
-    let binary = program_path().map_err(cannot("find this program in", Path::new("/proc")))?;
+        .map_err(io_failure("create a pipe in the temporary directory", &temporary_dir))?;
+    let binary = program_path().map_err(io_failure("find this program in", Path::new("/proc")))?;
     let mut command = Process::new(&binary);
     // The binary may be installed as `mount.cairn`, and it dispatches on `argv[0]`.
     command.arg0("cairn").arg("mount").arg(mountpoint);
@@ -556,8 +568,8 @@ fn spawn(
         .stderr(log)
         .process_group(0);
 
-    let child = command.spawn().map_err(cannot("start the daemon", &binary))?;
-    let status = read_status(reader).map_err(cannot("wait for the daemon", &binary))?;
+    let child = command.spawn().map_err(io_failure("start the daemon", &binary))?;
+    let status = read_status(reader).map_err(io_failure("wait for the daemon", &binary))?;
     await_ready(child, &status, mountpoint, &log_path)
 }
 
@@ -573,13 +585,13 @@ fn forward_options(command: &mut Process, request: &Mount, store: Option<&Path>)
         command.arg("--no-cluster");
     }
 
-    let sharing = [
+    let sharing_flags = [
         ("--follow", request.follow.clone()),
         ("--poll", request.poll.map(|time| format!("{}ms", time.as_millis()))),
         ("--cluster", request.cluster.clone()),
         ("--role", request.role.map(|role| role.as_str().to_owned())),
     ];
-    for (flag, value) in sharing {
+    for (flag, value) in sharing_flags {
         if let Some(value) = value {
             command.arg(format!("{flag}={value}"));
         }
@@ -603,8 +615,9 @@ fn read_status(reader: File) -> std::io::Result<Receiver<String>> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let read_lines = move || {
         let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
-        for line in lines.map(|line| String::from_utf8_lossy(&line).replace(LINE_BREAK, "\n")) {
-            match line.strip_prefix(NOTICE) {
+        for line in lines.map(|line| String::from_utf8_lossy(&line).replace(ENCODED_NEWLINE, "\n"))
+        {
+            match line.strip_prefix(NOTICE_PREFIX) {
                 Some(notice) => print_stderr(format_args!("cairn:{notice}")),
                 None => return sender.send(line),
             }

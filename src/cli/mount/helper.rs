@@ -53,9 +53,9 @@ impl HelperCall {
             match word.as_bytes() {
                 b"--" => call.paths.extend(arguments.by_ref().map(PathBuf::from)),
                 b"--help" => call.help = true,
-                [b'-', b'-', ..] => ignore_flag(word.display()),
+                [b'-', b'-', ..] => warn_of_unknown_flag(word.display()),
                 [b'-', flags @ ..] if !flags.is_empty() => {
-                    call.take_flags(flags, &mut arguments)?;
+                    call.apply_short_flags(flags, &mut arguments)?;
                 }
                 _ => call.paths.push(word.into()),
             }
@@ -66,7 +66,7 @@ impl HelperCall {
 
     /// Applies a group of short flags, such as `-sv`. A flag that takes a value uses the remainder
     /// of the group, or else the next of the `arguments`.
-    fn take_flags(
+    fn apply_short_flags(
         &mut self,
         mut flags: &[u8],
         arguments: &mut std::slice::Iter<'_, OsString>,
@@ -82,12 +82,15 @@ impl HelperCall {
                 // `-n` has no effect because Cairn never writes mtab.
                 b'n' => {}
                 b'o' | b'N' | b't' => {
-                    let attached = Some(OsStr::from_bytes(rest)).filter(|rest| !rest.is_empty());
-                    let value = attached.or_else(|| arguments.next().map(OsString::as_os_str));
-                    let missing = || usage(format!("-{} needs a value", char::from(*flag)));
-                    return self.take_value(*flag, value.ok_or_else(missing)?);
+                    let value = if rest.is_empty() {
+                        arguments.next().map(OsString::as_os_str)
+                    } else {
+                        Some(OsStr::from_bytes(rest))
+                    };
+                    let missing_value = || usage(format!("-{} needs a value", char::from(*flag)));
+                    return self.apply_flag_value(*flag, value.ok_or_else(missing_value)?);
                 }
-                _ => ignore_flag(format!("-{}", flag.escape_ascii())),
+                _ => warn_of_unknown_flag(format!("-{}", flag.escape_ascii())),
             }
             flags = rest;
         }
@@ -95,7 +98,7 @@ impl HelperCall {
         Ok(())
     }
 
-    fn take_value(&mut self, flag: u8, value: &OsStr) -> Result<()> {
+    fn apply_flag_value(&mut self, flag: u8, value: &OsStr) -> Result<()> {
         match flag {
             b'o' => {
                 let list = value.to_str().ok_or_else(|| usage("the options are not UTF-8"))?;
@@ -110,7 +113,7 @@ impl HelperCall {
     }
 }
 
-fn ignore_flag(flag: impl std::fmt::Display) {
+fn warn_of_unknown_flag(flag: impl std::fmt::Display) {
     print_stderr(format_args!("cairn: warning: ignoring the unknown flag {flag}"));
 }
 

@@ -24,13 +24,13 @@ const KERNEL_FLAGS: [(&str, &str); 8] = [
 ];
 
 /// Options for mount(8) and systemd. mount(8) itself adds the flags that `user` implies.
-const FOR_OTHERS: &str = "defaults auto noauto user nouser users nousers owner noowner group \
+const USERSPACE_OPTIONS: &str = "defaults auto noauto user nouser users nousers owner noowner group \
                           nogroup _netdev comment helper uhelper silent loud";
 /// Options that name the default, or change nothing on FUSE.
-const WITHOUT_EFFECT: &str = "relatime norelatime nostrictatime lazytime nolazytime mand nomand \
+const NO_OP_OPTIONS: &str = "relatime norelatime nostrictatime lazytime nolazytime mand nomand \
                               iversion noiversion default_permissions";
 /// Options that mount(8) copies from /proc/mounts for a remount.
-const FROM_MOUNT_TABLE: &str = "user_id group_id seclabel";
+const MOUNT_TABLE_OPTIONS: &str = "user_id group_id seclabel";
 
 /// Parsed `-o` options.
 #[expect(clippy::struct_excessive_bools, reason = "each field is a mount option")]
@@ -42,35 +42,44 @@ pub(crate) struct Options {
     pub kernel: Vec<String>,
     pub read_only: bool,
     pub remount: bool,
+    /// Whether a missing volume may be created.
     pub create: bool,
+    /// Whether to take the volume from another owner that is still running.
     pub take_over: bool,
     pub passthrough: bool,
     /// Whether `writes=forward` is set, with which every node of a cluster is writable.
-    pub forwards: bool,
+    pub forwards_writes: bool,
+    /// Whether to mount without joining the cluster that the volume remembers.
     pub no_cluster: bool,
+    /// Whether the mount(8) helper only warns if the volume is missing.
     pub nofail: bool,
+    /// Whether to omit the warning about files that the mount hides.
     pub nonempty: bool,
+    /// Whether other users may access the mount. By default, they may if root mounts it.
     pub allow_other: Option<bool>,
     pub volume: Option<PathBuf>,
+    /// The URL of a backend that another machine writes, and that this mount tracks read-only.
     pub follow: Option<String>,
     pub cluster: Option<String>,
     pub role: Option<ClusterRole>,
+    /// The directory in which a cluster's node keeps its own copy of the volume.
     pub store: Option<PathBuf>,
 }
 
 /// Splits a list at the commas that are not between double quotes.
 pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {
-    let mut quoted = false;
-    let separates = move |character: char| {
-        quoted ^= character == '"';
-        character == ',' && !quoted
+    let mut in_quotes = false;
+    let is_separator = move |character: char| {
+        in_quotes ^= character == '"';
+        character == ',' && !in_quotes
     };
-    list.split(separates).map(str::trim).filter(|word| !word.is_empty())
+    list.split(is_separator).map(str::trim).filter(|word| !word.is_empty())
 }
 
 fn is_ignored(key: &str) -> bool {
-    let mut ignored =
-        [FOR_OTHERS, WITHOUT_EFFECT, FROM_MOUNT_TABLE].into_iter().flat_map(str::split_whitespace);
+    let mut ignored = [USERSPACE_OPTIONS, NO_OP_OPTIONS, MOUNT_TABLE_OPTIONS]
+        .into_iter()
+        .flat_map(str::split_whitespace);
     key.starts_with("x-") || key.starts_with("X-") || ignored.any(|option| option == key)
 }
 
@@ -107,7 +116,7 @@ impl Options {
             ("cluster", Some(url)) => self.cluster = Some(url.trim_matches('"').to_owned()),
             ("store", Some(dir)) => self.store = Some(dir.trim_matches('"').into()),
             ("role", Some(role)) => self.role = Some(role.parse().map_err(usage)?),
-            ("writes", Some("forward")) => self.forwards = true,
+            ("writes", Some("forward")) => self.forwards_writes = true,
             ("no_cluster" | "no-cluster", None) => self.no_cluster = true,
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
@@ -163,8 +172,8 @@ impl Options {
 
     /// Returns the access times that the mount updates, according to `noatime` and `nodiratime`.
     pub fn access_times(&self) -> AccessTimes {
-        let has = |word| self.kernel.iter().any(|flag| flag == word);
-        match (has("noatime"), has("nodiratime")) {
+        let has_flag = |word| self.kernel.iter().any(|flag| flag == word);
+        match (has_flag("noatime"), has_flag("nodiratime")) {
             (true, _) => AccessTimes::None,
             (false, true) => AccessTimes::NotDirectories,
             (false, false) => AccessTimes::All,

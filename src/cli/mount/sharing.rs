@@ -31,7 +31,7 @@ use crate::volume::identity::Identity;
 use crate::volume::startup::StartOptions;
 
 /// Returns the URL of the backend to follow, from `--follow` or else from `-o follow=`.
-pub(super) fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {
+pub(super) fn followed_url<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {
     request.follow.as_ref().or(options.follow.as_ref())
 }
 
@@ -61,15 +61,16 @@ fn store_spec(dir: &Path) -> Result<BackendSpec> {
 
 /// Completes the options of a mount that names no cluster with those that the volume remembers.
 pub(super) fn recall_cluster(dir: &Path, request: &Mount, options: &mut Options) -> Result<()> {
-    let is_alone = request.no_cluster || options.no_cluster;
+    let skips_cluster = request.no_cluster || options.no_cluster;
     if request.cluster.is_some() || options.cluster.is_some() {
-        if is_alone {
+        if skips_cluster {
             return Err(usage("cluster= and no_cluster exclude each other"));
         }
         return Ok(());
     }
-    let only_reads = request.read_only || options.read_only || followed(request, options).is_some();
-    if is_alone || only_reads || !Identity::exists(dir) {
+    let is_read_only =
+        request.read_only || options.read_only || followed_url(request, options).is_some();
+    if skips_cluster || is_read_only || !Identity::exists(dir) {
         return Ok(());
     }
 
@@ -97,11 +98,13 @@ fn apply_remembered(
     let store = store.map_err(usage)?.as_ref().and_then(BackendSpec::path);
     options.cluster = Some(cluster.url);
     options.store = options.store.take().or(store);
-    let role = request.role.unwrap_or(*options.role.get_or_insert(cluster.role));
-    options.forwards |= cluster.forwards && role != ClusterRole::Leecher;
+    let role_in_options = *options.role.get_or_insert(cluster.role);
+    let role = request.role.unwrap_or(role_in_options);
+    options.forwards_writes |= cluster.forwards && role != ClusterRole::Leecher;
     // A restriction such as `nosuid` is restored unless it, or its opposite (`suid`), was given.
     for flag in cluster.restrictions {
-        let is_given = |word: &String| *word == flag || Some(&**word) == flag.strip_prefix("no");
+        let opposite = flag.strip_prefix("no");
+        let is_given = |word: &String| *word == flag || Some(word.as_str()) == opposite;
         if !options.kernel.iter().any(is_given) {
             options.kernel.push(flag);
         }
@@ -114,12 +117,13 @@ fn apply_remembered(
 pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> {
     let role = request.role.or(options.role);
     let store = request.store.as_ref().or(options.store.as_ref());
-    match (followed(request, options), request.cluster.as_ref().or(options.cluster.as_ref())) {
+    let cluster_url = request.cluster.as_ref().or(options.cluster.as_ref());
+    match (followed_url(request, options), cluster_url) {
         (Some(_), Some(_)) => Err(usage("a mount either follows a backend or joins a cluster")),
         (_, None) if role.is_some() => Err(usage("role= needs cluster=")),
         (_, None) if store.is_some() => Err(usage("--store needs --cluster")),
-        (_, None) if options.forwards => Err(usage("writes=forward needs --cluster")),
-        _ if options.forwards && role == Some(ClusterRole::Leecher) => {
+        (_, None) if options.forwards_writes => Err(usage("writes=forward needs --cluster")),
+        _ if options.forwards_writes && role == Some(ClusterRole::Leecher) => {
             Err(usage("a leecher may not write; writes=forward needs the role master or worker"))
         }
         (None, None) => Ok(Sharing::None),
@@ -133,7 +137,7 @@ pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> 
             Ok(Sharing::Cluster(Box::new(ClusterOptions {
                 url,
                 store,
-                forwards: options.forwards,
+                forwards: options.forwards_writes,
                 role: role.unwrap_or_default(),
             })))
         }
@@ -181,8 +185,8 @@ pub(super) fn prepare_shared(
         });
     }
 
-    let followed = followed(request, options);
-    if let Some(from) = followed
+    let backend_url = followed_url(request, options);
+    if let Some(from) = backend_url
         && !Identity::exists(dir)
     {
         let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
@@ -194,5 +198,5 @@ pub(super) fn prepare_shared(
         )?;
         return set_credentials(dir, &request.backends);
     }
-    set_credentials(dir, followed.into_iter().chain(&request.backends))
+    set_credentials(dir, backend_url.into_iter().chain(&request.backends))
 }

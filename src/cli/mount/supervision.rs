@@ -34,7 +34,9 @@ const CREDENTIAL_VARIABLES: [(&str, &str); 5] = [
 /// Variables of Cairn that mean nothing to a daemon.
 const CLIENT_VARIABLES: [&str; 2] = ["CAIRN_VOLUME", "CAIRN_PASSPHRASE"];
 /// A failure within this time of the previous one causes no further notification.
-const SAME_FAILURE_WITHIN: Duration = Duration::from_mins(15);
+const NOTIFICATION_QUIET_PERIOD: Duration = Duration::from_mins(15);
+/// Number of hex digits of the mountpoint's hash in the name of its failure marker file.
+const MARKER_HASH_DIGITS: usize = 32;
 
 fn variable_names() -> impl Iterator<Item = String> {
     std::env::vars_os().filter_map(|(name, _)| name.into_string().ok())
@@ -63,9 +65,9 @@ fn may_use_shell_credentials(spec: &BackendSpec) -> bool {
     if !sources.is_empty() {
         return sources.iter().any(|source| !source.contains("=file:"));
     }
-    let mut for_scheme =
+    let mut matching_schemes =
         CREDENTIAL_VARIABLES.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
-    for_scheme.any(|(_, prefix)| variable_names().any(|name| name.starts_with(prefix)))
+    matching_schemes.any(|(_, prefix)| variable_names().any(|name| name.starts_with(prefix)))
 }
 
 /// Fails if the unit's mount is not visible to this process, or cannot reach a backend whose
@@ -81,12 +83,12 @@ fn check_mount(volume: &Path, output: &Output) -> Result<()> {
     for spec in specs.iter().filter(|spec| may_use_shell_credentials(spec)) {
         let location = locations.iter().find(|location| location.id == spec.id.as_str());
         if location.is_some_and(|location| location.state == BackendState::Down) {
-            let set = Suggestion::cairn("backend set").arg(&spec.id).words("auth=file:FILE");
+            let set_auth = Suggestion::cairn("backend set").arg(&spec.id).words("auth=file:FILE");
             return Err(failed(format!(
                 "it cannot reach backend \"{}\", and does not see this shell's environment; if the \
                  credentials are there, put them in a file and run {}",
                 spec.id,
-                set.on(volume)
+                set_auth.on(volume)
             )));
         }
     }
@@ -99,9 +101,9 @@ fn check_mount(volume: &Path, output: &Output) -> Result<()> {
 pub(super) fn mount_through_unit(request: &Mount, volume: &Path, output: &Output) -> bool {
     let Ok(mountpoint) = request.mountpoint.canonicalize() else { return false };
     let Some(unit) = Unit::of(&mountpoint).ok().filter(Unit::is_enabled) else { return false };
-    let is_its_volume =
+    let is_remembered_volume =
         remembered(&mountpoint).is_some_and(|last| is_same_directory(&last, volume));
-    if !has_systemd() || !is_its_volume || !has_default_options(request) {
+    if !has_systemd() || !is_remembered_volume || !has_default_options(request) {
         return false;
     }
 
@@ -131,14 +133,15 @@ pub(super) fn report_failure(mountpoint: &Path, failure: &Error) {
 
     // The modification time of a marker file records when this mountpoint last failed.
     let digest = blake3::hash(mountpoint.as_os_str().as_bytes());
-    let marker = directory.join(format!("cairn-{}.failed", &digest.to_hex()[..32]));
+    let marker = directory.join(format!("cairn-{}.failed", &digest.to_hex()[..MARKER_HASH_DIGITS]));
     let age = marker.metadata().and_then(|metadata| metadata.modified()).map(|time| time.elapsed());
-    let was_reported = matches!(age, Ok(Ok(age)) if age < SAME_FAILURE_WITHIN);
+    let was_reported = matches!(age, Ok(Ok(age)) if age < NOTIFICATION_QUIET_PERIOD);
 
     let name = printable(&mountpoint.file_name().unwrap_or_default().to_string_lossy());
     let summary = format!("{name} is not mounted");
-    let shown = if was_reported { Ok(()) } else { desktop::notify(&summary, &failure.to_string()) };
-    if let Err(error) = shown.and_then(|()| File::create(marker)) {
+    let notified =
+        if was_reported { Ok(()) } else { desktop::notify(&summary, &failure.to_string()) };
+    if let Err(error) = notified.and_then(|()| File::create(marker)) {
         tracing::info!(%error, "cannot show the failure on the desktop");
     }
 }

@@ -23,7 +23,7 @@ const TEMPLATE: &str = include_str!("../../../scripts/packaging/cairn-folder@.se
 /// The path of the program in the template.
 const PACKAGED_PROGRAM: &str = "/usr/bin/cairn";
 const WANTS_DIRECTORY: &str = "default.target.wants";
-/// The longest instance name with which the unit's name has 255 bytes.
+/// The longest instance name (the part after `@`) with which a unit's name fits in 255 bytes.
 const MAX_INSTANCE_BYTES: usize = 255 - "cairn-folder@.service".len();
 /// Time that `systemctl` may take before the user hears of the wait.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(10);
@@ -63,8 +63,9 @@ pub(crate) fn check_program() -> Result<()> {
     Err(usage(problem).with_hint(format!("run {install}, and use that copy")))
 }
 
-/// Writes each byte for which `is_plain` is false as `\xNN`.
-fn escaped(bytes: &[u8], is_plain: impl Fn(usize, u8) -> bool) -> String {
+/// Escapes bytes as `\xNN`, except for ASCII letters and digits and those that `is_plain` accepts.
+/// `is_plain` receives the position and the value of a byte.
+fn hex_escape(bytes: &[u8], is_plain: impl Fn(usize, u8) -> bool) -> String {
     let mut text = String::new();
     for (index, byte) in bytes.iter().enumerate() {
         if byte.is_ascii_alphanumeric() || is_plain(index, *byte) {
@@ -78,7 +79,7 @@ fn escaped(bytes: &[u8], is_plain: impl Fn(usize, u8) -> bool) -> String {
 
 /// Formats a path as one word of a unit file.
 fn unit_word(path: &Path) -> String {
-    escaped(path.as_os_str().as_bytes(), |_, byte| b"/._-%".contains(&byte)).replace('%', "%%")
+    hex_escape(path.as_os_str().as_bytes(), |_, byte| b"/._-%".contains(&byte)).replace('%', "%%")
 }
 
 /// Runs `systemctl` on this user's service manager.
@@ -87,13 +88,17 @@ fn systemctl(arguments: &[&str]) -> io::Result<()> {
         return Err(io::Error::other("systemd is not running"));
     }
     let mut command = Command::new("systemctl");
-    command.args((!is_system()).then_some("--user")).arg("--no-ask-password").args(arguments);
+    if !is_system() {
+        command.arg("--user");
+    }
+    command.arg("--no-ask-password").args(arguments);
 
+    // A second thread tells the user what is being waited for, if `systemctl` is slow.
     let done = Shutdown::default();
-    let waited = done.clone();
+    let done_in_worker = done.clone();
     let notice = format!("cairn: waiting for `systemctl {}`", arguments.join(" "));
     Worker::new("cairn-unit").run(move || {
-        if !waited.wait(WAIT_NOTICE_DELAY) {
+        if !done_in_worker.wait(WAIT_NOTICE_DELAY) {
             print_stderr(notice);
         }
     })?;
@@ -114,7 +119,7 @@ pub(crate) struct Unit {
     directory: PathBuf,
     pub name: String,
     /// The folder, if its path is too long for the name.
-    unnamed_folder: Option<PathBuf>,
+    long_folder_path: Option<PathBuf>,
 }
 
 impl Unit {
@@ -123,9 +128,9 @@ impl Unit {
     pub fn of(folder: &Path) -> io::Result<Self> {
         let path = folder.strip_prefix("/").unwrap_or(folder).as_os_str().as_bytes();
         let is_plain = |index, byte| b"/:_".contains(&byte) || byte == b'.' && index > 0;
-        let mut instance = escaped(path, is_plain).replace('/', "-");
-        let unnamed_folder = (instance.len() > MAX_INSTANCE_BYTES).then(|| folder.to_owned());
-        if unnamed_folder.is_some() {
+        let mut instance = hex_escape(path, is_plain).replace('/', "-");
+        let long_folder_path = (instance.len() > MAX_INSTANCE_BYTES).then(|| folder.to_owned());
+        if long_folder_path.is_some() {
             blake3::hash(path).to_hex()[..INSTANCE_HASH_DIGITS].clone_into(&mut instance);
         }
 
@@ -135,7 +140,7 @@ impl Unit {
         } else {
             base_directory("XDG_CONFIG_HOME", ".config")?.join("systemd/user")
         };
-        Ok(Self { directory, name, unnamed_folder })
+        Ok(Self { directory, name, long_folder_path })
     }
 
     /// Returns the path of the symbolic link that enables the unit.
@@ -153,7 +158,7 @@ impl Unit {
         let service =
             format!("[Service]\nEnvironment=XDG_STATE_HOME={}", unit_word(&state_directory()?));
         let mut text = TEMPLATE.to_owned();
-        if let Some(folder) = &self.unnamed_folder {
+        if let Some(folder) = &self.long_folder_path {
             // `%f` stands for the path in the unit's name, which here is only a hash. `\x24` is
             // `$`, which must be doubled so that systemd does not expand a variable.
             text = text.replace("%f", &unit_word(folder).replace("\\x24", "$$"));

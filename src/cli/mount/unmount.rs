@@ -26,9 +26,9 @@ use crate::volume::mountpoint::adopted::AdoptedFolder;
 use crate::volume::mountpoint::memory::remembered;
 
 /// Time that an unmount waits for the daemon to exit.
-const UMOUNT_DEADLINE: Duration = Duration::from_mins(2);
+const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time that an unmount waits for a daemon that is hung.
-const HUNG_DEADLINE: Duration = Duration::from_secs(30);
+const HUNG_DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -60,19 +60,24 @@ impl UnmountOutcome {
     }
 }
 
+/// Returns whether `path` is the root directory of a mounted volume.
+fn is_mount_root(path: &Path) -> bool {
+    matches!(mount_containing(path), Ok(Some(mounted)) if mounted.path.is_empty())
+}
+
 /// Returns the directory of the volume to unmount. As with umount(8), a path below the mountpoint
 /// is refused.
 fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<PathBuf> {
-    if let Some(path) = &path {
-        let is_root = |path: &Path| matches!(mount_containing(path), Ok(Some(mounted)) if mounted.path.is_empty());
-        if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {
-            if !Identity::exists(path) {
-                return Err(volume_not_found(&format!("{} is not a cairn mount", path.display())));
-            }
-            // A volume directory inside another mount does not stand for that mount.
-            if volume.is_none() {
-                return Ok(Target::of_volume(Some(path.clone()))?.volume().to_owned());
-            }
+    if let Some(path) = &path
+        && !is_mount_root(path)
+        && !path.canonicalize().is_ok_and(|resolved| is_mount_root(&resolved))
+    {
+        if !Identity::exists(path) {
+            return Err(volume_not_found(&format!("{} is not a cairn mount", path.display())));
+        }
+        // A volume directory inside another mount does not stand for that mount.
+        if volume.is_none() {
+            return Ok(Target::of_volume(Some(path.clone()))?.volume().to_owned());
         }
     }
 
@@ -98,8 +103,13 @@ pub(crate) fn umount(
     let mountpoint = Target::of_volume(Some(dir.clone()))?.mountpoint();
     let mut bar = output.progress();
     let message = Message::new(&Unmount { force, timeout_s })?;
-    let response =
-        send_within(&dir, &message, HUNG_DEADLINE, &mut |report| bar.show(&report), &mut |_| true);
+    let response = send_within(
+        &dir,
+        &message,
+        HUNG_DAEMON_TIMEOUT,
+        &mut |report| bar.show(&report),
+        &mut |_| true,
+    );
     bar.clear();
 
     let outcome = match response {
@@ -126,14 +136,14 @@ pub(crate) fn umount(
 
 /// Detaches the mount of a volume whose daemon has exited. Fails if there is none.
 fn detach_dead_mount(dir: &Path) -> Result<UnmountOutcome> {
-    let dead = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, dir));
-    let Some(dead) = dead else {
+    let dead_mount = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, dir));
+    let Some(dead_mount) = dead_mount else {
         return Err(not_found(format!("the volume {} is not mounted", dir.display())));
     };
 
     let lazy = true;
-    crate::fuse::unmount(&dead.mountpoint, lazy).map_err(failed)?;
-    let mountpoint = dead.mountpoint.display().to_string();
+    crate::fuse::unmount(&dead_mount.mountpoint, lazy).map_err(failed)?;
+    let mountpoint = dead_mount.mountpoint.display().to_string();
     Ok(UnmountOutcome::Detached { mountpoint, pending: 0, checkpoint: None })
 }
 
@@ -147,9 +157,10 @@ fn unmount_moved(
     refusal: &Error,
     output: &Output,
 ) -> Option<Unmounted> {
-    let is_refused = refusal.code == ErrorCode::Busy && AdoptedFolder::of_volume(dir).is_none();
+    let may_be_mistaken =
+        refusal.code == ErrorCode::Busy && AdoptedFolder::of_volume(dir).is_none();
     let mountpoint = mountpoint?;
-    if !is_refused || remembered(mountpoint).is_some() {
+    if !may_be_mistaken || remembered(mountpoint).is_some() {
         return None;
     }
 
@@ -171,7 +182,7 @@ fn await_exit(dir: &Path) -> Result<()> {
     let start = Instant::now();
     let pause = Shutdown::default();
     while Lock::is_held(dir) {
-        if start.elapsed() > UMOUNT_DEADLINE || pause.wait(LOCK_POLL_INTERVAL) {
+        if start.elapsed() > DAEMON_EXIT_TIMEOUT || pause.wait(LOCK_POLL_INTERVAL) {
             return Err(Error::new(
                 ErrorCode::Busy,
                 "the volume is unmounted, but the daemon is still writing; see daemon.log in the \
@@ -186,10 +197,10 @@ fn await_exit(dir: &Path) -> Result<()> {
 /// Unmounts a volume without waiting for its replication. Fails if a program uses the mount.
 pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<()> {
     let busy = |text| Error::new(ErrorCode::Busy, text);
-    let is_other = |mount: &MountEntry| {
+    let is_other_mount = |mount: &MountEntry| {
         mount.mountpoint != mountpoint && is_same_directory(&mount.volume, dir)
     };
-    if let Some(other) = mounts().into_iter().find(is_other) {
+    if let Some(other) = mounts().into_iter().find(is_other_mount) {
         let text = format!(
             "the volume is also mounted at {}; unmount that first",
             shown(&other.mountpoint)

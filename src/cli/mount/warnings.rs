@@ -1,4 +1,7 @@
 //! The warnings of `cairn mount` about a set-up that protects less than it seems to.
+//!
+//! None of them fails the mount. Those about shared devices and the policy query the daemon once it
+//! is serving, and are skipped if it does not respond.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -21,7 +24,8 @@ use crate::volume::mountpoint::transition::Transition;
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
     // After `cairn leave`, the folder is expected to hold the volume's files, and the volume is
     // read-only. The mount does not show changes that were made to the folder since.
-    if matches!(Transition::Left.folder(volume), Ok(Some(left)) if is_same_directory(&left, mountpoint))
+    if let Ok(Some(former_folder)) = Transition::Left.folder(volume)
+        && is_same_directory(&former_folder, mountpoint)
     {
         return;
     }
@@ -39,10 +43,11 @@ pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
 
 /// Describes files that belong to `owner`, and how this user takes them over.
 pub(crate) fn foreign_owner_advice(owner: FileOwner, volume: &Path) -> String {
-    let set = Suggestion::cairn("config set").arg(format!("{FORMER_OWNER_KEY}={owner}")).on(volume);
+    let set_owner =
+        Suggestion::cairn("config set").arg(format!("{FORMER_OWNER_KEY}={owner}")).on(volume);
     format!(
         "the files belong to uid {}, which is not yours; to make them yours from the next mount on, \
-         run {set}",
+         run {set_owner}",
         owner.uid
     )
 }
@@ -52,8 +57,8 @@ pub(crate) fn foreign_owner(mountpoint: &Path) -> Option<FileOwner> {
     if rustix::process::geteuid().is_root() {
         return None;
     }
-    let top = mountpoint.metadata().ok()?;
-    let owner = FileOwner { uid: top.uid(), gid: top.gid() };
+    let metadata = mountpoint.metadata().ok()?;
+    let owner = FileOwner { uid: metadata.uid(), gid: metadata.gid() };
     let is_locked_out = rustix::fs::access(mountpoint, Access::READ_OK | Access::WRITE_OK).is_err();
     (owner.is_foreign() && is_locked_out).then_some(owner)
 }
@@ -77,8 +82,8 @@ fn is_local_store_a_cache(dir: &Path) -> bool {
     Settings::load(dir).is_ok_and(|settings| settings.config.store.role == LocalRole::Cache)
 }
 
-/// Warns about backends that share a failure domain. The daemon itself warns about those on the
-/// volume's disk.
+/// Warns about backends that share a failure domain, such as a disk, and so can fail together. The
+/// daemon itself warns about those on the volume's disk.
 pub(super) fn warn_of_shared_devices(dir: &Path) {
     let Some(mut locations) = query_daemon::<Vec<Location>>(dir, &ListBackends {}) else { return };
     if is_local_store_a_cache(dir) {
@@ -96,14 +101,14 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
             continue;
         }
 
-        let (shared, other) = if is_device {
+        let (relation, alternative) = if is_device {
             ("on the same device", "on another disk")
         } else {
             ("in the same failure domain", "elsewhere")
         };
         print_stderr(format_args!(
-            "cairn: warning: backend \"{}\" is {shared} as \"{}\", so their copies count as one; \
-             add a backend {other} with `cairn backend add URL`",
+            "cairn: warning: backend \"{}\" is {relation} as \"{}\", so their copies count as one; \
+             add a backend {alternative} with `cairn backend add URL`",
             location.id, earlier.id
         ));
     }
@@ -113,21 +118,21 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
 pub(super) fn warn_of_unmet_policy(dir: &Path, output: &Output) {
     let Some(status) = query_daemon::<VolumeStatus>(dir, &GetStatus {}) else { return };
     let local_copies = u64::from(!is_local_store_a_cache(dir));
-    let copies = status.places;
-    if copies < status.wanted_places && copies > local_copies {
-        let policy = format!("min={},target={copies}", copies.min(2));
+    let possible_copies = status.places;
+    if possible_copies < status.wanted_places && possible_copies > local_copies {
+        let policy = format!("min={},target={possible_copies}", possible_copies.min(2));
         output.note(&format!(
             "the policy asks for {} copies, and the backends allow {}; add one with {}, or accept \
              that with {}",
             status.wanted_places,
-            counted(copies, "copy", "copies"),
+            counted(possible_copies, "copy", "copies"),
             Suggestion::cairn("backend add URL").on(dir),
             Suggestion::cairn("policy set").arg(policy).on(dir)
         ));
     }
 }
 
-/// Tells how many more nodes with a store a cluster needs for a failover.
+/// Warns if too few nodes of a cluster keep their own copy of the volume for a failover.
 pub(super) fn warn_of_too_few_stores(dir: &Path, output: &Output) {
     let Ok(settings) = Settings::load(dir) else { return };
     let stores = settings.backends.iter().filter(|spec| spec.is_storage_node()).count();

@@ -2,6 +2,9 @@
 //!
 //! A regular file gets its name when it is complete, so a failure leaves no part of it.
 //! Anything else is written through: a pipe, a device, or standard output.
+//!
+//! Links at the end of the path are followed one at a time, so that another user cannot redirect
+//! the data by planting a link or a pipe.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -23,9 +26,10 @@ use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 /// The kernel's limit on the links in one path.
 const MAX_LINKS: u32 = 40;
 
+/// Converts an I/O error about `path`. A missing file gets its own exit code.
 pub(in crate::cli) fn failure(path: &Path, error: io::Error) -> Error {
-    let missing = error.kind() == ErrorKind::NotFound;
-    let code = if missing { ErrorCode::NotFound } else { ErrorCode::Failed };
+    let is_missing = error.kind() == ErrorKind::NotFound;
+    let code = if is_missing { ErrorCode::NotFound } else { ErrorCode::Failed };
     Error::new(code, format!("{}: {error}", path.display()))
 }
 
@@ -48,8 +52,8 @@ fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// The kind of a destination, which decides how it is written.
-enum Kind {
+/// What an output path resolves to, which decides how it is written.
+enum Destination {
     /// A file that is created or replaced atomically.
     Regular { directory: Directory, name: OsString },
     /// An open pipe, device or standard output.
@@ -59,36 +63,38 @@ enum Kind {
 /// The destination of a command's data: a regular file to replace, or a stream to write through.
 pub(in crate::cli) struct OutputFile {
     path: PathBuf,
-    kind: Kind,
+    destination: Destination,
 }
 
 impl OutputFile {
     /// Resolves `path`, or `-` for standard output. Opening a pipe waits for its reader.
     pub fn open(path: &Path) -> Result<Self> {
         let path = expand_home(path.to_owned()).map_err(usage)?;
-        let kind = if path == Path::new("-") {
-            Kind::Stream(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?.into())
+        let destination = if path == Path::new("-") {
+            Destination::Stream(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?.into())
         } else {
             resolve(&path)?
         };
-        if matches!(&kind, Kind::Stream(file) if file.is_terminal()) {
+        if matches!(&destination, Destination::Stream(file) if file.is_terminal()) {
             return Err(usage("cannot write this to a terminal; use -o FILE or a pipe"));
         }
-        Ok(Self { path, kind })
+        Ok(Self { path, destination })
     }
 
     /// Returns whether standard output carries the data, so that nothing else may be printed there.
     pub fn is_stdout(&self) -> bool {
-        let Kind::Stream(file) = &self.kind else { return false };
+        let Destination::Stream(file) = &self.destination else { return false };
         let identity = |fd| rustix::fs::fstat(fd).ok().map(|stat| (stat.st_dev, stat.st_ino));
         identity(file.as_fd()) == identity(io::stdout().as_fd())
     }
 
     /// Passes `write` a descriptor. On success, the data and its name are durable.
     pub fn write<T>(self, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
-        match self.kind {
-            Kind::Regular { directory, name } => replace(&self.path, &directory, name, write),
-            Kind::Stream(file) => write_through(&self.path, file, write),
+        match self.destination {
+            Destination::Regular { directory, name } => {
+                replace_atomically(&self.path, &directory, name, write)
+            }
+            Destination::Stream(file) => write_through(&self.path, file, write),
         }
     }
 }
@@ -108,32 +114,32 @@ struct OpenEntry {
 
 impl Entry {
     /// Opens the last component of `path` in its `directory`. Fails if it cannot name a file.
-    /// Errors name the path as the user `typed` it.
-    fn open(typed: &Path, path: &Path, directory: &Directory) -> Result<Self> {
-        let fail = |error| failure(typed, error);
-        let is_directory =
-            || failed(format!("{} is a directory; give -o a file name", shown(typed)));
-        let name = path.file_name().ok_or_else(is_directory)?.to_owned();
+    /// Errors name `given_path`, which is the path before any link was followed.
+    fn open(given_path: &Path, path: &Path, directory: &Directory) -> Result<Self> {
+        let fail = |error| failure(given_path, error);
+        let directory_error =
+            || failed(format!("{} is a directory; give -o a file name", shown(given_path)));
+        let name = path.file_name().ok_or_else(directory_error)?.to_owned();
 
         let mut opened = None;
         if let Some(descriptor) = if_exists(open_entry(&directory.entry(&name))).map_err(fail)? {
             let file = File::from(descriptor);
             let metadata = file.metadata().map_err(fail)?;
             if metadata.is_dir() {
-                return Err(is_directory());
+                return Err(directory_error());
             }
             opened = Some(OpenEntry { file, metadata });
         }
 
         if path.as_os_str().as_bytes().ends_with(b"/") {
-            return Err(failed(format!("{} is not a file name", shown(typed))));
+            return Err(failed(format!("{} is not a file name", shown(given_path))));
         }
         Ok(Self { name, opened })
     }
 }
 
 /// Opens a pipe or a device for writing, unless its `owner` is another user.
-fn open_special_file(path: &Path, entry: &File, owner: u32) -> Result<Kind> {
+fn open_special_file(path: &Path, entry: &File, owner: u32) -> Result<Destination> {
     if !is_trusted(owner) {
         return Err(failed(format!(
             "{} is a pipe or device of user {owner}; if you mean it, use `-o -` and redirect that",
@@ -142,11 +148,11 @@ fn open_special_file(path: &Path, entry: &File, owner: u32) -> Result<Kind> {
     }
 
     let stream = File::options().write(true).open(descriptor_path(entry));
-    stream.map(Kind::Stream).map_err(|error| failure(path, error))
+    stream.map(Destination::Stream).map_err(|error| failure(path, error))
 }
 
 /// Follows the links at the end of `path`. Another user's link leads only to a directory of theirs.
-fn resolve(path: &Path) -> Result<Kind> {
+fn resolve(path: &Path) -> Result<Destination> {
     let fail = |error| failure(path, error);
     let mut current_path = path.to_owned();
     let mut untrusted_link_owners = Vec::new();
@@ -173,10 +179,10 @@ fn resolve(path: &Path) -> Result<Kind> {
             )));
         }
 
-        let Some(OpenEntry { file: entry, metadata }) =
-            opened.filter(|opened| !opened.metadata.is_file())
-        else {
-            return Ok(Kind::Regular { directory, name });
+        // A new name or a regular file ends the search.
+        let link_or_special = opened.filter(|opened| !opened.metadata.is_file());
+        let Some(OpenEntry { file: entry, metadata }) = link_or_special else {
+            return Ok(Destination::Regular { directory, name });
         };
         if !metadata.is_symlink() {
             return open_special_file(path, &entry, metadata.uid());
@@ -189,12 +195,13 @@ fn resolve(path: &Path) -> Result<Kind> {
             return File::options()
                 .append(true)
                 .open(directory.entry(&name))
-                .map(Kind::Stream)
+                .map(Destination::Stream)
                 .map_err(fail);
         }
 
-        let text = rustix::fs::readlinkat(&entry, "", Vec::new()).map_err(|e| fail(e.into()))?;
-        current_path = directory.entry(std::ffi::OsStr::from_bytes(text.as_bytes()));
+        let link_target =
+            rustix::fs::readlinkat(&entry, "", Vec::new()).map_err(|e| fail(e.into()))?;
+        current_path = directory.entry(std::ffi::OsStr::from_bytes(link_target.as_bytes()));
         if !is_trusted(metadata.uid()) {
             untrusted_link_owners.push(metadata.uid());
         }
@@ -205,7 +212,7 @@ fn resolve(path: &Path) -> Result<Kind> {
 }
 
 /// Writes a regular file under a temporary name or none, and renames it when it is complete.
-fn replace<T>(
+fn replace_atomically<T>(
     path: &Path,
     directory: &Directory,
     name: OsString,
@@ -219,10 +226,11 @@ fn replace<T>(
     if_exists(fs::remove_file(&temporary)).map_err(cannot_write)?;
     let mut options = File::options();
     options.write(true).mode(0o600);
-    // A file without a name is in no tree that is being exported, and does not outlive a signal.
-    let unnamed = options.clone().custom_flags(libc::O_TMPFILE).open(directory.itself()).ok();
-    let is_unnamed = unnamed.is_some();
-    let out = match unnamed {
+    // Prefer a file without a name (`O_TMPFILE`). It cannot end up in the tree that is being
+    // exported, and disappears if this process is killed.
+    let unnamed_file = options.clone().custom_flags(libc::O_TMPFILE).open(directory.itself()).ok();
+    let is_unnamed = unnamed_file.is_some();
+    let out = match unnamed_file {
         Some(file) => file,
         None => options.create_new(true).open(&temporary).map_err(cannot_write)?,
     };
@@ -251,7 +259,8 @@ fn replace<T>(
         return written;
     }
 
-    // A directory that cannot be read cannot be synced alone.
+    // Make the rename durable. Syncing a directory needs read access to it; without that, the whole
+    // filesystem is synced.
     let synced = match File::open(directory.itself()) {
         Ok(opened) => sync_if_possible(&opened),
         Err(_) => rustix::fs::syncfs(&out).map_err(Into::into),

@@ -1,4 +1,7 @@
 //! Prints responses as text or JSON, and the progress of long work.
+//!
+//! Results go to standard output, and hints, warnings and progress to standard error. With
+//! `--json`, each result is printed as JSON, and hints are omitted.
 
 pub(super) mod file;
 mod progress;

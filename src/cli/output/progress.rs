@@ -28,13 +28,13 @@ const SHORTEST_SAMPLE: Duration = Duration::from_secs(1);
 /// After this long without progress, the rate and the time left are no longer shown.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 
-/// The latest report that has advanced.
-struct Advance {
+/// The latest report whose count or label has changed. A stall is measured from its arrival.
+struct LastChange {
     report: ProgressReport,
     received: Instant,
 }
 
-impl Advance {
+impl LastChange {
     /// Returns the report's label, without its pace: the rate and time left that some senders
     /// append.
     fn label(&self) -> &str {
@@ -43,22 +43,29 @@ impl Advance {
     }
 
     /// Returns the text to show instead of the rate, if the work has stalled.
-    fn stall(&self, now: Instant) -> Option<String> {
+    fn stall_message(&self, now: Instant) -> Option<String> {
         let idle = now.saturating_duration_since(self.received);
+        if idle < STALLED_AFTER {
+            return None;
+        }
+
         let what = self.label().to_owned();
         let amount = describe(&ProgressReport { what, ..self.report }, 0, Duration::ZERO);
-        (idle >= STALLED_AFTER)
-            .then(|| format!("{amount}, no progress for {}", format_duration(idle)))
+        Some(format!("{amount}, no progress for {}", format_duration(idle)))
     }
 }
 
-/// Shows a stall on a terminal. Work that hangs sends no report that could.
-fn watch_for_stall(bar: &WeakProgressBar, advance: &Weak<Mutex<Option<Advance>>>) {
+/// Checks for a stall and shows it on the terminal, until the display is dropped. This needs its
+/// own thread, because work that hangs sends no report that would trigger a redraw.
+fn watch_for_stall(bar: &WeakProgressBar, last_change: &Weak<Mutex<Option<LastChange>>>) {
     while !Shutdown::default().wait(SHORTEST_SAMPLE)
         && let Some(bar) = bar.upgrade()
-        && let Some(advance) = advance.upgrade()
+        && let Some(last_change) = last_change.upgrade()
     {
-        let stall = advance.lock().as_ref().and_then(|advance| advance.stall(Instant::now()));
+        let stall = last_change
+            .lock()
+            .as_ref()
+            .and_then(|last_change| last_change.stall_message(Instant::now()));
         if let Some(text) = stall
             && !bar.is_finished()
         {
@@ -67,11 +74,11 @@ fn watch_for_stall(bar: &WeakProgressBar, advance: &Weak<Mutex<Option<Advance>>>
     }
 }
 
-/// The first report of one kind of item, from which the rate is measured.
+/// A run of reports with the same label. The rate is measured from its first report.
 struct Phase {
     label: String,
     started: Instant,
-    done: u64,
+    initial_count: u64,
 }
 
 /// The progress display of one operation. It is removed from the terminal when dropped.
@@ -80,12 +87,13 @@ pub(crate) struct Progress {
     bar: Option<ProgressBar>,
     /// Time of the next update, or `None` if progress is not shown.
     next_update: Option<Instant>,
+    /// Time between two updates. It doubles after each, up to a limit.
     interval: Duration,
     phase: Option<Phase>,
     /// Shared with the thread that watches for a stall.
-    advance: Arc<Mutex<Option<Advance>>>,
+    last_change: Arc<Mutex<Option<LastChange>>>,
     /// The last `waiting:` message that was printed.
-    waits_for: String,
+    waiting_message: String,
     print: fn(&str),
 }
 
@@ -100,17 +108,17 @@ impl Progress {
         let delay = if bar.is_some() { Duration::ZERO } else { FIRST_INTERVAL };
         let next_update = visible.then(|| Instant::now() + delay);
 
-        let advance = Arc::default();
+        let last_change = Arc::default();
         if let Some(bar) = bar.as_ref().map(ProgressBar::downgrade) {
-            let advance = Arc::downgrade(&advance);
-            let watch = move || watch_for_stall(&bar, &advance);
+            let last_change = Arc::downgrade(&last_change);
+            let watch = move || watch_for_stall(&bar, &last_change);
             if let Err(error) = Worker::new("cairn-progress").run(watch) {
                 tracing::debug!(%error, "a stall will not be shown");
             }
         }
 
-        let waits_for = String::new();
-        Self { bar, next_update, interval: delay, phase: None, advance, waits_for, print }
+        let waiting_message = String::new();
+        Self { bar, next_update, interval: delay, phase: None, last_change, waiting_message, print }
     }
 
     /// Shows a step whose amount of work is unknown, on a terminal only.
@@ -132,12 +140,12 @@ impl Progress {
     /// Updates the display, and prints a `waiting:` message once.
     pub fn show(&mut self, report: &ProgressReport) {
         if is_waiting(&report.what) {
-            if report.what != self.waits_for {
-                self.waits_for.clone_from(&report.what);
+            if report.what != self.waiting_message {
+                self.waiting_message.clone_from(&report.what);
                 self.suspend(|| (self.print)(&report.what));
                 self.step("waiting");
             }
-            *self.advance.lock() = None;
+            *self.last_change.lock() = None;
         } else if report.done == 0 && report.total.is_none() {
             // "0 files listed" would read like a result.
             self.step("starting");
@@ -150,16 +158,16 @@ impl Progress {
     fn update(&mut self, report: &ProgressReport, now: Instant) -> Option<String> {
         let (label, _) = split_pace(&report.what);
         // A new label or a falling count starts a new phase, whose rate is measured afresh.
-        self.phase.take_if(|phase| phase.label != label || report.done < phase.done);
-        let start = || Phase { label: label.to_owned(), started: now, done: report.done };
+        self.phase.take_if(|phase| phase.label != label || report.done < phase.initial_count);
+        let start = || Phase { label: label.to_owned(), started: now, initial_count: report.done };
         let phase = self.phase.get_or_insert_with(start);
 
         // A report that repeats the last one keeps that one's time, from which a stall is measured.
-        let mut advance = self.advance.lock();
-        let is_same = |last: &Advance| last.report.done == report.done && last.label() == label;
-        advance.take_if(|last| !is_same(last));
-        let advance =
-            advance.get_or_insert_with(|| Advance { report: report.clone(), received: now });
+        let mut last_change = self.last_change.lock();
+        let is_same = |last: &LastChange| last.report.done == report.done && last.label() == label;
+        last_change.take_if(|last| !is_same(last));
+        let last_change =
+            last_change.get_or_insert_with(|| LastChange { report: report.clone(), received: now });
 
         if now < self.next_update? {
             return None;
@@ -169,9 +177,11 @@ impl Progress {
         self.interval = (self.interval * 2).clamp(REDRAW_INTERVAL, longest);
         self.next_update = Some(now + self.interval);
 
-        debug_assert!(report.done >= phase.done, "a falling count must start a new phase");
-        let stall = advance.stall(now);
-        stall.or_else(|| Some(describe(report, report.done - phase.done, now - phase.started)))
+        debug_assert!(report.done >= phase.initial_count, "a falling count must start a new phase");
+        let stall = last_change.stall_message(now);
+        stall.or_else(|| {
+            Some(describe(report, report.done - phase.initial_count, now - phase.started))
+        })
     }
 
     /// Removes the display from the terminal.
@@ -219,10 +229,11 @@ fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String
             rate => format!(", {}/s", amount(rate)),
         });
 
-        parts.extend(total.map(|total| {
-            let left = u64::try_from(u128::from(total - done) * millis / advanced);
-            format!(", {} left", format_duration(Duration::from_millis(left.unwrap_or(u64::MAX))))
-        }));
+        if let Some(total) = total {
+            let remaining_ms = u64::try_from(u128::from(total - done) * millis / advanced);
+            let remaining = Duration::from_millis(remaining_ms.unwrap_or(u64::MAX));
+            parts.push(format!(", {} left", format_duration(remaining)));
+        }
     }
 
     parts.concat()
