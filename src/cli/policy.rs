@@ -65,7 +65,8 @@ fn print_policies(list: &Policies, output: &Output) {
         table.row(vec![printable(&row.name), printable(&row.text)]);
     }
 
-    output.lines(list, &if list.policies.is_empty() { Vec::new() } else { table.lines() });
+    let lines = if list.policies.is_empty() { Vec::new() } else { table.lines() };
+    output.lines(list, &lines);
     for name in &list.undefined {
         output.note(&format!(
             "policy `{}` is in use but not defined; the inherited policy applies",
@@ -114,8 +115,8 @@ fn show(path_or_name: Option<PathBuf>, selection: MountOrVolume, output: &Output
     Ok(())
 }
 
-/// Returns a path of a response, which is printable already, with a leading slash.
-fn rooted(path: &str) -> String {
+/// Prefixes a path from a response with one slash. The path is already escaped for printing.
+fn with_leading_slash(path: &str) -> String {
     format!("/{}", path.trim_start_matches('/'))
 }
 
@@ -126,7 +127,7 @@ struct SetArguments {
 }
 
 /// Assigns the arguments, swapping them if only the first is an existing path.
-fn in_order(text: OsString, path: Option<OsString>) -> SetArguments {
+fn order_arguments(text: OsString, path: Option<OsString>) -> SetArguments {
     match path {
         Some(path) if Path::new(&text).exists() && !Path::new(&path).exists() => {
             SetArguments { text: path, path: Some(text.into()) }
@@ -142,7 +143,7 @@ fn set(
     volume: Option<PathBuf>,
     output: &Output,
 ) -> Result<()> {
-    let SetArguments { text, path } = in_order(text, path);
+    let SetArguments { text, path } = order_arguments(text, path);
     let text = text
         .into_string()
         .map_err(|text| usage(format!("{} is not a valid policy", text.display())))?;
@@ -162,7 +163,7 @@ fn print_change(change: &PolicyChange, target: &Target, output: &Output) {
             output.note("this was a dry run: nothing was changed");
         }
         PolicyChange::Path(change) => {
-            let path = rooted(&change.path);
+            let path = with_leading_slash(&change.path);
             let text = if change.set.is_empty() {
                 format!("{path} now inherits its policy: {}", change.policy)
             } else {
@@ -229,18 +230,19 @@ fn note_unknown_backends(backends: &[String], output: &Output) {
 fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
     let sections =
         [summary_lines(explanation), rule_lines(explanation), placement_lines(explanation)];
-    sections.join(&String::new())
+    let blank_line = String::new();
+    sections.join(&blank_line)
 }
 
 /// Formats the state of the path, its effective policy and its cost.
 fn summary_lines(explanation: &PolicyExplanation) -> Vec<String> {
-    let mut lines = vec![format!("Path:     {}", rooted(&explanation.path))];
+    let mut lines = vec![format!("Path:     {}", with_leading_slash(&explanation.path))];
     if let Some(content) = &explanation.content {
         lines.push(format!("CID:      {}", content.cid));
         let status = explanation.status.map_or("", ReplicationStatus::as_str);
-        let (have, target) = explanation.copies.unwrap_or_default();
-        lines.push(format!("Status:   {status}, {have} of {}", copies(target)));
-        if !explanation.missing.is_empty() && have < target {
+        let (copy_count, target) = explanation.copies.unwrap_or_default();
+        lines.push(format!("Status:   {status}, {copy_count} of {}", copies(target)));
+        if !explanation.missing.is_empty() && copy_count < target {
             lines.push(format!("Problem:  {}", printable(&explanation.missing)));
         }
     }
@@ -255,14 +257,14 @@ fn summary_lines(explanation: &PolicyExplanation) -> Vec<String> {
 
     lines.push(format!("Fsync:    waits for {}", printable(&explanation.wait.text)));
     let cost = &explanation.cost;
-    if cost.ceiling.is_some() || cost.per_month != "0" || cost.volume_forecast != "0" {
+    let has_cost = cost.per_month != "0" || cost.volume_forecast != "0";
+    if cost.ceiling.is_some() || has_cost {
+        let ceiling = cost.ceiling.as_ref().map(|limit| format!(" of {limit}")).unwrap_or_default();
+        let remark =
+            if cost.above { ": over budget, so cheaper backends are preferred" } else { "" };
         lines.push(format!(
-            "Cost:     {} a month, {} once; volume forecast {} this month{}{}",
-            cost.per_month,
-            cost.once,
-            cost.volume_forecast,
-            cost.ceiling.as_ref().map(|ceiling| format!(" of {ceiling}")).unwrap_or_default(),
-            if cost.above { ": over budget, so cheaper backends are preferred" } else { "" },
+            "Cost:     {} a month, {} once; volume forecast {} this month{ceiling}{remark}",
+            cost.per_month, cost.once, cost.volume_forecast,
         ));
     }
 
@@ -349,6 +351,7 @@ fn describe_placement(location: &Placement) -> String {
     phrases.join(", ")
 }
 
+/// The syntax of a policy text, for the long help of `set` and `define`.
 const POLICY_PARTS: &str = "\
 TEXT is a comma-separated list of these parts; omitted parts are inherited:
   min=2,target=3,max=5        copies: alarm below min, replicate to target, trim above max
@@ -436,26 +439,26 @@ mod tests {
     #[test]
     fn accepts_text_and_path_in_either_order() {
         let dir = tempfile::tempdir().unwrap();
-        let there = dir.path().join("archive");
+        let archive = dir.path().join("archive");
         let other = dir.path().join("data");
-        std::fs::create_dir(&there).unwrap();
+        std::fs::create_dir(&archive).unwrap();
         std::fs::create_dir(&other).unwrap();
         let order = |a: &Path, b: &Path| {
             let SetArguments { text, path } =
-                in_order(a.as_os_str().to_owned(), Some(b.as_os_str().to_owned()));
+                order_arguments(a.as_os_str().to_owned(), Some(b.as_os_str().to_owned()));
             (PathBuf::from(text), path.unwrap())
         };
 
         let text = Path::new("min=3");
         let none = Path::new("");
-        let gone = dir.path().join("gone");
-        let wanted = |text: &Path, path: &Path| (text.to_owned(), path.to_owned());
-        assert_eq!(order(text, &other), wanted(text, &other));
-        assert_eq!(order(&other, text), wanted(text, &other));
-        assert_eq!(order(&other, none), wanted(none, &other));
-        assert_eq!(order(none, &other), wanted(none, &other));
+        let missing = dir.path().join("gone");
+        let expected = |text: &Path, path: &Path| (text.to_owned(), path.to_owned());
+        assert_eq!(order(text, &other), expected(text, &other));
+        assert_eq!(order(&other, text), expected(text, &other));
+        assert_eq!(order(&other, none), expected(none, &other));
+        assert_eq!(order(none, &other), expected(none, &other));
         // If both paths exist, the documented order applies.
-        assert_eq!(order(&there, &other), wanted(&there, &other));
-        assert_eq!(order(text, &gone), wanted(text, &gone));
+        assert_eq!(order(&archive, &other), expected(&archive, &other));
+        assert_eq!(order(text, &missing), expected(text, &missing));
     }
 }

@@ -77,7 +77,8 @@ fn kubo_failure(error: &BackendError) -> Error {
     failed(error.to_string())
 }
 
-fn wait<T>(
+/// Blocks until a Kubo request completes or `timeout` passes.
+fn call_kubo<T>(
     bridge: &Bridge,
     timeout: Duration,
     call: impl Future<Output = Result<T, BackendError>>,
@@ -110,29 +111,21 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
     let kubo = publisher(&spec, &name).map(Arc::new).map_err(|error| kubo_failure(&error))?;
     let bridge = Bridge::start(1).map_err(failed)?;
     if request.stop {
-        if let Some(path) = &request.mfs {
-            wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, None))?;
-        }
-
-        let ended = wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(None))?;
-        let text = match ended {
-            0 => format!("{} was not published on this node.", shown(&request.path)),
-            _ => format!("Stopped publishing {}.", shown(&request.path)),
-        };
-        output.sentence(&Unpublished { ended }, &text);
-        return Ok(());
+        return unpublish(request, &kubo, &bridge, output);
     }
 
     let root = upload(&target, path_in_volume, &kubo, &bridge, output)?;
     if let Some(path) = &request.mfs {
-        wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
+        call_kubo(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
     }
 
-    let key = request.ipns.as_ref();
-    let ipns = key.map(|key| wait(&bridge, REQUEST_TIMEOUT, kubo.name(key, &root))).transpose()?;
+    let ipns = match &request.ipns {
+        Some(key) => Some(call_kubo(&bridge, REQUEST_TIMEOUT, kubo.name(key, &root))?),
+        None => None,
+    };
 
     // Unpin the previous version only after every name points to the new one.
-    wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
+    call_kubo(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
     let ipns = ipns.map(|name| format!("/ipns/{name}"));
     let mut lines = vec![format!("Published {} at /ipfs/{root}", shown(&request.path))];
     lines.extend(request.mfs.as_ref().map(|path| format!("MFS path: {}", printable(path))));
@@ -146,6 +139,21 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
         ipns,
     };
     output.lines(&published, &lines);
+    Ok(())
+}
+
+/// Runs `cairn publish --stop`: removes the MFS entry, if one is named, and then the pins.
+fn unpublish(request: &Publish, kubo: &Publisher, bridge: &Bridge, output: &Output) -> Result<()> {
+    if let Some(path) = &request.mfs {
+        call_kubo(bridge, REQUEST_TIMEOUT, kubo.show_at(path, None))?;
+    }
+
+    let unpinned = call_kubo(bridge, REQUEST_TIMEOUT, kubo.end_others(None))?;
+    let text = match unpinned {
+        0 => format!("{} was not published on this node.", shown(&request.path)),
+        _ => format!("Stopped publishing {}.", shown(&request.path)),
+    };
+    output.sentence(&Unpublished { ended: unpinned }, &text);
     Ok(())
 }
 
@@ -165,7 +173,7 @@ fn upload(
     let kubo = Arc::clone(kubo);
     let bridge = bridge.clone();
     let import = move || {
-        wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(reader), complete_receiver))
+        call_kubo(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(reader), complete_receiver))
     };
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
 
@@ -176,11 +184,11 @@ fn upload(
         metadata: false,
         salvage: false,
     };
-    let written = target.call(&export, output);
-    let is_abandoned = has_no_reader(&writer);
+    let export_result = target.call(&export, output);
+    let is_reader_closed = has_no_reader(&writer);
     drop(writer);
 
-    if written.is_ok() {
+    if export_result.is_ok() {
         // If the uploader has already stopped, its result carries the error.
         if complete_sender.send(()).is_err() {
             tracing::debug!("upload to Kubo stopped before the end of the archive");
@@ -189,13 +197,13 @@ fn upload(
         drop(complete_sender);
     }
 
-    let uploaded = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
-    match (uploaded, written) {
+    let upload_result = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
+    match (upload_result, export_result) {
         (Ok(root), Ok(_)) => Ok(root),
-        (Err(error), Ok(_)) => Err(error),
+        (Err(upload_error), Ok(_)) => Err(upload_error),
         // Kubo stopped reading, which broke the pipe.
-        (Err(error), Err(_)) if is_abandoned => Err(error),
-        (_, Err(written)) => Err(written),
+        (Err(upload_error), Err(_)) if is_reader_closed => Err(upload_error),
+        (_, Err(export_error)) => Err(export_error),
     }
 }
 

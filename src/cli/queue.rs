@@ -105,9 +105,9 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
         }
         QueueVerb::Pause { target, backend } => {
             let response = resolve_volume(target, output)?.call(&PauseQueue { backend }, output)?;
-            let to = describe_backends(&response);
+            let backends = describe_backends(&response);
             let resume = resume_command(&response);
-            let text = format!("Paused uploads to {to}. Run {resume} to continue.");
+            let text = format!("Paused uploads to {backends}. Run {resume} to continue.");
             output.sentence(&response, &text);
         }
         QueueVerb::Resume { target, backend } => {
@@ -128,8 +128,8 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
 }
 
 /// Selects the volume, and points out that a path in it does not narrow the command.
-fn resolve_volume(named: MountOrVolume, output: &Output) -> Result<Target> {
-    let Scope { target, path } = resolve_scope(named.mountpoint, named.volume)?;
+fn resolve_volume(location: MountOrVolume, output: &Output) -> Result<Target> {
+    let Scope { target, path } = resolve_scope(location.mountpoint, location.volume)?;
     if path.is_some() {
         output.note("this applies to the queue of the whole volume, not only to that path");
     }
@@ -216,7 +216,8 @@ fn describe_pauses(paused: &Paused) -> Option<String> {
 
 /// Formats the estimated time until an entry is complete.
 pub(super) fn eta(row: &QueueRow) -> String {
-    row.eta_s.map_or_else(|| "unknown".into(), |s| format_duration(Duration::from_secs(s)))
+    row.eta_s
+        .map_or_else(|| "unknown".into(), |seconds| format_duration(Duration::from_secs(seconds)))
 }
 
 fn print_listing(listing: &QueueListing, output: &Output) {
@@ -257,6 +258,7 @@ fn listing_lines(items: &[QueueItem], output: &Output) -> Vec<String> {
             pin.cid.clone(),
         ]);
 
+        // `reason` is the error of the last attempt, and `waits` is what the entry waits for now.
         let reason = if row.reason.is_empty() || row.cancelled { &row.waits } else { &row.reason };
         *reasons.entry(reason).or_default() += 1;
     }

@@ -1,4 +1,7 @@
 //! `cairn quota`: manages byte and inode limits on directories.
+//!
+//! A quota limits the total length of the files below a directory, the number of inodes there, or
+//! both. The volume stores and enforces quotas; each subcommand is one request to it.
 
 use std::path::PathBuf;
 
@@ -101,7 +104,7 @@ pub(super) enum QuotaVerb {
 }
 
 /// Formats the share of a limit that is used, or a dash if there is no limit.
-fn percent(used: u64, percent: Option<u64>) -> String {
+fn format_percent(used: u64, percent: Option<u64>) -> String {
     match percent {
         Some(0) if used > 0 => "<1%".into(),
         percent => or_dash(percent.map(|percent| format!("{percent}%"))),
@@ -116,10 +119,10 @@ fn table(quotas: &[Quota]) -> Vec<String> {
             quota.path.clone(),
             ByteSize(quota.used_bytes).to_string(),
             or_dash(quota.limit_bytes.map(ByteSize)),
-            percent(quota.used_bytes, quota.bytes_percent),
+            format_percent(quota.used_bytes, quota.bytes_percent),
             grouped(quota.used_inodes),
             or_dash(quota.limit_inodes.map(grouped)),
-            percent(quota.used_inodes, quota.inodes_percent),
+            format_percent(quota.used_inodes, quota.inodes_percent),
         ]);
     }
 

@@ -31,10 +31,10 @@ pub(super) fn copy_out(
     to: &Path,
     output: &Output,
 ) -> Result<RestoredPath> {
-    let shown = shown(to);
+    let destination = shown(to);
     if to.symlink_metadata().is_ok() {
         return Err(usage(format!(
-            "{shown} already exists and is not replaced; choose a new path"
+            "{destination} already exists and is not replaced; choose a new path"
         )));
     }
 
@@ -45,26 +45,26 @@ pub(super) fn copy_out(
     })?;
 
     let LocatedVersion { path, report } = target.call(request, output)?;
-    let cannot_copy = |error| failed(format!("cannot restore to {shown}: {error}"));
-    let mount = Directory::open(&mountpoint).map_err(cannot_copy)?;
+    let copy_error = |error| failed(format!("cannot restore to {destination}: {error}"));
+    let mount = Directory::open(&mountpoint).map_err(copy_error)?;
     let from = mount.entry(OsStr::from_bytes(&path));
-    let staging = Staging::beside(to).map_err(cannot_copy)?;
+    let staging = Staging::beside(to).map_err(copy_error)?;
 
     let result = run_cp(&from, &staging.copy_path())?;
     let status = result.status;
 
     // The messages of `cp` name the paths of descriptors, which mean nothing to the user.
     let messages = String::from_utf8_lossy(&result.stderr)
-        .replace(&*for_child(&staging.copy_path()).to_string_lossy(), &shown)
+        .replace(&*path_for_child(&staging.copy_path()).to_string_lossy(), &destination)
         .replace(
-            &*for_child(&mount.itself()).to_string_lossy(),
+            &*path_for_child(&mount.itself()).to_string_lossy(),
             &format!("{}/", mountpoint.display()),
         );
     messages.lines().for_each(print_stderr);
 
     if status.success() && report.lost_files == 0 {
-        staging.publish().map_err(cannot_copy)?;
-        return Ok(RestoredPath { path: shown, ..report });
+        staging.publish().map_err(copy_error)?;
+        return Ok(RestoredPath { path: destination, ..report });
     }
 
     // Some files are missing or incomplete. Delete the incomplete ones, and keep the others.
@@ -72,13 +72,14 @@ pub(super) fn copy_out(
     let copied = if is_created {
         remove_truncated(&from, &staging.copy_path())
     } else {
-        Ok(Copied::default())
+        Ok(CopyTotals::default())
     };
-    staging.publish().map_err(cannot_copy)?;
+    staging.publish().map_err(copy_error)?;
     let copied = copied.map_err(|error| {
-        failed(format!("{shown} is incomplete, and may contain truncated files: {error}"))
+        failed(format!("{destination} is incomplete, and may contain truncated files: {error}"))
     })?;
-    let restored = RestoredPath { path: shown, files: copied.files, bytes: copied.bytes, ..report };
+    let restored =
+        RestoredPath { path: destination, files: copied.files, bytes: copied.bytes, ..report };
 
     check_partial_copy(restored, copied.truncated, status, to)
 }
@@ -86,13 +87,14 @@ pub(super) fn copy_out(
 /// Runs `cp -a`, and captures its output.
 fn run_cp(from: &Path, to: &Path) -> Result<std::process::Output> {
     let mut copy = Command::new("cp");
-    copy.args(["-a", "-T", "--"]).arg(for_child(from)).arg(for_child(to));
+    copy.args(["-a", "-T", "--"]).arg(path_for_child(from)).arg(path_for_child(to));
     copy.output().map_err(|error| failed(format!("cannot run cp: {error}")))
 }
 
-/// Returns the report of a copy that was expected to lack files, or for which `cp` has failed.
-/// Fails if `cp` has failed, unless the files that the volume has lost explain the `truncated`
-/// ones.
+/// Judges a copy for which the volume has reported lost files, or for which `cp` has failed.
+///
+/// A failure of `cp` is accepted if the volume has reported lost files, and at least as many as the
+/// `truncated` files that `cp` left behind.
 fn check_partial_copy(
     restored: RestoredPath,
     truncated: u64,
@@ -116,13 +118,13 @@ fn check_partial_copy(
     Err(failed(format!("{} {state}, for the reasons above", restored.path)))
 }
 
-/// Returns the form of a path through one of this process's descriptors that its child can use.
-fn for_child(path: &Path) -> PathBuf {
-    let own = Path::new("/proc/self");
-    let absolute = own.read_link().map(|id| Path::new("/proc").join(id));
-    let below = path.as_os_str().as_bytes().strip_prefix(b"/proc/self/");
-    match (absolute, below) {
-        (Ok(own), Some(below)) => own.join(OsStr::from_bytes(below)),
+/// Replaces `/proc/self` in `path` by this process's own directory in `/proc`, so that a child
+/// process reaches this process's descriptor instead of its own.
+fn path_for_child(path: &Path) -> PathBuf {
+    let process_dir = Path::new("/proc/self").read_link().map(|pid| Path::new("/proc").join(pid));
+    let suffix = path.as_os_str().as_bytes().strip_prefix(b"/proc/self/");
+    match (process_dir, suffix) {
+        (Ok(process_dir), Some(suffix)) => process_dir.join(OsStr::from_bytes(suffix)),
         _ => path.to_owned(),
     }
 }
@@ -133,7 +135,9 @@ struct Staging {
     /// Dropped first, because its path leads through `parent`.
     _temporary: TempDir,
     directory: Directory,
+    /// The directory of the destination.
     parent: Directory,
+    /// The file name of the destination, which the copy has too.
     name: OsString,
 }
 
@@ -157,31 +161,31 @@ impl Staging {
         self.directory.entry(&self.name)
     }
 
-    /// Moves the copy to the destination, if there is one.
+    /// Moves the copy to the destination. Does nothing if `cp` has created no copy.
     fn publish(self) -> io::Result<()> {
         let Some(copy) = if_exists(open_entry(&self.copy_path()))? else { return Ok(()) };
-        let opened = descriptor_path(&copy);
-        let metadata = opened.metadata()?;
+        let handle_path = descriptor_path(&copy);
+        let metadata = handle_path.metadata()?;
         // A directory must be writable to get another parent.
         let is_read_only_directory = metadata.is_dir() && metadata.mode() & OWNER_WRITE == 0;
         if is_read_only_directory {
             fs::set_permissions(
-                &opened,
+                &handle_path,
                 fs::Permissions::from_mode(metadata.mode() | OWNER_WRITE),
             )?;
         }
         rename_new(&self.copy_path(), &self.parent.entry(&self.name))?;
         if is_read_only_directory {
-            fs::set_permissions(&opened, metadata.permissions())
+            fs::set_permissions(&handle_path, metadata.permissions())
         } else {
             Ok(())
         }
     }
 }
 
-/// The files of a copy.
+/// The number and size of the files in a copy.
 #[derive(Default)]
-struct Copied {
+struct CopyTotals {
     files: u64,
     bytes: u64,
     /// The number of incomplete files, which were deleted and are not counted in `files`.
@@ -189,8 +193,8 @@ struct Copied {
 }
 
 /// Deletes the files of a copy that are shorter than their originals.
-fn remove_truncated(original: &Path, copy: &Path) -> io::Result<Copied> {
-    let mut copied = Copied::default();
+fn remove_truncated(original: &Path, copy: &Path) -> io::Result<CopyTotals> {
+    let mut copied = CopyTotals::default();
     let mut pending = vec![(original.to_owned(), copy.to_owned())];
 
     while let Some((original, copy)) = pending.pop() {

@@ -1,8 +1,8 @@
 //! `cairn versions`, `cairn diff` and `cairn restore`: go back to an earlier state.
 //!
-//! The volume keeps earlier states of its tree as restore points and snapshots. The commands select
-//! one by its name or by a time. A restore within the volume is done by the volume; one to a path
-//! outside is copied out by this process.
+//! The volume keeps earlier states of its tree as restore points, which it creates
+//! automatically, and as snapshots. The commands select one by its name or by a time. A restore
+//! within the volume is done by the volume; one to a path outside is copied out by this process.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -85,10 +85,11 @@ pub(super) struct Restore {
     volume: Option<PathBuf>,
 }
 
-fn describe(moment: &Moment) -> String {
+fn describe_moment(moment: &Moment) -> String {
     format!("{} ({})", exact_local_time(&moment.time), moment.name)
 }
 
+/// Returns the cells of one version in the table of `cairn versions`.
 fn version_row(version: &PathVersion) -> Vec<String> {
     let content = match (&version.cid, version.kind.as_str()) {
         (Some(_), _) if !version.restorable => "no longer stored",
@@ -183,13 +184,13 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
     output.note(&format!(
         "from {} to {}: {added} added, {removed} removed, {modified} modified, {attributes} with \
          other attributes",
-        describe(&comparison.from),
-        describe(&comparison.to)
+        describe_moment(&comparison.from),
+        describe_moment(&comparison.to)
     ));
 
-    if comparison.added + comparison.removed + comparison.modified + comparison.attributes
-        > u64::from(limit)
-    {
+    let change_count =
+        comparison.added + comparison.removed + comparison.modified + comparison.attributes;
+    if change_count > u64::from(limit) {
         output.note("not all of them are listed; raise --limit, or name a subdirectory");
     }
     Ok(())
@@ -198,16 +199,17 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
 /// Describes a restore, except for how to undo it.
 pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
     let path = &restored.path;
-    let from = describe(&restored.from);
+    let from = describe_moment(&restored.from);
     let is_unchanged =
         restored.files + restored.directories + restored.removed + restored.lost_files == 0;
-    let mut lines = vec![if is_unchanged && restored.blocked == 0 {
+    let summary = if is_unchanged && restored.blocked == 0 {
         format!("{path} already has every file that it had at {from}.")
     } else {
         let files = counted(restored.files, "file", "files");
         format!("Restored {path} as of {from}: {files}, {}.", ByteSize(restored.bytes))
-    }];
+    };
 
+    let mut lines = vec![summary];
     if restored.replaced > 0 {
         let files = counted(restored.replaced, "existing file", "existing files");
         lines.push(format!("Replaced {files}."));
@@ -261,9 +263,9 @@ pub(super) fn destination(
 }
 
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
-    let Restore { path: typed, at, to, delete, volume } = arguments;
+    let Restore { path: path_argument, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
-    let TargetPath { target, path } = Target::of_destination(&typed, volume.clone())?;
+    let TargetPath { target, path } = Target::of_destination(&path_argument, volume.clone())?;
     // With `--volume`, the destination is always a path in that volume. Without it, it may be
     // outside, and this process then copies the files there.
     if volume.is_none()
@@ -271,7 +273,9 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     {
         let to = expand_home(to.to_owned()).map_err(usage)?;
         let mounted = mount_containing(&to)?;
-        if mounted.is_none_or(|mounted| !is_same_directory(&mounted.volume, target.volume())) {
+        let is_outside =
+            mounted.is_none_or(|mounted| !is_same_directory(&mounted.volume, target.volume()));
+        if is_outside {
             let restored = copy_out(&target, &LocateVersion { path, at }, &to, output)?;
             output.lines(&restored, &restored_lines(&restored));
             return restore_outcome(&restored);
@@ -281,11 +285,14 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let to = destination(&target, to.as_deref(), volume.clone())?;
     let restored = target.call(&RestorePath { path, at, to, delete }, output)?;
     let mut lines = restored_lines(&restored);
-    if let Some(undo) = &restored.undo
+    if let Some(undo_point) = &restored.undo
         && restored.replaced + restored.removed > 0
     {
-        let undo =
-            Suggestion::cairn("restore").path(&typed).words("--at").arg(undo).words("--delete");
+        let undo = Suggestion::cairn("restore")
+            .path(&path_argument)
+            .words("--at")
+            .arg(undo_point)
+            .words("--delete");
         let undo = if volume.is_some() { undo.on(target.volume()) } else { undo };
         lines.push(format!("To undo this: {}", undo.line()));
     }

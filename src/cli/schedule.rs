@@ -1,5 +1,7 @@
 //! `cairn schedule`: scheduled snapshots, backups, verifications and drills.
 //!
+//! A drill is a trial restore of a backup into a scratch directory.
+//!
 //! Schedules are stored in `cairn.toml` and run by the daemon, which has neither this process's
 //! working directory nor its environment. `add` therefore makes every path absolute, and refuses a
 //! passphrase that comes from a variable.
@@ -122,7 +124,7 @@ fn absolute_text(path: &Path) -> Result<String> {
 }
 
 /// Like [`absolute_text`], for an optional argument.
-fn absolute(path: Option<PathBuf>) -> Result<Option<String>> {
+fn optional_absolute_text(path: Option<PathBuf>) -> Result<Option<String>> {
     path.map(|path| absolute_text(&path)).transpose()
 }
 
@@ -130,10 +132,14 @@ fn absolute(path: Option<PathBuf>) -> Result<Option<String>> {
 /// as months.
 fn format_retention_age(age: Duration) -> String {
     let text = humantime::format_duration(age).to_string();
-    let terms = text
-        .split(' ')
-        .map(|term| term.strip_suffix('m').map_or(term.into(), |n| format!("{n}min")));
-    terms.collect::<Vec<String>>().join(" ")
+    let mut terms = Vec::new();
+    for term in text.split(' ') {
+        match term.strip_suffix('m') {
+            Some(minutes) => terms.push(format!("{minutes}min")),
+            None => terms.push(term.to_owned()),
+        }
+    }
+    terms.join(" ")
 }
 
 /// Validates the backup target of a schedule, warns of its risks, and returns it as `cairn.toml`
@@ -197,7 +203,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
 
     let rules = arguments.keep.retention(output);
     // Zero means that a rule is absent, and `cairn.toml` then omits it.
-    let count = |count: u32| (count > 0).then_some(count);
+    let nonzero = |count: u32| (count > 0).then_some(count);
     let schedule = ScheduleSpec {
         name: arguments.name,
         task: arguments.task,
@@ -207,19 +213,19 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         target: location,
         compress: arguments.compress.map(Into::into),
         exclude,
-        exclude_file: absolute(arguments.exclusions.exclude_file)?,
+        exclude_file: optional_absolute_text(arguments.exclusions.exclude_file)?,
         exclude_caches: arguments.exclusions.exclude_caches,
         encrypt_to: arguments.encrypt_to,
-        identity: absolute(arguments.identity)?,
-        passphrase_file: absolute(arguments.passphrase_file)?,
+        identity: optional_absolute_text(arguments.identity)?,
+        passphrase_file: optional_absolute_text(arguments.passphrase_file)?,
         sample: arguments.sample,
-        scratch: absolute(arguments.scratch)?,
-        keep_last: count(rules.last),
-        keep_hourly: count(rules.hourly),
-        keep_daily: count(rules.daily),
-        keep_weekly: count(rules.weekly),
-        keep_monthly: count(rules.monthly),
-        keep_yearly: count(rules.yearly),
+        scratch: optional_absolute_text(arguments.scratch)?,
+        keep_last: nonzero(rules.last),
+        keep_hourly: nonzero(rules.hourly),
+        keep_daily: nonzero(rules.daily),
+        keep_weekly: nonzero(rules.weekly),
+        keep_monthly: nonzero(rules.monthly),
+        keep_yearly: nonzero(rules.yearly),
         keep_within: rules.within.map(format_retention_age),
     };
 
@@ -238,12 +244,13 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     Ok(())
 }
 
-fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
+/// Formats the table of `cairn schedule ls`, followed by a warning for each problem.
+fn schedule_lines(schedules: &[ScheduleStatus]) -> Vec<String> {
     let mut table =
         Table::new(&["NAME", "TASK", "EVERY", "LAST RUN", "RESULT", "NEXT RUN", "TARGET"]);
     for status in schedules {
         let spec = &status.schedule;
-        let last = status.history.last();
+        let last_run = status.history.last();
         let at = spec.at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
         let next = match &status.running {
             None => local_time(&status.next),
@@ -257,8 +264,8 @@ fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
             spec.name.clone(),
             spec.task.as_str().into(),
             printable(&format!("{}{at}", spec.every)),
-            or_dash(last.map(|run| local_time(&run.started))),
-            or_dash(last.map(|run| run.result.as_str())),
+            or_dash(last_run.map(|run| local_time(&run.started))),
+            or_dash(last_run.map(|run| run.result.as_str())),
             next,
             spec.location().map_or_else(|_| "-".into(), |target| target.to_string()),
         ]);
@@ -269,14 +276,14 @@ fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
     table.lines().into_iter().chain(problems).collect()
 }
 
-fn duration(run: &ScheduleRun) -> String {
+fn format_run_duration(run: &ScheduleRun) -> String {
     match run.duration_ms {
         ms @ ..1000 => format!("{ms}ms"),
         ms => format_duration(Duration::from_millis(ms)),
     }
 }
 
-fn history(status: &ScheduleStatus) -> Vec<String> {
+fn history_lines(status: &ScheduleStatus) -> Vec<String> {
     if status.history.is_empty() {
         return vec![format!("No runs yet. The first is at {}.", local_time(&status.next))];
     }
@@ -286,7 +293,7 @@ fn history(status: &ScheduleStatus) -> Vec<String> {
     for run in &status.history {
         table.row(vec![
             local_time(&run.started),
-            duration(run),
+            format_run_duration(run),
             ByteSize(run.bytes).to_string(),
             ByteSize(run.written_bytes).to_string(),
             run.result.as_str().into(),
@@ -308,7 +315,7 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
                 output.lines(&list, &[]);
                 output.note("no schedules; add one with `cairn schedule add`");
             } else {
-                output.lines(&list, &table(&list.schedules));
+                output.lines(&list, &schedule_lines(&list.schedules));
             }
         }
         ScheduleVerb::History(Named { name, target }) => {
@@ -320,7 +327,7 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
                     "there is no schedule `{name}`; `cairn schedule ls` lists them"
                 )));
             };
-            output.lines(status, &history(status));
+            output.lines(status, &history_lines(status));
         }
         ScheduleVerb::Run(Named { name, target }) => {
             let run = select_volume(target)?.call(&RunSchedule { name }, output)?;
@@ -328,7 +335,7 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             let size = ByteSize(run.bytes);
             let text = match run.result {
                 RunResult::Skipped => format!("Nothing has changed since {detail}."),
-                _ => format!("Finished in {}: {detail} ({size}).", duration(&run)),
+                _ => format!("Finished in {}: {detail} ({size}).", format_run_duration(&run)),
             };
             output.sentence(&run, &text);
         }

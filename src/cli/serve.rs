@@ -168,30 +168,30 @@ fn serve_http(listen: SocketAddr, target: MountOrVolume, output: &Output) -> Res
         output.sentence(listening, &format!("Serving the API and dashboard at {}", listening.url));
         output.note("use `cairn open` for a browser sign-in URL, or `cairn token` for API access");
     };
-    let mut started = false;
+    let mut has_listened = false;
     let result = target.subscribe(&ServeHttp { listen }, &mut |listening| {
         announce(&listening);
-        started = true;
+        has_listened = true;
         true
     });
-    if let Some(ended) = result {
-        return report_shutdown(ended, started, &target, output);
+    if let Some(outcome) = result {
+        return report_shutdown(outcome, has_listened, &target, output);
     }
 
     refuse_outside_cluster(target.volume())?;
     Ok(run_serve(target.volume(), listen, |url| announce(&DashboardUrl { url: url.to_owned() }))?)
 }
 
-/// Reports why the daemon stopped serving. `started` says whether it had begun to listen.
+/// Reports why the daemon stopped serving. `has_listened` says whether its server had started.
 fn report_shutdown(
-    ended: Result<Option<ServerStopped>>,
-    started: bool,
+    outcome: Result<Option<ServerStopped>>,
+    has_listened: bool,
     target: &Target,
     output: &Output,
 ) -> Result<()> {
-    match ended {
+    match outcome {
         // On a clean shutdown the daemon removes its socket first.
-        Err(_) if started && !target.volume().join("control.sock").exists() => {
+        Err(_) if has_listened && !target.volume().join("control.sock").exists() => {
             output.note("the volume was unmounted");
         }
         Err(failure) => return Err(failure),
@@ -227,16 +227,16 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
 
     let target = arguments.target;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let mut started = false;
-    let ended = target.serve(&request, &mut |listening| {
+    let mut has_listened = false;
+    let outcome = target.serve(&request, &mut |listening| {
         let lines = [
             format!("Serving the gateway at {}", listening.url),
             format!("Files by path: {}", listening.files),
             format!("Content by CID: {}", listening.blocks),
         ];
         output.lines(&listening, &lines);
-        started = true;
+        has_listened = true;
         true
     });
-    report_shutdown(ended, started, &target, output)
+    report_shutdown(outcome, has_listened, &target, output)
 }

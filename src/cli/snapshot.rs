@@ -127,9 +127,10 @@ fn is_directory_argument(word: &str) -> Result<bool> {
         return Ok(false);
     }
 
-    let Ok(implied) = Target::of_volume(None) else { return Ok(true) };
+    // Without a default volume, reading the word as a name would not work.
+    let Ok(default_target) = Target::of_volume(None) else { return Ok(true) };
     let quoted = shell_word(word);
-    let volume = shell_word(&crate::types::named_path(implied.volume()).to_string_lossy());
+    let volume = shell_word(&crate::types::named_path(default_target.volume()).to_string_lossy());
     let problem = format!("`{}` can be a snapshot name or a volume", printable(word));
     Err(usage(problem).with_hint(format!(
         "for the volume, run `cairn snapshot create --volume {quoted}`; for the name, add \

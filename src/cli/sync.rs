@@ -23,7 +23,7 @@ pub(crate) fn sync(path: Option<&Path>, volume: Option<PathBuf>, output: &Output
         path => format!("/{}", printable_once(path)),
     };
 
-    let reached = match synced.result {
+    let outcome = match synced.result {
         WriteResult::TargetAchieved => "it has the target number of copies",
         WriteResult::QuorumAchieved => {
             "it has the copies that the durability level requires, but may be below the target \
@@ -33,6 +33,6 @@ pub(crate) fn sync(path: Option<&Path>, volume: Option<PathBuf>, output: &Output
             "it is saved on this disk, and the durability level waits for no other copy"
         }
     };
-    output.sentence(&synced, &format!("Synced {subject}: {reached}."));
+    output.sentence(&synced, &format!("Synced {subject}: {outcome}."));
     Ok(())
 }

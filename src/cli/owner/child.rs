@@ -16,20 +16,21 @@ use crate::types::error::{Result, failed};
 /// directory may be one that the user is not in.
 const NO_GROUP: u32 = 65534;
 
-/// Becomes the volume's owner for good, if this process is such a child. It must have only one
-/// thread, and no open file of its own.
+/// Becomes the volume's owner permanently, if root has started this process for that purpose. The
+/// process must have only one thread, and no open file of its own.
 pub(in crate::cli) fn drop_privileges() -> Result<()> {
     let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(()) };
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
 
-    let cannot =
+    let switch_error =
         |cause: &dyn std::fmt::Display| failed(format!("cannot become user {user}: {cause}"));
-    let uid = user.parse().map_err(|error| cannot(&error))?;
-    become_user(uid).map_err(|error| cannot(&error))
+    let uid = user.parse().map_err(|error| switch_error(&error))?;
+    become_user(uid).map_err(|error| switch_error(&error))
 }
 
+/// Detaches from root's terminal and files, then switches to the user `uid` and that user's groups.
 fn become_user(uid: u32) -> io::Result<()> {
     // A new session has no controlling terminal, so the user cannot type into root's.
     rustix::process::setsid()?;
@@ -40,11 +41,11 @@ fn become_user(uid: u32) -> io::Result<()> {
     let account = User::with_id(uid).map_err(io::Error::other)?;
     let groups = account.map_or_else(|| vec![NO_GROUP], |user| user.groups);
     let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
-    let primary = groups.first().copied().unwrap_or(Gid::from_raw(NO_GROUP));
+    let primary_group = groups.first().copied().unwrap_or(Gid::from_raw(NO_GROUP));
     let user = Uid::from_raw(uid);
     chown_standard_pipes(user)?;
     setgroups(&groups)?;
-    setresgid(primary, primary, primary)?;
+    setresgid(primary_group, primary_group, primary_group)?;
     setresuid(user, user, user)?;
     // Inherited secure bits can keep the capabilities across that change.
     if !rustix::thread::capabilities(None)?.permitted.is_empty() {
@@ -72,10 +73,14 @@ fn chown_standard_pipes(user: Uid) -> io::Result<()> {
     Ok(())
 }
 
+/// Closes every descriptor except the three standard streams.
 fn close_inherited_files() -> io::Result<()> {
     let mut descriptors: Vec<RawFd> = Vec::new();
     for entry in std::fs::read_dir("/proc/self/fd")? {
-        descriptors.extend(entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()));
+        let name = entry?.file_name();
+        if let Some(descriptor) = name.to_str().and_then(|text| text.parse::<RawFd>().ok()) {
+            descriptors.push(descriptor);
+        }
     }
 
     for descriptor in descriptors.into_iter().filter(|number| *number > libc::STDERR_FILENO) {

@@ -1,4 +1,8 @@
 //! Keeps another user's symbolic link from redirecting what root writes into a mount.
+//!
+//! The command line translates a path argument to a volume and a path in that volume. For root,
+//! this module resolves the argument a second time, and requires the same result. That second pass
+//! trusts another user's link only if its target belongs to that user too.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -14,7 +18,7 @@ use crate::volume::identity::Identity;
 
 /// Resolves `path` through only those links that root can trust. A link in the last component is
 /// followed only if it lies outside all Cairn mounts.
-fn resolve(path: &Path) -> io::Result<PathBuf> {
+fn resolve_trusted(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let Some((parent, name)) = absolute.parent().zip(absolute.file_name()) else {
         return Directory::open(&absolute)?.canonical_path();
@@ -31,8 +35,10 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     if mount_containing_literal(&resolved).is_some() {
         return Ok(resolved);
     }
+
     let entry = parent.entry(name);
     match Directory::open(&entry) {
+        // An entry that does not lead to a directory is trusted only if root owns it.
         Err(error)
             if error.kind() == ErrorKind::NotADirectory && entry.symlink_metadata()?.uid() == 0 =>
         {
@@ -42,31 +48,35 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Checks that the argument `typed` leads to `path_in_volume` of the volume in `dir` without
+/// Checks that `argument` leads to `path_in_volume` of the volume in `volume_dir` without
 /// passing through an untrusted link. The check applies only to root.
 ///
 /// The volume follows no link in `path_in_volume`, so a later change cannot redirect the command.
 pub(in crate::cli) fn refuse_planted_links(
-    typed: &Path,
-    dir: &Path,
+    argument: &Path,
+    volume_dir: &Path,
     path_in_volume: &[u8],
 ) -> Result<()> {
-    let is_literal = from_root(typed).as_os_str().as_bytes() == path_in_volume;
+    // An argument that is already the path from the volume's root was not resolved through a link.
+    let is_literal = from_root(argument).as_os_str().as_bytes() == path_in_volume;
     if is_literal || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let path = expand_home(typed.to_owned()).map_err(usage)?;
+
+    let path = expand_home(argument.to_owned()).map_err(usage)?;
+    // A volume directory stands for the volume's root, and is not in a mount.
     if path_in_volume.is_empty() && Identity::exists(&path) {
         return Ok(());
     }
 
-    let resolved = resolve(&path).map_err(|error| failed(format!("{}: {error}", shown(typed))))?;
+    let resolved =
+        resolve_trusted(&path).map_err(|error| failed(format!("{}: {error}", shown(argument))))?;
     match mount_containing_literal(&resolved) {
         Some(mounted)
-            if mounted.path == path_in_volume && is_same_directory(&mounted.volume, dir) =>
+            if mounted.path == path_in_volume && is_same_directory(&mounted.volume, volume_dir) =>
         {
             Ok(())
         }
-        _ => Err(failed(format!("{} has changed meanwhile; run this again", shown(typed)))),
+        _ => Err(failed(format!("{} has changed meanwhile; run this again", shown(argument)))),
     }
 }

@@ -1,7 +1,9 @@
 //! Lets root use another user's volume, by running the whole command as that user.
 //!
-//! That user controls the child completely, so it gets nothing of root's: no id, no secret in its
-//! environment, no open file, and no terminal into which it could type.
+//! The owner of a volume is the user to whom its directory belongs. Root starts this program again
+//! as a child process, which switches to that user, and relays its output. The owner can control
+//! the child completely, so the child inherits nothing of root's: no user or group id, no secret in
+//! its environment, no open file, and no terminal into which it could type.
 
 mod child;
 pub(super) mod links;
@@ -19,11 +21,12 @@ use crate::volume::owner::{Ownership, foreign_volume, own_new_volume, ownership}
 
 /// Holds the id of the user that the child becomes.
 const USER_VARIABLE: &str = "CAIRN_RUN_AS";
-/// Is set if root has a terminal, and so expects to be asked.
+/// Is set if root ran the command interactively. The child still has no terminal to prompt on.
 const TERMINAL_VARIABLE: &str = "CAIRN_RUN_FROM_TERMINAL";
-/// Names the variables of Cairn that root has set, separated by spaces.
+/// Holds the names, but not the values, of root's `CAIRN_*` variables, separated by spaces.
 const WITHHELD_VARIABLE: &str = "CAIRN_RUN_WITHOUT";
 
+/// This process's command line, which the child repeats.
 static COMMAND_LINE: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Records the command to repeat, whose first word is the program.
@@ -31,7 +34,7 @@ pub(super) fn set_command_line(words: &[OsString]) {
     COMMAND_LINE.get_or_init(|| words.to_vec());
 }
 
-/// Returns whether a person has started this command as root, and cannot answer its questions.
+/// Returns whether this is the child of an interactive root command, and so cannot prompt the user.
 pub(super) fn has_lost_terminal() -> bool {
     std::env::var_os(TERMINAL_VARIABLE).is_some()
 }

@@ -25,10 +25,12 @@ use crate::runtime::{Worker, program_path};
 use crate::types::error::{Result, failed};
 use crate::volume::owner::user_name;
 
+/// The child's `PATH`, in place of root's.
 const SEARCH_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 /// The variables that only change how the command reads and prints.
 const HARMLESS_VARIABLES: [&str; 6] =
     ["CAIRN_LOG_FORMAT", "CAIRN_LOG_LEVEL", "LANG", "LC_ALL", "NO_COLOR", "TZ"];
+/// The longest wait for output before checking again for an exit or a request to stop.
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// The default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -38,10 +40,10 @@ const MAX_ROUNDS_AFTER_EXIT: u32 = 64;
 
 /// Runs the command `arguments` as the user `owner`, on the volume in `dir`. Returns its exit code.
 pub(super) fn run_as(owner: u32, dir: &Path, arguments: &[OsString]) -> Result<i32> {
-    let cannot = |error| failed(format!("cannot run this as {}: {error}", user_name(owner)));
+    let run_error = |error| failed(format!("cannot run this as {}: {error}", user_name(owner)));
     let terminated = termination_flag()?;
-    let mut child = start(owner, dir, arguments).map_err(cannot)?;
-    let status = relay(&mut child, &terminated).map_err(cannot)?;
+    let mut child = start(owner, dir, arguments).map_err(run_error)?;
+    let status = relay(&mut child, &terminated).map_err(run_error)?;
 
     // A general failure, a usage error or "not found" (1 to 3) may be due to the change of user.
     // The other codes describe the state of the volume.
@@ -61,13 +63,20 @@ fn start(owner: u32, dir: &Path, arguments: &[OsString]) -> io::Result<Child> {
     let mut command = Command::new(program_path()?);
     let working_directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     command.arg0("cairn").args(
-        arguments.iter().skip(1).map(|argument| without_parents(argument, &working_directory)),
+        arguments
+            .iter()
+            .skip(1)
+            .map(|argument| resolve_leading_parents(argument, &working_directory)),
     );
 
     command.env_clear().env("PATH", SEARCH_PATH).env(USER_VARIABLE, owner.to_string());
     command.env("CAIRN_VOLUME", std::path::absolute(dir)?);
-    command
-        .envs(HARMLESS_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    for name in HARMLESS_VARIABLES {
+        if let Some(value) = std::env::var_os(name) {
+            command.env(name, value);
+        }
+    }
+
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let withheld: Vec<String> = names.filter(|name| name.starts_with("CAIRN_")).collect();
     command.env(WITHHELD_VARIABLE, withheld.join(" "));
@@ -78,9 +87,10 @@ fn start(owner: u32, dir: &Path, arguments: &[OsString]) -> io::Result<Child> {
         command.env(TERMINAL_VARIABLE, "1");
     }
 
-    // Unless the command asks for it, root's input may be the rest of a script.
+    // Input is forwarded only if an argument names it. Otherwise it may be the rest of the script
+    // that root is running.
     let reads_input =
-        arguments.iter().any(|argument| names_input(argument)) && !io::stdin().is_terminal();
+        arguments.iter().any(|argument| is_stdin_argument(argument)) && !io::stdin().is_terminal();
     command.stdin(if reads_input { Stdio::piped() } else { Stdio::null() });
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     if let Some(mut input) = child.stdin.take() {
@@ -92,13 +102,13 @@ fn start(owner: u32, dir: &Path, arguments: &[OsString]) -> io::Result<Child> {
 }
 
 /// Returns whether an argument stands for standard input.
-fn names_input(argument: &OsStr) -> bool {
+fn is_stdin_argument(argument: &OsStr) -> bool {
     argument == "-" || argument.as_bytes().ends_with(b"/dev/stdin")
 }
 
 /// Resolves a path such as `../file` in `argument`, since the user may be unable to enter the
 /// working directory. The path can be the value of `--option=`.
-fn without_parents(argument: &OsStr, working_directory: &Path) -> OsString {
+fn resolve_leading_parents(argument: &OsStr, working_directory: &Path) -> OsString {
     let bytes = argument.as_bytes();
     let value_start = match bytes.iter().position(|byte| *byte == b'=') {
         Some(separator) if bytes.starts_with(b"--") => separator + 1,
@@ -195,15 +205,15 @@ fn relay(child: &mut Child, terminated: &AtomicBool) -> io::Result<ExitStatus> {
 }
 
 /// Waits briefly for output, copies it, and drops the streams that have ended. Returns whether
-/// there was any.
+/// a stream was ready, or a signal interrupted the wait.
 fn copy_ready(streams: &mut Vec<Stream>, buffer: &mut [u8]) -> io::Result<bool> {
-    let mut waits: Vec<_> =
+    let mut poll_fds: Vec<_> =
         streams.iter().map(|stream| PollFd::new(&stream.pipe, PollFlags::IN)).collect();
-    match poll(&mut waits, Some(&POLL_INTERVAL)) {
+    match poll(&mut poll_fds, Some(&POLL_INTERVAL)) {
         Err(rustix::io::Errno::INTR) => return Ok(true),
         polled => polled?,
     };
-    let ready: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
+    let ready: Vec<bool> = poll_fds.iter().map(|fd| !fd.revents().is_empty()).collect();
 
     // Backwards, so that a removal shifts no stream that is still to be copied.
     for (index, is_ready) in ready.iter().enumerate().rev() {
@@ -220,7 +230,8 @@ mod tests {
 
     #[test]
     fn only_leading_parents_are_resolved() {
-        let resolve = |argument: &str| without_parents(argument.as_ref(), Path::new("/var/admin"));
+        let resolve =
+            |argument: &str| resolve_leading_parents(argument.as_ref(), Path::new("/var/admin"));
         assert_eq!(resolve("../../srv/a"), "/srv/a");
         assert_eq!(resolve("--to=../../../srv"), "--to=/srv");
         for argument in ["a/../b", "..name", "--exclude=a=../b", "x=../y", ""] {

@@ -1,7 +1,10 @@
 //! `cairn pin`: lists, verifies, replicates and unpins files.
 //!
 //! A pin is the content of a file, identified by its CID. Identical files share one pin, and so
-//! share their copies.
+//! share their copies. A policy gives each pin a minimum, a target and a maximum number of copies.
+//!
+//! [`select`] resolves the paths and CIDs on the command line, and [`text`] formats the responses.
+//! A long selection is sent in several requests, whose responses are added up here.
 
 pub(super) mod select;
 pub(super) mod text;
@@ -212,7 +215,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
         PinVerb::Unpin { named, files, dry_run } => {
             let Selection { target, selectors } = resolve_exact_selectors(named)?;
             let request = |of| Unpin { of, files, dry_run };
-            let total = call_in_batches(&target, selectors, output, request, add_unpinned)?;
+            let total = call_in_batches(&target, selectors, output, request, merge_unpinned)?;
             output.lines(&total, &text::unpinned_lines(&total));
             if dry_run {
                 output.note("this was a dry run: nothing was changed");
@@ -230,7 +233,7 @@ fn verify(
     output: &Output,
 ) -> Result<()> {
     let Selection { target, selectors } = selection;
-    let merge = |total: &mut PinsVerified, batch: PinsVerified| add_verified(total, &batch);
+    let merge = |total: &mut PinsVerified, batch: PinsVerified| merge_verified(total, &batch);
     let total = call_in_batches(&target, selectors, output, request, merge)?;
 
     output.lines(&total, &text::verified_lines(&total));
@@ -250,14 +253,15 @@ fn replicate(
     output: &Output,
 ) -> Result<()> {
     let Selection { target, selectors } = selection;
-    let merge = |total: &mut PinsReplicated, batch: PinsReplicated| add_replicated(total, &batch);
+    let merge = |total: &mut PinsReplicated, batch: PinsReplicated| merge_replicated(total, &batch);
     let total = call_in_batches(&target, selectors, output, request, merge)?;
     output.lines(&total, &[text::replicated_line(&total)]);
     Ok(())
 }
 
-fn map(named: MountOrVolume, output: &Output) -> Result<()> {
-    let Scope { target, path } = resolve_scope(named.mountpoint, named.volume)?;
+/// Prints the number of files in each state, by directory.
+fn map(location: MountOrVolume, output: &Output) -> Result<()> {
+    let Scope { target, path } = resolve_scope(location.mountpoint, location.volume)?;
     let map = target.call(&MapPins { path: path.unwrap_or_default() }, output)?;
     output.lines(&map, &text::map_lines(&map));
     if map.rows.is_empty() {
@@ -290,6 +294,7 @@ fn resolve_prefix(
     Ok(ListScope { target, prefix: Some(parsed.selector) })
 }
 
+/// Prints the pins that match `request`, and the cursor with which to continue.
 fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
     if let Some(min) = request.min_size
         && let Some(max) = request.max_size
@@ -315,6 +320,7 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
     Ok(())
 }
 
+/// Prints the details of the selected pins, or the volume's totals if none is selected.
 fn status(selection: PinSelection, output: &Output) -> Result<()> {
     let Selection { target, mut selectors } = resolve_selectors(&selection.of, selection.volume)?;
     // A mount alone asks for the volume's totals; after other selectors it only names the volume.
@@ -329,14 +335,16 @@ fn status(selection: PinSelection, output: &Output) -> Result<()> {
     let lines = match &status {
         PinStatus::Totals(totals) => text::totals_lines(totals),
         PinStatus::Selected { pins } => {
-            pins.iter().map(text::status_lines).collect::<Vec<_>>().join(&String::new())
+            let sections: Vec<Vec<String>> = pins.iter().map(text::status_lines).collect();
+            let blank_line = String::new();
+            sections.join(&blank_line)
         }
     };
     output.lines(&status, &lines);
     Ok(())
 }
 
-fn add_unpinned(total: &mut PinsUnpinned, batch: PinsUnpinned) {
+fn merge_unpinned(total: &mut PinsUnpinned, batch: PinsUnpinned) {
     total.unpinned.extend(batch.unpinned);
     total.files += batch.files;
     total.bytes += batch.bytes;
@@ -351,7 +359,7 @@ fn add_unpinned(total: &mut PinsUnpinned, batch: PinsUnpinned) {
     }
 }
 
-fn add_verified(total: &mut PinsVerified, batch: &PinsVerified) {
+fn merge_verified(total: &mut PinsVerified, batch: &PinsVerified) {
     total.contents += batch.contents;
     total.files += batch.files;
     total.verified += batch.verified;
@@ -361,7 +369,7 @@ fn add_verified(total: &mut PinsVerified, batch: &PinsVerified) {
     total.metadata_repaired += batch.metadata_repaired;
 }
 
-fn add_replicated(total: &mut PinsReplicated, batch: &PinsReplicated) {
+fn merge_replicated(total: &mut PinsReplicated, batch: &PinsReplicated) {
     total.contents += batch.contents;
     total.files += batch.files;
     total.complete = total.complete.map(|count| count + batch.complete.unwrap_or(0));

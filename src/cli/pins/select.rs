@@ -130,23 +130,23 @@ pub(crate) fn resolve_selectors(
 ) -> Result<Selection> {
     // A volume directory after other arguments only names the volume.
     let (arguments, volume) = match arguments {
-        [before @ .., last] if !before.is_empty() && is_volume_directory(last.as_ref()) => {
+        [leading @ .., last] if !leading.is_empty() && is_volume_directory(last.as_ref()) => {
             let target = Target::of_volume_or_path(Some(last.into()), volume)?;
-            (before, Some(target.volume().to_owned()))
+            (leading, Some(target.volume().to_owned()))
         }
         _ => (arguments, volume),
     };
 
-    let mut volume_of_paths: Option<Target> = None;
+    let mut target_of_paths: Option<Target> = None;
     let mut selectors = Vec::with_capacity(arguments.len());
     for text in arguments {
         let ParsedSelector { target, selector } =
             parse_selector(text, volume.as_ref(), CidForm::Whole)?;
         if let Some(target) = target {
-            if volume_of_paths.as_ref().is_some_and(|earlier| earlier.volume() != target.volume()) {
+            if target_of_paths.as_ref().is_some_and(|earlier| earlier.volume() != target.volume()) {
                 return Err(usage("the paths are in different volumes; name one volume at a time"));
             }
-            volume_of_paths = Some(target);
+            target_of_paths = Some(target);
         }
         selectors.push(selector);
     }
@@ -160,7 +160,7 @@ pub(crate) fn resolve_selectors(
         selectors.pop();
     }
 
-    let target = match volume_of_paths {
+    let target = match target_of_paths {
         Some(target) => target,
         None => Target::of_volume(volume)?,
     };

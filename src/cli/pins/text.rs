@@ -1,8 +1,8 @@
 //! Formats the responses of `cairn pin` as tables and sentences.
 //!
-//! Users think in files, so a pin is shown by one of its paths, with its CID beside it. Where
-//! identical files share a pin, the text says how many there are. Each function returns the lines
-//! of one subcommand and prints nothing itself.
+//! A pin is the content of a file, which identical files share. Users think in files, so a pin is
+//! shown by one of its paths, with its CID beside it and the number of identical files. The
+//! functions return text and print nothing themselves.
 
 use crate::cli::backend::table::totals_lines as backend_totals_lines;
 use crate::cli::queue::eta;
@@ -30,7 +30,7 @@ pub(crate) fn copies(count: u64) -> String {
 }
 
 /// Formats a selection, which has fewer pins than files if some files are identical.
-fn selection(file_count: u64, pins: u64) -> String {
+fn describe_selection(file_count: u64, pins: u64) -> String {
     if file_count > pins {
         format!("{} ({} distinct)", files(file_count), grouped(pins))
     } else {
@@ -49,13 +49,13 @@ pub(crate) fn path_cell(path: Option<&String>, pin: &PinDetails) -> String {
 
 /// Lists the locations of replicas, with the state of each that is not verified.
 fn locations(replicas: &[Copy]) -> String {
-    let located = replicas.iter().filter_map(|copy| {
-        let id = copy.backend.as_ref()?;
+    let mut labels = Vec::new();
+    for copy in replicas {
+        let Some(id) = &copy.backend else { continue };
         let is_verified = copy.state == CopyStatus::Verified;
-        Some(if is_verified { id.clone() } else { format!("{id}:{}", copy.state) })
-    });
+        labels.push(if is_verified { id.clone() } else { format!("{id}:{}", copy.state) });
+    }
 
-    let mut labels: Vec<String> = located.collect();
     let unplaced = replicas.len() - labels.len();
     if unplaced > 0 {
         labels.push(format!("({unplaced} blocked)"));
@@ -84,6 +84,7 @@ pub(super) fn list_lines(pins: &[ListedPin]) -> Vec<String> {
     table.lines()
 }
 
+/// Formats what `cairn pin status` shows for one selected file, directory or CID.
 pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
     let ListedPin { path, details: pin } = match selected {
         SelectedPin::Stored(pin) => &**pin,
@@ -174,6 +175,7 @@ fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
     lines
 }
 
+/// Formats the table of a pin's copies. `problem` says why the pin lacks copies.
 fn replica_lines(replicas: &[Copy], problem: &str) -> Vec<String> {
     let mut table = Table::new(&["LOCATION", "STATE", "CHECKED", "METHOD", "NOTE"]);
     for copy in replicas {
@@ -194,10 +196,10 @@ fn replica_lines(replicas: &[Copy], problem: &str) -> Vec<String> {
 
 /// Joins the counts that are not zero: `3 verified, 1 stale`.
 fn join_nonzero(counts: &[(u64, &str)]) -> String {
-    let shown = counts.iter().filter(|(count, _)| *count > 0);
-    let shown: Vec<String> =
-        shown.map(|(count, label)| format!("{} {label}", grouped(*count))).collect();
-    if shown.is_empty() { "none".into() } else { shown.join(", ") }
+    let nonzero = counts.iter().filter(|(count, _)| *count > 0);
+    let terms: Vec<String> =
+        nonzero.map(|(count, label)| format!("{} {label}", grouped(*count))).collect();
+    if terms.is_empty() { "none".into() } else { terms.join(", ") }
 }
 
 pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTotals) -> Vec<String> {
@@ -221,7 +223,7 @@ pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTota
 
     let damage =
         join_nonzero(&[(pins.corrupt, "with a corrupt copy"), (pins.lost, "with a lost copy")]);
-    let waiting = match queue.pending {
+    let queue_state = match queue.pending {
         0 => "empty".to_owned(),
         pending => {
             join_nonzero(&[(pending, "pending"), (queue.failed, "failed on the last attempt")])
@@ -232,7 +234,7 @@ pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTota
         format!("Pins:    {} ({by_state})", grouped(pins.total)),
         format!("Copies:  {replicas}"),
         format!("Damaged: {damage}"),
-        format!("Queue:   {waiting}{}", if queue.paused { ", PAUSED" } else { "" }),
+        format!("Queue:   {queue_state}{}", if queue.paused { ", PAUSED" } else { "" }),
         String::new(),
     ];
     lines.extend(backend_totals_lines("LOCATION", backends));
@@ -257,24 +259,26 @@ pub(super) fn map_lines(map: &PinMap) -> Vec<String> {
 }
 
 pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
-    let selected = selection(total.files, total.contents);
-    let mut lines = vec![match (total.contents, total.waited) {
+    let selected = describe_selection(total.files, total.contents);
+    let checked_copies = total.verified + total.audited + total.repaired;
+    let summary = match (total.contents, total.waited) {
         (0, _) => "There are no files with data to verify.".to_owned(),
         (_, false) => format!("Started verifying {selected}."),
-        (_, true) if total.verified + total.audited + total.repaired == 0 => {
+        (_, true) if checked_copies == 0 => {
             format!("Read no copies of {selected}.")
         }
         (_, true) => {
-            let read = copies(total.verified + total.audited + total.repaired);
+            let count = copies(checked_copies);
             let results = join_nonzero(&[
                 (total.verified, "intact"),
                 (total.audited, "passed the audit"),
                 (total.repaired, "bad and repaired"),
             ]);
-            format!("Checked {read} of {selected}: {results}.")
+            format!("Checked {count} of {selected}: {results}.")
         }
-    }];
+    };
 
+    let mut lines = vec![summary];
     if total.left_out > 0 {
         let skipped = counted(total.left_out, "recently verified copy", "recently verified copies");
         lines.push(format!("Skipped {skipped}."));
@@ -288,7 +292,7 @@ pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
 }
 
 pub(super) fn replicated_line(total: &PinsReplicated) -> String {
-    let selected = selection(total.files, total.contents);
+    let selected = describe_selection(total.files, total.contents);
     let already_present = total.there_before.unwrap_or(0);
     match (&total.to, total.complete) {
         _ if total.contents == 0 => "There are no files with data to replicate.".into(),
@@ -301,16 +305,19 @@ pub(super) fn replicated_line(total: &PinsReplicated) -> String {
         }
         (Some(to), complete) => {
             let verb = if complete.is_some() { "Copied" } else { "Started copying" };
-            let already_held = (already_present > 0)
-                .then(|| format!("; it already held {}", grouped(already_present)));
+            let remark = match already_present {
+                0 => String::new(),
+                count => format!("; it already held {}", grouped(count)),
+            };
             let count = files(total.contents.saturating_sub(already_present));
-            format!("{verb} {count} to {to}{}.", already_held.unwrap_or_default())
+            format!("{verb} {count} to {to}{remark}.")
         }
     }
 }
 
 pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
-    let (verb, will) = if total.dry_run { ("Would unpin", "would") } else { ("Unpinned", "will") };
+    let verb = if total.dry_run { "Would unpin" } else { "Unpinned" };
+    let will = if total.dry_run { "would" } else { "will" };
     let mut lines = vec![format!("{verb} {} ({}):", files(total.files), ByteSize(total.bytes))];
     for row in total.unpinned.iter().take(MAX_UNPINNED_PATHS) {
         let cid = row.cid.as_ref().map(|cid| format!("  {cid}")).unwrap_or_default();

@@ -1,4 +1,8 @@
 //! `cairn inventory`: lists every path with its attributes and copies, as Parquet or CSV.
+//!
+//! The volume writes the table to a file that this process opens. With `--from`, the metadata is
+//! first recovered from a backend into a temporary volume, so the table shows what a recovery would
+//! return.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
@@ -47,6 +51,7 @@ pub(in crate::cli) struct Inventory {
 }
 
 impl Inventory {
+    /// Writes the inventory of `path`, which is relative to the root of `target`, to `file`.
     fn save(&self, target: &Target, path: Vec<u8>, file: TableFile, output: &Output) -> Result<()> {
         let at = self.at.clone();
         file.save(output, |fd, format| {

@@ -68,23 +68,23 @@ pub(in crate::cli) fn query(request: Query, output: &Output) -> Result<()> {
 
 /// Formats a query result as a table with a header row and right-aligned numbers.
 fn table(result: &Found) -> Vec<String> {
-    let text = |cell: &Value| match cell {
+    let format_cell = |cell: &Value| match cell {
         Value::String(text) => printable(text),
         Value::Null => String::new(),
         other => other.to_string(),
     };
     let rows = &result.rows;
-    let is_number = |column: &usize| {
+    let is_numeric_column = |column: &usize| {
         rows.iter().any(|row| row[*column].is_number())
             && rows.iter().all(|row| row[*column].is_number() || row[*column].is_null())
     };
 
-    let numeric_columns: Vec<usize> = (0..result.columns.len()).filter(is_number).collect();
+    let numeric_columns: Vec<usize> = (0..result.columns.len()).filter(is_numeric_column).collect();
     let header: Vec<String> = result.columns.iter().map(|name| printable(name)).collect();
     let header: Vec<&str> = header.iter().map(String::as_str).collect();
     let mut table = Table::new(&header).right_align(&numeric_columns);
     for row in rows {
-        table.row(row.iter().map(text).collect());
+        table.row(row.iter().map(format_cell).collect());
     }
     table.lines()
 }

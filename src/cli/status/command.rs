@@ -3,13 +3,15 @@
 //! The text output is a column of labelled fields, most urgent first: the verdict, then alarms and
 //! warnings, then counters and the backends. By default it shortens each list and omits what the
 //! verdict has already said. `--verbose` shows everything.
+//!
+//! The verdict is the volume's state, a summary of the conditions that cause it, and the next step.
 
 use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
 use super::folders::{has_folders, status_of_all};
-use super::query::{check_code, query, state_label};
+use super::query::{check_failure_code, query, state_label};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::backend::table::{
     encryption_label, encryption_state, is_at_stop_limit, is_draining, is_paused, is_set_read_only,
@@ -37,8 +39,9 @@ use crate::volume::safety::alarm_title;
 const LABEL_WIDTH: usize = 12;
 /// The column at which text is wrapped on a terminal.
 const WRAP_WIDTH: usize = 80;
-/// Without `--verbose`, the maximum rows of the backend table, and of every other list.
+/// The maximum rows of the backend table without `--verbose`.
 const MAX_BACKENDS: usize = 6;
+/// The maximum items of every other list without `--verbose`.
 const MAX_ITEMS: usize = 2;
 /// A shorter replication lag is not mentioned.
 const MIN_SHOWN_LAG_MS: u64 = 100;
@@ -53,9 +56,10 @@ pub(crate) fn status(
     let names_no_volume = target.mountpoint.is_none()
         && target.volume.is_none()
         && std::env::var_os("CAIRN_VOLUME").is_none_or(|dir| dir.is_empty());
-    let lists_folders = names_no_volume && !output.is_json() && std::io::stdout().is_terminal();
+    // If no volume is named or found, a user at a terminal gets the output of `--all` instead.
+    let may_list_folders = names_no_volume && !output.is_json() && std::io::stdout().is_terminal();
     let target = match Target::of_volume_or_path(target.mountpoint, target.volume) {
-        Err(error) if error.code == ErrorCode::NotFound && lists_folders && has_folders() => {
+        Err(error) if error.code == ErrorCode::NotFound && may_list_folders && has_folders() => {
             return status_of_all(check, output);
         }
         target => target?.for_monitoring(),
@@ -63,10 +67,10 @@ pub(crate) fn status(
 
     let status = query(&target, output)?;
     if !output.printed_json(&status) {
-        let wraps = std::io::stdout().is_terminal();
-        Report { status: &status, dir: target.volume(), verbose, wraps }.print();
+        let wrap_lines = std::io::stdout().is_terminal();
+        Report { status: &status, dir: target.volume(), verbose, wrap_lines }.print();
     }
-    match check_code(&status) {
+    match check_failure_code(&status) {
         Some(code) if check => Err(Error::new(code, status.summary)),
         _ => Ok(()),
     }
@@ -79,7 +83,7 @@ struct Report<'a> {
     dir: &'a Path,
     verbose: bool,
     /// Whether long fields are broken into rows, as they are on a terminal.
-    wraps: bool,
+    wrap_lines: bool,
 }
 
 impl Report<'_> {
@@ -95,7 +99,7 @@ impl Report<'_> {
         }
     }
 
-    /// Returns `None` if an older daemon omitted the report. The lists below are then empty.
+    /// Returns the safety report, which an older daemon omits. The lists below are then empty.
     fn safety(&self) -> Option<&Safety> {
         self.status.safety.as_ref()
     }
@@ -135,7 +139,7 @@ impl Report<'_> {
     /// Prints `text` beside its label.
     fn print_field(&self, label: &str, text: &str) {
         let text = printable_once(&name_volume(text, self.dir));
-        let rows = if self.wraps { wrap(&text, WRAP_WIDTH - LABEL_WIDTH) } else { vec![text] };
+        let rows = if self.wrap_lines { wrap(&text, WRAP_WIDTH - LABEL_WIDTH) } else { vec![text] };
         for (number, row) in rows.iter().enumerate() {
             line(&format!("{:LABEL_WIDTH$}{row}", if number == 0 { label } else { "" }));
         }
@@ -144,12 +148,12 @@ impl Report<'_> {
     /// Prints the first items of a list, or all of them with `--verbose`.
     fn print_list(&self, label: &str, items: impl Iterator<Item = String>) {
         let items: Vec<String> = items.collect();
-        let shown = if self.verbose { items.len() } else { MAX_ITEMS.min(items.len()) };
-        for (number, item) in (1..).zip(&items[..shown]) {
-            if number == shown && shown < items.len() {
+        let shown_count = if self.verbose { items.len() } else { MAX_ITEMS.min(items.len()) };
+        for (number, item) in (1..).zip(&items[..shown_count]) {
+            if number == shown_count && shown_count < items.len() {
                 self.print_field(
                     label,
-                    &format!("{item} (+{} more: --verbose)", items.len() - shown),
+                    &format!("{item} (+{} more: --verbose)", items.len() - shown_count),
                 );
             } else {
                 self.print_field(label, item);
@@ -160,12 +164,12 @@ impl Report<'_> {
     /// Prints the state, its summary, the conditions that the summary omits, and the next step.
     fn print_verdict(&self) {
         let status = self.status;
-        let serious = self
+        let at_risk = self
             .conditions()
             .iter()
             .filter(|condition| condition.kind.state() == VolumeState::AtRisk);
         let names: Vec<String> =
-            serious.map(|condition| condition.kind.as_str().to_uppercase()).collect();
+            at_risk.map(|condition| condition.kind.as_str().to_uppercase()).collect();
         let names = if names.is_empty() || !self.verbose {
             String::new()
         } else {
@@ -209,15 +213,15 @@ impl Report<'_> {
     /// Returns a warning if the volume has too few failure domains, unless the next step already
     /// suggests a new backend.
     fn failure_domain_warning(&self) -> Option<String> {
-        let VolumeStatus { places: domains, wanted_places: wanted_domains, next_step, .. } =
+        let VolumeStatus { places: domains, wanted_places: required_domains, next_step, .. } =
             self.status;
-        if domains >= wanted_domains || next_step.as_deref().is_some_and(suggests_new_backend) {
+        if domains >= required_domains || next_step.as_deref().is_some_and(suggests_new_backend) {
             return None;
         }
 
         Some(format!(
-            "the volume's policy needs {wanted_domains} failure domains and it has {domains}; add \
-             a backend on another disk (`cairn backend add URL`)"
+            "the volume's policy needs {required_domains} failure domains and it has {domains}; \
+             add a backend on another disk (`cairn backend add URL`)"
         ))
     }
 
@@ -274,10 +278,10 @@ impl Report<'_> {
     /// Prints the newest state for which each backend has all the data. Without `--verbose`,
     /// leaves out the backends that have the present state.
     fn print_restorable_states(&self) {
-        let shown = self.coverage().iter().filter(|backend| self.verbose || !backend.complete);
+        let backends = self.coverage().iter().filter(|backend| self.verbose || !backend.complete);
         self.print_list(
             "whole",
-            shown.filter_map(|backend| self.describe_restorable_state(backend)),
+            backends.filter_map(|backend| self.describe_restorable_state(backend)),
         );
     }
 
@@ -293,9 +297,10 @@ impl Report<'_> {
         Some(format!("{}{remark} {state}", coverage.id))
     }
 
-    /// Prints how many files lack copies. With `--verbose`, prints the counts of the pins instead.
+    /// Prints how many files lack copies. With `--verbose`, prints the number of pins (distinct
+    /// file contents) in each state instead.
     fn print_copies(&self) {
-        let VolumeStatus { pins, backends, wanted_places: wanted_copies, .. } = self.status;
+        let VolumeStatus { pins, backends, wanted_places: target_copies, .. } = self.status;
         let is_counted_while_down = |backend: &Location| {
             backend.state == BackendState::Down && backend.is_counted() && backend.copies > 0
         };
@@ -314,17 +319,18 @@ impl Report<'_> {
             let total = counted(pins.total, "distinct file", "distinct files");
             self.print_field("pins", &format!("{total}: {}{remark}", counts.join(", ")));
         } else {
-            let wanted = format!("{wanted_copies} wanted of each file");
-            let lacking = match pins.below_min + pins.below_target {
+            let goal = format!("{target_copies} wanted of each file");
+            let shortfall = match pins.below_min + pins.below_target {
                 0 => "no file has fewer".to_owned(),
                 count => {
                     format!("{} fewer", counted(count, "distinct file has", "distinct files have"))
                 }
             };
-            self.print_field("copies", &format!("{wanted}; {lacking}{remark}"));
+            self.print_field("copies", &format!("{goal}; {shortfall}{remark}"));
         }
     }
 
+    /// Prints the totals, the backups and restorable states, and the progress of replication.
     fn print_counters(&self) {
         let VolumeStatus { files, bytes, policy, .. } = self.status;
         self.print_field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
@@ -399,8 +405,8 @@ impl Report<'_> {
         let moves = self.status.moves.iter().map(|job| {
             let moved = counted(job.moved, "file", "files");
             let bytes = ByteSize(job.moved_bytes);
-            let left = grouped(job.left);
-            format!("{}: {moved} ({bytes}) moved, {left} left", job.what)
+            let remaining = grouped(job.left);
+            format!("{}: {moved} ({bytes}) moved, {remaining} left", job.what)
         });
         self.print_list("moving", moves);
     }
@@ -543,10 +549,11 @@ fn describe_state(backend: &Location, is_unplugged: bool) -> String {
 
 /// Breaks text into rows at spaces, but not inside a `command`, which must stay copyable.
 fn wrap(text: &str, width: usize) -> Vec<String> {
+    // Each backtick opens or closes a command.
     let mut in_command = false;
-    let words = text.split(|letter| {
-        in_command ^= letter == '`';
-        letter == ' ' && !in_command
+    let words = text.split(|character| {
+        in_command ^= character == '`';
+        character == ' ' && !in_command
     });
 
     let mut rows: Vec<String> = Vec::new();

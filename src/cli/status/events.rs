@@ -2,6 +2,8 @@
 //!
 //! `cairn events` converts its filters to an [`EventQuery`] and prints one event per line. A page
 //! can be read from an unmounted volume, whereas `--follow` streams from the daemon.
+//!
+//! A hook is an entry in `cairn.toml` that names a recipient of alerts.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -22,20 +24,21 @@ use crate::volume::file_names::printable_once;
 
 /// Width of the backend column while following, when the ids to come are not known.
 const FOLLOW_BACKEND_WIDTH: usize = 10;
+/// Maximum width to which the backend column of a page is padded.
 const MAX_BACKEND_WIDTH: usize = 64;
 /// Length of a version 0 CID. A shorter subject is taken for a name, even if it parses as a CID.
 const MIN_CID_CHARS: usize = 46;
 
 /// Parses the value of `--flag` as an age, a date or a time.
-pub(crate) fn time(flag: &str, text: &str) -> Result<Timestamp> {
+pub(crate) fn parse_time_option(flag: &str, text: &str) -> Result<Timestamp> {
     crate::cli::args::time::check_time_zone(Some(text))?;
     parse_time(text, Timestamp::from_system(SystemTime::now()))
         .map_err(|reason| usage(format!("--{flag} {reason}")))
 }
 
 /// Resolves `--path`. If a volume is named, the path may start at its root.
-fn locate(path: &Path, named: MountOrVolume) -> Result<TargetPath> {
-    let volume = match named {
+fn resolve_path_option(path: &Path, location: MountOrVolume) -> Result<TargetPath> {
+    let volume = match location {
         MountOrVolume { mountpoint: None, volume: None } => None,
         MountOrVolume { mountpoint, volume } => {
             Some(Target::of_volume_or_path(mountpoint, volume)?.volume().to_owned())
@@ -62,7 +65,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
 
     let names_file = target.mountpoint.as_ref().is_some_and(|path| path.is_file());
     let target = if let Some(path) = path {
-        let TargetPath { target, path } = locate(&path, target)?;
+        let TargetPath { target, path } = resolve_path_option(&path, target)?;
         subject = Some(format!("/{}", String::from_utf8_lossy(&path)));
         target
     } else {
@@ -75,8 +78,8 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
     let kinds = kinds.iter().map(|kind| keyword(kind)).collect();
     let query = EventQuery {
         after,
-        since: since.map(|text| time("since", &text)).transpose()?,
-        until: until.map(|text| time("until", &text)).transpose()?,
+        since: since.map(|text| parse_time_option("since", &text)).transpose()?,
+        until: until.map(|text| parse_time_option("until", &text)).transpose()?,
         kinds,
         severity,
         backend,
@@ -201,7 +204,7 @@ pub(crate) struct EventsArguments {
     #[arg(long = "kind", value_name = "KIND,...", value_delimiter = ',')]
     pub kinds: Vec<String>,
     /// Minimum severity: info, notice, warning (or warn) or alarm.
-    #[arg(long, value_parser = severity)]
+    #[arg(long, value_parser = parse_severity)]
     pub severity: Option<Severity>,
     /// Only events about this backend.
     #[arg(long, value_name = "ID")]
@@ -221,7 +224,7 @@ pub(crate) struct EventsArguments {
     pub after: Option<u64>,
 }
 
-fn severity(text: &str) -> Result<Severity> {
+fn parse_severity(text: &str) -> Result<Severity> {
     Severity::from_name(text).ok_or_else(|| {
         let names = Severity::ALL.map(Severity::as_str).join(", ");
         usage(format!("expected one of: {names}"))
@@ -258,18 +261,24 @@ fn print_event(output: &Output, event: &Event, backend_width: usize) {
 /// Joins an event's subject and detail. A file's path, which the detail has, precedes its CID.
 fn describe(event: &Event) -> String {
     let Event { subject, detail, count, .. } = event;
-    let is_cid = subject.parse::<Cid>().is_ok() && subject.len() >= MIN_CID_CHARS;
+    // The backend has a column of its own, so it is not repeated as the subject.
     if event.backend.as_ref() == Some(subject) {
         let help = EventKind::from_name(&event.kind).map_or("", EventKind::help);
         return if detail.is_empty() { help.to_owned() } else { detail.clone() };
     }
+    if detail.is_empty() {
+        return subject.clone();
+    }
 
-    match (is_cid, detail.is_empty()) {
-        (_, true) => subject.clone(),
-        (true, _) if detail.contains(subject.as_str()) => detail.clone(),
-        (true, _) => format!("{detail} ({subject})"),
-        _ if *count > 1 => format!("{subject} {detail} ({count} times)"),
-        _ => format!("{subject} {detail}"),
+    let is_cid = subject.parse::<Cid>().is_ok() && subject.len() >= MIN_CID_CHARS;
+    if is_cid && detail.contains(subject.as_str()) {
+        detail.clone()
+    } else if is_cid {
+        format!("{detail} ({subject})")
+    } else if *count > 1 {
+        format!("{subject} {detail} ({count} times)")
+    } else {
+        format!("{subject} {detail}")
     }
 }
 
@@ -289,11 +298,11 @@ mod tests {
     #[test]
     fn parses_ages_and_rfc_3339_times() {
         let now = Timestamp::from_system(SystemTime::now()).seconds;
-        let ago = now - time("since", "2h").unwrap().seconds;
+        let ago = now - parse_time_option("since", "2h").unwrap().seconds;
         assert!((7199..=7201).contains(&ago), "{ago}");
-        assert_eq!(time("until", "1970-01-01T00:01:00Z").unwrap().seconds, 60);
-        assert_eq!(time("until", "1970-01-01 00:01:00").unwrap().seconds, 60);
-        let error = time("since", "soon").unwrap_err();
+        assert_eq!(parse_time_option("until", "1970-01-01T00:01:00Z").unwrap().seconds, 60);
+        assert_eq!(parse_time_option("until", "1970-01-01 00:01:00").unwrap().seconds, 60);
+        let error = parse_time_option("since", "soon").unwrap_err();
         assert!(error.to_string().contains("--since `soon`") && error.to_string().contains("2h"));
     }
 }

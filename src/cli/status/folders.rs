@@ -1,8 +1,11 @@
 //! `cairn status --all`: a line for each of the user's folders.
+//!
+//! A folder is a mountpoint of one of the user's volumes, or a directory that `cairn adopt` has
+//! turned into one, even if it is not mounted now. The mounted ones are queried in parallel.
 
 use serde::Serialize;
 
-use super::query::{check_code, query, state_label};
+use super::query::{check_failure_code, query, state_label};
 use crate::cli::folders::{Folder, own_folders};
 use crate::cli::output::{Output, shown};
 use crate::cli::table::Table;
@@ -18,6 +21,7 @@ struct Folders {
     folders: Vec<Row>,
 }
 
+/// The status of one folder.
 #[derive(Serialize)]
 struct Row {
     folder: String,
@@ -37,7 +41,8 @@ struct Row {
 }
 
 impl Row {
-    fn of(folder: &Folder) -> Self {
+    /// Determines the status of `folder`. A failure is reported in the row.
+    fn query(folder: &Folder) -> Self {
         let volume = folder.target.volume();
         let mount = Suggestion::cairn("mount").path(&folder.path).on(volume);
         let next_step = if folder.is_mounted || folder.path.exists() {
@@ -59,8 +64,9 @@ impl Row {
             code: Some(ErrorCode::Degraded),
         };
         if !folder.is_mounted {
-            let Err(moving) = Transition::refuse_any(volume) else { return unmounted };
-            return unmounted.explained_by(&moving);
+            // An `adopt` or a `leave` gives a more specific reason why it is not mounted.
+            let Err(refusal) = Transition::refuse_any(volume) else { return unmounted };
+            return unmounted.with_error(&refusal);
         }
 
         // Each folder gets its own `Output`, so that hints name its volume. JSON mode suppresses
@@ -69,7 +75,7 @@ impl Row {
             Ok(status) => Self {
                 state: status.state.as_str(),
                 label: state_label(&status),
-                code: check_code(&status),
+                code: check_failure_code(&status),
                 files: Some(status.files),
                 bytes: Some(status.bytes),
                 summary: status.summary,
@@ -80,13 +86,13 @@ impl Row {
                 state: "not_responding",
                 label: "not responding",
                 code: Some(error.code),
-                ..unmounted.explained_by(&error)
+                ..unmounted.with_error(&error)
             },
         }
     }
 
     /// Replaces the summary and the next step with those of `error`.
-    fn explained_by(self, error: &Error) -> Self {
+    fn with_error(self, error: &Error) -> Self {
         let next_step = error.hint().map(str::to_owned);
         Self { summary: error.problem().to_owned(), next_step, ..self }
     }
@@ -98,7 +104,7 @@ pub(super) fn has_folders() -> bool {
 
 /// Runs `cairn status --all`.
 pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
-    let listing = Folders { folders: in_parallel(&own_folders(), Row::of) };
+    let listing = Folders { folders: in_parallel(&own_folders(), Row::query) };
     if listing.folders.is_empty() {
         output.lines(&listing, &[]);
         output.note("you have no folder yet; protect one with `cairn adopt FOLDER --backend URL`");
@@ -126,6 +132,7 @@ pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
     }
 
     let codes: Vec<ErrorCode> = listing.folders.iter().filter_map(|row| row.code).collect();
+    // The code with the highest exit status counts as the worst.
     let worst = codes.iter().max_by_key(|code| crate::cli::exit::exit_code(**code));
     match worst {
         Some(code) if check => {

@@ -1,8 +1,11 @@
 //! `cairn history`: summarizes the metrics history of a volume.
+//!
+//! A mounted volume samples its metrics every minute. The text output reduces each series of
+//! samples to one table row, whereas `--json` prints the points of the series.
 
 use clap::Args;
 
-use super::events::time;
+use super::events::parse_time_option;
 use crate::api::HISTORY_POINTS;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
@@ -59,11 +62,10 @@ fn row(series: &Series) -> Vec<String> {
 
 pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()> {
     let HistoryArguments { target, metrics, since, until } = arguments;
-    let seconds_of = |flag, text: Option<String>| {
-        text.map(|text| time(flag, &text).map(|parsed| parsed.seconds)).transpose()
-    };
-    let from = seconds_of("since", since)?;
-    let to = seconds_of("until", until)?;
+    let since = since.map(|text| parse_time_option("since", &text)).transpose()?;
+    let until = until.map(|text| parse_time_option("until", &text)).transpose()?;
+    let from = since.map(|time| time.seconds);
+    let to = until.map(|time| time.seconds);
 
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let request = GetHistory { metrics, from, to, points: HISTORY_POINTS };

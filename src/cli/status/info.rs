@@ -16,9 +16,9 @@ use crate::volume::file_names::printable_once;
 
 pub(crate) fn info(path: &Path, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let TargetPath { target, path } = Target::of_path_in(path, volume)?;
-    let from_root = Path::new("/").join(OsStr::from_bytes(&path));
+    let path_from_root = Path::new("/").join(OsStr::from_bytes(&path));
     let info = target.call(&GetInfo { path }, output)?;
-    output.lines(&info, &describe(&info, &from_root, target.volume()));
+    output.lines(&info, &info_lines(&info, &path_from_root, target.volume()));
     Ok(())
 }
 
@@ -32,7 +32,8 @@ fn describe_method(method: VerifyMethod) -> &'static str {
     }
 }
 
-fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
+/// Formats the text output. Suggested commands name the file by `path_from_root` and `volume`.
+fn info_lines(info: &Info, path_from_root: &Path, volume: &Path) -> Vec<String> {
     let size = if info.kind == "directory" {
         format!("about {} with everything in it", ByteSize(info.dag_bytes))
     } else {
@@ -46,7 +47,7 @@ fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
         format!("policy  {}", printable(&info.policy)),
     ];
 
-    let command_for_path = |verb| Suggestion::cairn(verb).path(from_root).on(volume);
+    let command_for_path = |verb| Suggestion::cairn(verb).path(path_from_root).on(volume);
     let copies = match info.pin {
         Some(PinState::BelowMin) => {
             format!("below the policy's minimum ({})", command_for_path("policy explain"))

@@ -1,4 +1,7 @@
 //! Gets the status of a volume, and judges it for `--check`.
+//!
+//! The volume reports its own state. Only a client can see a dead mount, which is a mountpoint
+//! whose daemon has exited, so that condition is added here.
 
 use std::path::Path;
 
@@ -9,7 +12,7 @@ use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::types::Suggestion;
 use crate::types::error::{ErrorCode, Result};
 
-/// Returns the volume's status, which includes a mount whose daemon has exited.
+/// Requests the volume's status, and adds a dead mount to it if there is one.
 pub(super) fn query(target: &Target, output: &Output) -> Result<VolumeStatus> {
     let dead_mount = target.dead_mount();
     let mut status = target.call(&GetStatus {}, output)?;
@@ -19,7 +22,7 @@ pub(super) fn query(target: &Target, output: &Output) -> Result<VolumeStatus> {
     Ok(status)
 }
 
-/// Puts a mount without a daemon first in the verdict. The volume itself cannot know of it.
+/// Puts a dead mount first in the summary, and makes mounting again the next step.
 fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path) {
     let problem =
         format!("The daemon of {} has exited, so no file opens there.", shown(mountpoint));
@@ -37,12 +40,16 @@ fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path
     status.next_step = Some(format!("Run {mount}; daemon.log in the volume may have the cause."));
 }
 
-/// Returns how `--check` fails, or `None` if it passes.
-pub(super) fn check_code(status: &VolumeStatus) -> Option<ErrorCode> {
+/// Returns the error code with which `--check` fails, or `None` if it passes.
+pub(super) fn check_failure_code(status: &VolumeStatus) -> Option<ErrorCode> {
+    if status.state == VolumeState::Ok {
+        return None;
+    }
+
     let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
-    let is_stuck = conditions.any(|condition| condition.kind.needs_operator());
-    let code = if is_stuck { ErrorCode::Damaged } else { ErrorCode::Degraded };
-    (status.state != VolumeState::Ok).then_some(code)
+    let needs_operator = conditions.any(|condition| condition.kind.needs_operator());
+    let code = if needs_operator { ErrorCode::Damaged } else { ErrorCode::Degraded };
+    Some(code)
 }
 
 /// Returns the state as text output shows it. A volume that only waits for a removable disk, as on

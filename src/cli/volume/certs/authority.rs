@@ -1,4 +1,7 @@
 //! The certificate authority of a cluster, which signs the certificates of its machines.
+//!
+//! Each machine gets two identities: one for its etcd member, and one with which its mount connects
+//! to etcd. Both are signed directly by the authority, whose certificate is self-signed.
 
 use std::time::Duration;
 
@@ -31,7 +34,11 @@ pub(super) struct Authority {
 }
 
 /// Returns the parameters of a certificate for the host `names`, valid from now for `lifetime`.
-fn params(names: Vec<String>, subject: &str, lifetime: Duration) -> Result<CertificateParams> {
+fn certificate_params(
+    names: Vec<String>,
+    subject: &str,
+    lifetime: Duration,
+) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(names).map_err(failed)?;
     let now = rcgen::date_time_ymd(1970, 1, 1)
         + Duration::from_secs(SystemClock.now().seconds.unsigned_abs());
@@ -47,7 +54,8 @@ impl Authority {
     /// Loads an authority from its `key` in PEM form, or creates a new one if there is no key.
     pub fn new(cluster: &str, key: Option<&str>) -> Result<Self> {
         let key = key.map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
-        let mut params = params(Vec::new(), &format!("Cairn cluster {cluster}"), LIFETIME)?;
+        let mut params =
+            certificate_params(Vec::new(), &format!("Cairn cluster {cluster}"), LIFETIME)?;
         // A path length of zero forbids intermediate authorities.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -66,14 +74,14 @@ impl Authority {
         let mut names = ["localhost", "127.0.0.1", "::1"].map(String::from).to_vec();
         names.retain(|other| other != address);
         names.insert(0, address.to_owned());
-        let mut params = params(names, &format!("etcd on {name}"), lifetime)?;
+        let mut params = certificate_params(names, &format!("etcd on {name}"), lifetime)?;
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         self.issue(params)
     }
 
     /// Issues the identity with which a mount reaches etcd.
     pub fn for_node(&self, name: &str, lifetime: Duration) -> Result<Identity> {
-        self.issue(params(Vec::new(), &format!("Cairn on {name}"), lifetime)?)
+        self.issue(certificate_params(Vec::new(), &format!("Cairn on {name}"), lifetime)?)
     }
 
     fn issue(&self, mut params: CertificateParams) -> Result<Identity> {

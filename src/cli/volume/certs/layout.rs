@@ -17,7 +17,8 @@ use crate::types::{printable, shell_word};
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Layout {
     pub cluster: String,
-    /// Set if all machines are this one, and use their folders in this directory.
+    /// Set if the whole cluster runs on this host: the directory in which the folders were written,
+    /// and from which they are used.
     pub in_place: Option<PathBuf>,
     /// In the order in which they became members of etcd.
     pub machines: Vec<Machine>,
@@ -30,6 +31,7 @@ fn quoted(path: &Path) -> String {
 }
 
 impl Layout {
+    /// Removes the machine called `name`. Fails if there is none.
     pub fn remove(&mut self, name: &str) -> Result<()> {
         let position = self.machines.iter().position(|machine| machine.name == name);
         let position = position.ok_or_else(|| {
@@ -59,7 +61,7 @@ impl Layout {
                 return Err(usage(format!(
                     "the cluster already has the machine {}={}",
                     listed.name,
-                    listed.at(listed.client_port)
+                    listed.endpoint(listed.client_port)
                 ))
                 .with_hint(format!(
                     "give each machine its own name and address; to replace that one, add \
@@ -72,8 +74,8 @@ impl Layout {
         Ok(true)
     }
 
-    /// Returns where a machine has its folder.
-    pub fn installed(&self, machine: &Machine) -> PathBuf {
+    /// Returns the path of a machine's folder once it is installed on that machine.
+    pub fn install_dir(&self, machine: &Machine) -> PathBuf {
         match &self.in_place {
             Some(dir) => dir.join(&machine.name),
             None => Path::new("/etc/cairn").join(&self.cluster),
@@ -82,21 +84,20 @@ impl Layout {
 
     /// Returns the members that etcd has once `machine` is one of them: the founding members, and
     /// those that joined no later than `machine`.
-    fn members_with(&self, machine: &Machine) -> String {
+    fn initial_cluster(&self, machine: &Machine) -> String {
         let position = self.machines.iter().position(|member| member == machine).unwrap_or(0);
-        let members = self
-            .machines
-            .iter()
-            .enumerate()
-            .filter(|(index, member)| !member.joins || *index <= position);
-        let members: Vec<String> =
-            members.map(|(_, member)| format!("{}={}", member.name, member.peer_url())).collect();
+        let mut members = Vec::new();
+        for (index, member) in self.machines.iter().enumerate() {
+            if !member.joins || index <= position {
+                members.push(format!("{}={}", member.name, member.peer_url()));
+            }
+        }
         members.join(",")
     }
 
     /// Returns the environment file that configures a machine's etcd member.
     pub fn etcd_settings(&self, machine: &Machine) -> String {
-        let folder = self.installed(machine);
+        let folder = self.install_dir(machine);
         let data = match self.in_place {
             Some(_) => folder.join("etcd-data"),
             None => Path::new("/var/lib/etcd").join(format!("cairn-{}", self.cluster)),
@@ -114,7 +115,7 @@ impl Layout {
             format!("ETCD_ADVERTISE_CLIENT_URLS={}", machine.client_url()),
             format!("ETCD_LISTEN_PEER_URLS={}", machine.listen_url(machine.peer_port)),
             format!("ETCD_INITIAL_ADVERTISE_PEER_URLS={}", machine.peer_url()),
-            format!("ETCD_INITIAL_CLUSTER={}", self.members_with(machine)),
+            format!("ETCD_INITIAL_CLUSTER={}", self.initial_cluster(machine)),
             format!("ETCD_INITIAL_CLUSTER_STATE={state}"),
             format!("ETCD_INITIAL_CLUSTER_TOKEN=cairn-{}", self.cluster),
             "# Without it, etcd 3.4 can take several seconds longer to replace its own leader."
@@ -135,10 +136,11 @@ impl Layout {
         lines.join("\n") + "\n"
     }
 
+    /// Returns the value of `--cluster` for a machine: every etcd member, and its own TLS files.
     fn cluster_url(&self, machine: &Machine) -> String {
         let members: Vec<String> =
-            self.machines.iter().map(|member| member.at(member.client_port)).collect();
-        let folder = self.installed(machine);
+            self.machines.iter().map(|member| member.endpoint(member.client_port)).collect();
+        let folder = self.install_dir(machine);
         let mut settings = Vec::new();
         for (key, file) in [("ca", "ca.pem"), ("cert", "node.pem"), ("key", "node.key")] {
             let path = folder.join(file);
@@ -147,7 +149,9 @@ impl Layout {
         }
 
         // A node is named after its host by default, so nodes on one host need explicit names.
-        settings.extend(self.in_place.as_ref().map(|_| format!("node={}", machine.name)));
+        if self.in_place.is_some() {
+            settings.push(format!("node={}", machine.name));
+        }
         format!("etcd+https://{}/{}?{}", members.join(","), self.cluster, settings.join("&"))
     }
 
@@ -169,7 +173,7 @@ impl Layout {
 
     /// Returns the shell script that runs `etcdctl` with a machine's certificate.
     pub fn etcdctl_script(&self, machine: &Machine) -> String {
-        let folder = self.installed(machine);
+        let folder = self.install_dir(machine);
         let file = |name: &str| quoted(&folder.join(name));
         let members: Vec<String> = self.machines.iter().map(Machine::client_url).collect();
         format!(

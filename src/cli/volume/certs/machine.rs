@@ -10,6 +10,7 @@ use crate::daemon::cluster::url::check_name;
 use crate::types::error::{Error, Result, usage};
 use crate::types::printable;
 
+/// The standard client port of etcd.
 const DEFAULT_CLIENT_PORT: u16 = 2379;
 
 /// A machine of a cluster, with the address and the ports of its etcd member.
@@ -19,7 +20,9 @@ pub(super) struct Machine {
     pub name: String,
     /// A host name or an IP address, without brackets.
     pub address: String,
+    /// The port on which etcd serves mounts and other clients.
     pub client_port: u16,
+    /// The port on which etcd serves its other members.
     pub peer_port: u16,
     /// Whether the machine joins a running etcd, instead of starting one with the others.
     pub joins: bool,
@@ -56,10 +59,9 @@ impl FromStr for Machine {
 
         let host = Host::parse(host).map_err(|_| invalid("it has no valid address"))?;
         let address = host.to_string().trim_matches(['[', ']']).to_owned();
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
-        if !address.chars().all(is_plain)
-            || address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified())
-        {
+        let is_host_character = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
+        let is_wildcard = address.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+        if !address.chars().all(is_host_character) || is_wildcard {
             return Err(invalid("other machines cannot reach it at that address"));
         }
 
@@ -87,7 +89,7 @@ impl Machine {
     }
 
     /// Returns `ADDRESS:PORT`.
-    pub fn at(&self, port: u16) -> String {
+    pub fn endpoint(&self, port: u16) -> String {
         let address = &self.address;
         if address.contains(':') {
             format!("[{address}]:{port}")
@@ -97,17 +99,18 @@ impl Machine {
     }
 
     pub fn client_url(&self) -> String {
-        format!("https://{}", self.at(self.client_port))
+        format!("https://{}", self.endpoint(self.client_port))
     }
 
     pub fn peer_url(&self) -> String {
-        format!("https://{}", self.at(self.peer_port))
+        format!("https://{}", self.endpoint(self.peer_port))
     }
 
     /// Returns the URL on which etcd listens. etcd accepts no host name here, so a machine that is
     /// not on loopback gets 0.0.0.0, with which etcd also accepts IPv6.
     pub fn listen_url(&self, port: u16) -> String {
-        let address = if self.is_loopback() { self.at(port) } else { format!("0.0.0.0:{port}") };
+        let address =
+            if self.is_loopback() { self.endpoint(port) } else { format!("0.0.0.0:{port}") };
         format!("https://{address}")
     }
 

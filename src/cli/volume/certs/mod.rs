@@ -65,7 +65,7 @@ pub(crate) struct Certs {
 
 /// The output of `cairn cluster certs`.
 #[derive(Serialize)]
-struct Written {
+struct CertsReport {
     cluster: String,
     dir: String,
     machines: Vec<String>,
@@ -80,18 +80,20 @@ struct ClusterChange {
     added: Vec<Machine>,
 }
 
-fn cannot_use(dir: &Path) -> impl Fn(io::Error) -> Error {
-    move |error| failed(format!("{}: {error}", shown(dir)))
+/// Returns a function that converts an I/O error to one that names `path`.
+fn path_error(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| failed(format!("{}: {error}", shown(path)))
 }
 
-fn write(folder: &Directory, name: &str, text: &str) -> io::Result<()> {
+/// Replaces the file `name` in `folder` with one that only its owner can access.
+fn write_private(folder: &Directory, name: &str, text: &str) -> io::Result<()> {
     replace_file(&folder.entry(name), text.as_bytes(), 0o600)
 }
 
 /// Returns the layout that an earlier run has stored, or `None` if there was none.
 fn load_layout(dir: &Path) -> Result<Option<Layout>> {
     let path = dir.join(authority::FOLDER).join(LAYOUT_FILE);
-    let Some(json) = if_exists(std::fs::read(&path)).map_err(cannot_use(&path))? else {
+    let Some(json) = if_exists(std::fs::read(&path)).map_err(path_error(&path))? else {
         return Ok(None);
     };
     serde_json::from_slice(&json).map_err(|error| failed(format!("{}: {error}", shown(&path))))
@@ -147,7 +149,7 @@ pub(super) fn certs(request: &Certs, output: &Output) -> Result<()> {
     let lines = next_steps(request, &layout, &change, issued.len());
     let machines = layout.machines.into_iter().map(|machine| machine.name).collect();
     let written =
-        Written { cluster: layout.cluster, dir: dir.display().to_string(), machines, issued };
+        CertsReport { cluster: layout.cluster, dir: dir.display().to_string(), machines, issued };
     output.lines(&written, &lines);
     Ok(())
 }
@@ -161,26 +163,26 @@ fn write_folders(
     change: &ClusterChange,
 ) -> Result<Vec<String>> {
     let ClusterChange { is_new, added } = change;
-    let cannot = cannot_use(dir);
-    let top = Directory::create_all(dir, 0o700).map_err(&cannot)?;
-    let authority_dir = top.private(authority::FOLDER.as_ref()).map_err(&cannot)?;
+    let dir_error = path_error(dir);
+    let output_dir = Directory::create_all(dir, 0o700).map_err(&dir_error)?;
+    let authority_dir = output_dir.private(authority::FOLDER.as_ref()).map_err(&dir_error)?;
     let read = |name: &str| {
         let path = dir.join(authority::FOLDER).join(name);
-        std::fs::read_to_string(authority_dir.entry(name)).map_err(cannot_use(&path))
+        std::fs::read_to_string(authority_dir.entry(name)).map_err(path_error(&path))
     };
 
     let key = if *is_new { None } else { Some(read("ca.key")?) };
     let authority = Authority::new(&layout.cluster, key.as_deref())?;
     if *is_new {
         let identity = authority.identity()?;
-        write(&authority_dir, "ca.key", &identity.key).map_err(&cannot)?;
-        write(&authority_dir, "ca.pem", &identity.certificate).map_err(&cannot)?;
+        write_private(&authority_dir, "ca.key", &identity.key).map_err(&dir_error)?;
+        write_private(&authority_dir, "ca.pem", &identity.certificate).map_err(&dir_error)?;
     }
     let ca_certificate = read("ca.pem")?;
 
     let mut issued = Vec::new();
     for machine in &layout.machines {
-        let folder = top.private(machine.name.as_ref()).map_err(&cannot)?;
+        let folder = output_dir.private(machine.name.as_ref()).map_err(&dir_error)?;
         let mut files = vec![
             ("ca.pem", ca_certificate.clone()),
             ("etcd.env", layout.etcd_settings(machine)),
@@ -188,7 +190,9 @@ fn write_folders(
             ("mount.sh", layout.mount_script(machine)),
         ];
 
-        if request.renew || added.contains(machine) || !folder.entry("node.pem").exists() {
+        let needs_certificates =
+            request.renew || added.contains(machine) || !folder.entry("node.pem").exists();
+        if needs_certificates {
             let etcd = authority.for_etcd(&machine.name, &machine.address, request.valid_for)?;
             let node = authority.for_node(&machine.name, request.valid_for)?;
             files.extend([("etcd.key", etcd.key), ("etcd.pem", etcd.certificate)]);
@@ -196,13 +200,13 @@ fn write_folders(
             issued.push(machine.name.clone());
         }
         for (name, text) in &files {
-            write(&folder, name, text).map_err(&cannot)?;
+            write_private(&folder, name, text).map_err(&dir_error)?;
         }
     }
 
     // The layout is written last, so that the same command completes an interrupted run.
     let json = serde_json::to_string_pretty(layout).map_err(failed)?;
-    write(&authority_dir, LAYOUT_FILE, &json).map_err(&cannot)?;
+    write_private(&authority_dir, LAYOUT_FILE, &json).map_err(&dir_error)?;
     Ok(issued)
 }
 
@@ -220,8 +224,8 @@ fn next_steps(
         counted(layout.machines.len() as u64, "machine", "machines")
     )];
     let Some(first) = layout.machines.first() else { return lines };
-    let installed = layout.installed(first);
-    let script = |name: &str| Suggestion::program("sh").path(installed.join(name));
+    let install_dir = layout.install_dir(first);
+    let script = |name: &str| Suggestion::program("sh").path(install_dir.join(name));
 
     if !is_new && (!added.is_empty() || !request.remove.is_empty()) {
         lines.push(
@@ -250,12 +254,12 @@ fn next_steps(
     }
 
     if issued > 0 {
-        let install = Suggestion::program("install -D -m 640 -g etcd -t").path(&installed);
+        let install = Suggestion::program("install -D -m 640 -g etcd -t").path(&install_dir);
         lines.push("Copy each new folder to its machine, and run there as root:".into());
         lines.push(format!("  {}", install.words("FOLDER/*").line()));
     }
     if !added.is_empty() {
-        let copy = Suggestion::program("cp").path(installed.join("etcd.env"));
+        let copy = Suggestion::program("cp").path(install_dir.join("etcd.env"));
         lines.push(format!("  {}", copy.words("/etc/default/etcd").line()));
         lines.push("  systemctl --no-block restart etcd".into());
         let mount = script("mount.sh").words("MOUNTPOINT --volume VOLUME --store STORE");
