@@ -39,8 +39,8 @@ impl Config {
     ) -> Result<(), ConfigError> {
         let _editing = EDIT_LOCK.lock();
         let path = Self::path(volume);
-        let io = |source| ConfigError::Io { path: path.clone(), source };
-        let bytes = std::fs::read(&path).map_err(io)?;
+        let io_error = |source| ConfigError::Io { path: path.clone(), source };
+        let bytes = std::fs::read(&path).map_err(io_error)?;
         let text = decode(&path, &bytes)?;
         let mut document = Source::parse(&path, &text)?.into_document();
         change(&mut document)?;
@@ -48,8 +48,8 @@ impl Config {
         let line_end = if bytes.contains(&b'\r') { "\r\n" } else { "\n" };
         let text = document.to_string().replace('\n', line_end);
         // If the path is a symbolic link, replace its target and not the link.
-        crate::runtime::replace_file(&path.canonicalize().map_err(io)?, text.as_bytes(), 0o666)
-            .map_err(io)
+        let real_path = path.canonicalize().map_err(io_error)?;
+        crate::runtime::replace_file(&real_path, text.as_bytes(), 0o666).map_err(io_error)
     }
 
     /// Writes the policy into the file.
@@ -106,11 +106,11 @@ impl Config {
     /// Removes the `[[hooks]]` entry at `index`, counted from 0.
     pub(crate) fn remove_hook(volume: &Path, index: usize) -> Result<(), ConfigError> {
         Self::edit(volume, |document| {
-            let old = document.remove("hooks").and_then(|item| item.into_array_of_tables().ok());
-            let kept =
-                old.into_iter().flatten().enumerate().filter(|(position, _)| *position != index);
-            document["hooks"] =
-                toml_edit::Item::ArrayOfTables(kept.map(|(_, table)| table).collect());
+            let mut tables = take_hooks(document);
+            if index < tables.len() {
+                tables.remove(index);
+            }
+            document["hooks"] = toml_edit::Item::ArrayOfTables(tables);
         })
     }
 
@@ -118,14 +118,16 @@ impl Config {
     pub(crate) fn add_hook(volume: &Path, hook: &HookConfig) -> Result<(), ConfigError> {
         let invalid = |reason: String| ConfigError::Invalid { path: Self::path(volume), reason };
         let text = toml::to_string(hook).map_err(|error| invalid(error.to_string()))?;
-        let new = text.parse::<toml_edit::DocumentMut>().map_err(|e| invalid(e.to_string()))?;
-        let inline = |(key, item): (&str, &toml_edit::Item)| {
+        let entry = text.parse::<toml_edit::DocumentMut>().map_err(|e| invalid(e.to_string()))?;
+
+        // Write nested tables, such as `headers`, inline, so that the hook is a single block.
+        let to_inline = |(key, item): (&str, &toml_edit::Item)| {
             Some((key.to_owned(), item.clone().into_value().ok()?))
         };
-        let table: toml_edit::Table = new.iter().filter_map(inline).collect();
+        let table: toml_edit::Table = entry.iter().filter_map(to_inline).collect();
+
         Self::edit(volume, |document| {
-            let old = document.remove("hooks").and_then(|item| item.into_array_of_tables().ok());
-            let mut tables = old.unwrap_or_default();
+            let mut tables = take_hooks(document);
             tables.push(table);
             document["hooks"] = toml_edit::Item::ArrayOfTables(tables);
         })
@@ -147,4 +149,10 @@ impl Config {
             }
         })
     }
+}
+
+/// Removes the `[[hooks]]` entries from `document` and returns them.
+fn take_hooks(document: &mut toml_edit::DocumentMut) -> toml_edit::ArrayOfTables {
+    let Some(item) = document.remove("hooks") else { return toml_edit::ArrayOfTables::new() };
+    item.into_array_of_tables().unwrap_or_default()
 }

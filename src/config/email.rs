@@ -65,6 +65,7 @@ impl EmailConfig {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_loopback = host.eq_ignore_ascii_case("localhost")
             || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+
         let login = parse_login(get("user"), get("password"))?;
         let ca = get("ca").map(parse_path).transpose();
         let ca = ca.map_err(|cause| usage(format!("a hook's `ca`: {cause}")))?;
@@ -107,6 +108,7 @@ impl EmailConfig {
     }
 }
 
+/// Parses a URL that names a host and optionally a port, and nothing else.
 fn parse_url(text: &str) -> Result<Url> {
     if text.contains('@') {
         return Err(usage(
@@ -124,7 +126,8 @@ fn parse_url(text: &str) -> Result<Url> {
     Url::parse(text).ok().filter(is_server).ok_or_else(|| usage(SMTP_URL_FORM))
 }
 
-/// Parses the `tls` setting. Without one, a URL that implies TLS gets it, and any other `default`.
+/// Parses the `tls` setting. If it is absent, `smtps://` and port 465 select implicit TLS, and any
+/// other URL gets `default`.
 fn parse_tls(setting: Option<&str>, url: &Url, default: SmtpTls) -> Result<SmtpTls> {
     let is_smtps = url.scheme() == "smtps";
     match setting.map(str::to_ascii_lowercase).as_deref() {
@@ -159,6 +162,8 @@ fn parse_recipients(setting: Option<&str>) -> Result<Vec<Mailbox>> {
 pub(super) const SMTP_URL_FORM: &str =
     "a hook's `smtp` must be smtp://HOST[:PORT] or smtps://HOST[:PORT]";
 
+/// Parses `user` and `password`, which must be set together. `password` says where the secret is
+/// kept, and is never the secret itself.
 fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<SmtpLogin>> {
     let (user, password) = match (user, password) {
         (None, None) => return Ok(None),
@@ -170,12 +175,10 @@ fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<Smtp
         usage("keep the SMTP password out of cairn.toml; use file:/PATH, env:NAME or command:TEXT")
     })?;
     let password = match source {
-        SecretSource::File(path) => {
-            let path = parse_path(&path.to_string_lossy()).ok().filter(|path| path.is_absolute());
-            SecretSource::File(path.ok_or_else(|| {
-                usage("a hook's password file needs an absolute path: file:/PATH")
-            })?)
-        }
+        SecretSource::File(path) => match parse_path(&path.to_string_lossy()) {
+            Ok(path) if path.is_absolute() => SecretSource::File(path),
+            _ => return Err(usage("a hook's password file needs an absolute path: file:/PATH")),
+        },
         other => other,
     };
     Ok(Some(SmtpLogin { user: user.to_owned(), password }))
@@ -243,7 +246,7 @@ mod tests {
     #[test]
     fn invalid_settings_are_rejected_without_secrets() {
         let remote = format!("smtp = 'smtp://mail.example.org'\n{ADDRESSES}");
-        for (keys, wanted) in [
+        for (keys, expected) in [
             (
                 format!("smtp = 'smtp://me:hidden@host'\n{ADDRESSES}"),
                 "must not contain credentials",
@@ -266,7 +269,7 @@ mod tests {
             ("smtp = 'host'\nfrom = 'a@x.org, b@x.org'\nto = 'a@x.org'".to_owned(), "one address"),
         ] {
             let error = parse(&keys).unwrap_err();
-            assert!(error.contains(wanted) && !error.contains("hidden"), "{keys}: {error}");
+            assert!(error.contains(expected) && !error.contains("hidden"), "{keys}: {error}");
         }
     }
 }

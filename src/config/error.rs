@@ -14,11 +14,11 @@ pub(super) struct InvalidSetting {
 
 impl InvalidSetting {
     pub fn new(key: &str, reason: impl Into<String>) -> Self {
-        Self::among(&[key], reason)
+        Self::with_keys(&[key], reason)
     }
 
     /// Creates the error for settings that do not fit together.
-    pub fn among(keys: &[&str], reason: impl Into<String>) -> Self {
+    pub fn with_keys(keys: &[&str], reason: impl Into<String>) -> Self {
         Self { keys: keys.iter().map(ToString::to_string).collect(), reason: reason.into() }
     }
 

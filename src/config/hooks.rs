@@ -12,6 +12,9 @@ use super::email::{EmailConfig, RECIPIENT_SEPARATOR, SMTP_URL_FORM};
 use crate::replication::AlarmKind;
 use crate::types::error::Result;
 
+/// The longest timeout for one delivery, in seconds.
+const MAX_DEADLINE_S: u64 = 3600;
+
 /// `[[hooks]]`: a command, a webhook or the e-mail recipients that receive alerts.
 ///
 /// An e-mail hook has its `smtp://` or `smtps://` URL in `webhook`, and its other keys in
@@ -58,9 +61,9 @@ struct HookTable {
     tls: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ca: Option<String>,
-    #[serde(default = "an_hour")]
+    #[serde(default = "default_interval_s")]
     interval_s: u64,
-    #[serde(default = "half_a_minute")]
+    #[serde(default = "default_deadline_s")]
     deadline_s: u64,
 }
 
@@ -80,7 +83,7 @@ impl TryFrom<HookTable> for HookConfig {
             Recipients::One(address) => address,
             Recipients::Many(addresses) => addresses.join(RECIPIENT_SEPARATOR),
         });
-        let email = [
+        let email_keys = [
             ("from", table.from),
             ("to", to),
             ("user", table.user),
@@ -88,8 +91,9 @@ impl TryFrom<HookTable> for HookConfig {
             ("tls", table.tls),
             ("ca", table.ca),
         ];
+        let mut email_settings =
+            email_keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
 
-        let mut email = email.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
         if let Some(server) = table.smtp {
             if !command.is_empty() || !webhook.is_empty() {
                 return Err("a hook has only one of `command`, `webhook` and `smtp`".into());
@@ -104,10 +108,10 @@ impl TryFrom<HookTable> for HookConfig {
             if !is_smtp_url(&webhook) {
                 return Err(SMTP_URL_FORM.into());
             }
-            headers = email.collect();
+            headers = email_settings.collect();
         } else if is_smtp_url(&webhook) {
             return Err("an SMTP server goes in a hook's `smtp` key, not in `webhook`".into());
-        } else if let Some((key, _)) = email.next() {
+        } else if let Some((key, _)) = email_settings.next() {
             return Err(format!("a hook's `{key}` requires `smtp`, the server that sends e-mail"));
         }
 
@@ -118,9 +122,16 @@ impl TryFrom<HookTable> for HookConfig {
 impl From<HookConfig> for HookTable {
     fn from(hook: HookConfig) -> Self {
         let HookConfig { on, command, mut webhook, mut headers, interval_s, deadline_s } = hook;
-        let smtp = is_smtp_url(&webhook).then(|| std::mem::take(&mut webhook));
-        let mut email = if smtp.is_some() { std::mem::take(&mut headers) } else { BTreeMap::new() };
-        let list = |to: String| to.split(RECIPIENT_SEPARATOR).map(str::to_owned).collect();
+
+        let mut smtp = None;
+        let mut email = BTreeMap::new();
+        if is_smtp_url(&webhook) {
+            smtp = Some(std::mem::take(&mut webhook));
+            email = std::mem::take(&mut headers);
+        }
+
+        let split_recipients =
+            |to: String| to.split(RECIPIENT_SEPARATOR).map(str::to_owned).collect();
         Self {
             on,
             command,
@@ -128,7 +139,7 @@ impl From<HookConfig> for HookTable {
             headers,
             smtp,
             from: email.remove("from"),
-            to: email.remove("to").map(list).map(Recipients::Many),
+            to: email.remove("to").map(split_recipients).map(Recipients::Many),
             user: email.remove("user"),
             password: email.remove("password"),
             tls: email.remove("tls"),
@@ -143,11 +154,11 @@ fn is_smtp_url(url: &str) -> bool {
     url.starts_with("smtp://") || url.starts_with("smtps://")
 }
 
-fn an_hour() -> u64 {
+fn default_interval_s() -> u64 {
     3600
 }
 
-fn half_a_minute() -> u64 {
+fn default_deadline_s() -> u64 {
     30
 }
 
@@ -184,8 +195,8 @@ impl HookConfig {
             }
         }
 
-        if self.deadline_s == 0 || self.deadline_s > 3600 {
-            return Err("a hook's deadline_s must be from 1 to 3600".into());
+        if self.deadline_s == 0 || self.deadline_s > MAX_DEADLINE_S {
+            return Err(format!("a hook's deadline_s must be from 1 to {MAX_DEADLINE_S}"));
         }
         Ok(())
     }
@@ -232,7 +243,7 @@ mod tests {
         check("on = [\"corrupt\"]\ncommand = [\"/bin/true\"]").unwrap();
         check("on = [\"cost\"]\nwebhook = \"https://x/\"\nheaders = { Authorization = \"env:X\" }")
             .unwrap();
-        for (text, wanted) in [
+        for (text, expected) in [
             ("on = []\ncommand = [\"/x\"]", "valid alarms: below_min"),
             ("on = [\"fire\"]\ncommand = [\"/x\"]", "backend_down"),
             ("on = [\"cost\"]", "needs a `command`"),
@@ -248,7 +259,7 @@ mod tests {
             ("on = [\"cost\"]\ncommand = [\"/x\"]\nrate = 1", "unknown field"),
         ] {
             let error = check(text).unwrap_err();
-            assert!(error.contains(wanted), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -66,7 +66,7 @@ impl HttpConfig {
     pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         if self.cert.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
             let reason = "http.cert and http.key must be set together; set both or neither";
-            return Err(InvalidSetting::among(&["http.cert", "http.key"], reason));
+            return Err(InvalidSetting::with_keys(&["http.cert", "http.key"], reason));
         }
 
         let gateway = &self.gateway;

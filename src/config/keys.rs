@@ -1,5 +1,8 @@
 //! The table of settings: each key with its kind and description. Parsing, error messages and the
 //! reference page are derived from it.
+//!
+//! A key's [`Kind`] selects the parser for its value. An *owner-only* key cannot be set by an HTTP
+//! client, a backend or another node, except that a recovery restores `access.mount_flags`.
 
 use super::value::Kind::{
     self, Address, Amount, Boolean, Choice, Count, List, LogFilter, Path, Percent, Policy, Rate,
@@ -46,8 +49,8 @@ impl Key {
 
     /// Returns the setting, or an error that suggests the one that was probably meant.
     pub(super) fn find(section: &str, name: &str) -> Result<&'static Self> {
-        let found = KEYS.iter().find(|key| key.section == section && key.name == name);
-        found.ok_or_else(|| unknown_key(section, name)).map_err(usage)
+        let key = KEYS.iter().find(|key| key.section == section && key.name == name);
+        key.ok_or_else(|| unknown_key(section, name)).map_err(usage)
     }
 
     pub(super) fn full_name(&self) -> String {
@@ -69,22 +72,31 @@ pub(crate) fn is_owner_only(name: &str) -> bool {
 
 /// Returns the error for a key that `section` does not have. `section` is empty at the top level.
 pub(super) fn unknown_key(section: &str, name: &str) -> String {
-    let in_this_section = KEYS.iter().filter(|key| key.section == section).map(|key| key.name);
-    let is_misplaced = KEYS.iter().any(|key| key.name == name)
-        && in_this_section.clone().all(|valid| valid != keyword(name));
-    let hint = if !is_misplaced && let Some(suggestion) = closest(name, in_this_section) {
-        format!("did you mean `{suggestion}`?")
-    } else if let Some(suggestion) = closest(name, KEYS.iter().map(|key| key.name)) {
-        let candidates = KEYS.iter().filter(|key| key.name == suggestion);
-        let candidates: Vec<String> =
-            candidates.map(|key| format!("`{}`", key.full_name())).collect();
-        format!("did you mean {}?", candidates.join(" or "))
-    } else {
-        "`cairn config show` lists the known ones".to_owned()
-    };
-
+    let hint = suggest_key(section, name);
     let in_section = if section.is_empty() { String::new() } else { format!(" in [{section}]") };
     format!("unknown key `{name}`{in_section}; {hint}")
+}
+
+/// Suggests the key that was probably meant, preferring one in `section`.
+fn suggest_key(section: &str, name: &str) -> String {
+    let section_keys = KEYS.iter().filter(|key| key.section == section).map(|key| key.name);
+
+    // A name that exists only in another section is more likely misplaced than misspelled.
+    let is_misplaced = KEYS.iter().any(|key| key.name == name)
+        && section_keys.clone().all(|valid| valid != keyword(name));
+    if !is_misplaced && let Some(suggestion) = closest(name, section_keys) {
+        return format!("did you mean `{suggestion}`?");
+    }
+
+    let Some(suggestion) = closest(name, KEYS.iter().map(|key| key.name)) else {
+        return "`cairn config show` lists the known ones".to_owned();
+    };
+    let candidates: Vec<String> = KEYS
+        .iter()
+        .filter(|key| key.name == suggestion)
+        .map(|key| format!("`{}`", key.full_name()))
+        .collect();
+    format!("did you mean {}?", candidates.join(" or "))
 }
 
 /// Returns the error for an unknown section.
@@ -97,6 +109,8 @@ pub(super) fn unknown_section(name: &str) -> String {
     }
 }
 
+/// Every setting. The keys of a section must be adjacent, because the reference page and the list
+/// of sections are built from consecutive entries.
 pub(super) const KEYS: &[Key] = &[
     Key::new(
         "volume",

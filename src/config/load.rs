@@ -3,6 +3,9 @@
 //! The file is parsed into a TOML table, its values are normalized, and the `CAIRN_` variables are
 //! applied on top. The table is then decoded and checked section by section. The [`Origin`] of each
 //! value is kept, so that an error points to the line or the variable that caused it.
+//!
+//! The public [`Config`] cannot gain fields without breaking programs that construct one. The
+//! sections that it lacks are in [`Settings`], which wraps it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -118,26 +121,26 @@ impl Config {
         source: &Source<'_>,
         environment: &dyn Fn(&str) -> Option<String>,
     ) -> Result<LoadedSettings, ConfigError> {
-        let undecodable = |e: toml::de::Error| source.error(&[], e.message());
-        let mut table: toml::Table = toml::from_str(source.text()).map_err(undecodable)?;
+        let decode_error = |e: toml::de::Error| source.error(&[], e.message());
+        let mut table: toml::Table = toml::from_str(source.text()).map_err(decode_error)?;
         normalize(&mut table, source)?;
 
         let origins = apply_environment(&mut table, environment)?;
-        let invalid = |error: InvalidSetting| locate(error, &origins, source);
+        let invalid = |error: InvalidSetting| locate_error(error, &origins, source);
 
         let commit: CommitConfig =
-            take_section(&mut table, commit::SECTION).map_err(undecodable)?;
-        let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(undecodable)?;
-        let backup: BackupConfig = take_section(&mut table, BACKUP).map_err(undecodable)?;
+            take_section(&mut table, commit::SECTION).map_err(decode_error)?;
+        let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(decode_error)?;
+        let backup: BackupConfig = take_section(&mut table, BACKUP).map_err(decode_error)?;
         backup.check().map_err(invalid)?;
         let access: AccessConfig =
-            take_section(&mut table, access::SECTION).map_err(undecodable)?;
+            take_section(&mut table, access::SECTION).map_err(decode_error)?;
         access.check().map_err(invalid)?;
         let schedules = parse_schedules(&mut table, source)?;
         commit.check().map_err(invalid)?;
 
         let hooks = parse_entries(&mut table, "hooks", source, HookConfig::check)?;
-        let config = Self { hooks, ..table.try_into().map_err(undecodable)? };
+        let config = Self { hooks, ..table.try_into().map_err(decode_error)? };
         let policy = config.volume.policy.parse::<Policy>().map_err(|e| {
             invalid(InvalidSetting::new("volume.policy", format!("volume.policy: {e}")))
         })?;
@@ -180,7 +183,7 @@ impl Config {
 
 /// Attributes an error to the line or the variable of the first of its settings that the user has
 /// set.
-fn locate(error: InvalidSetting, origins: &Origins, source: &Source<'_>) -> ConfigError {
+fn locate_error(error: InvalidSetting, origins: &Origins, source: &Source<'_>) -> ConfigError {
     let InvalidSetting { keys, reason } = error;
     debug_assert!(keys.iter().all(|key| origins.contains_key(key)), "a check names an unknown key");
 
@@ -346,12 +349,12 @@ mod tests {
 
     fn load(
         text: &str,
-        env_name: Option<(&str, &str)>,
+        variable: Option<(&str, &str)>,
     ) -> Result<(Config, BTreeMap<String, Origin>), ConfigError> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), text).unwrap();
         Config::load_with(dir.path(), &|name| {
-            env_name.filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned())
+            variable.filter(|(n, _)| *n == name).map(|(_, v)| v.to_owned())
         })
     }
 
@@ -362,8 +365,8 @@ mod tests {
 
     #[test]
     fn environment_overrides_file() {
-        let env_name = Some(("CAIRN_MOUNT_DIRTY_BYTES", "1MiB"));
-        let (config, origins) = load("[mount]\ndirty_bytes = 5\nthreads = 9\n", env_name).unwrap();
+        let variable = Some(("CAIRN_MOUNT_DIRTY_BYTES", "1MiB"));
+        let (config, origins) = load("[mount]\ndirty_bytes = 5\nthreads = 9\n", variable).unwrap();
         assert_eq!((config.mount.dirty_bytes.0, config.mount.threads), (1 << 20, 9));
         assert_eq!(origins["mount.dirty_bytes"], Origin::Environment);
         assert_eq!(origins["mount.threads"], Origin::File);

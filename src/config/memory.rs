@@ -19,8 +19,9 @@
 //! | checkpoint | 1/32 | one 2 MiB row group per table |
 //! | program | 3/32 | covers code, stacks, length-bounded queues and allocator overhead |
 //!
-//! The program does not shrink with the budget. Below the default budget, it takes what its share
-//! lacks from the parts that fall back to disk: dirty data, the memtables and the caches.
+//! The `program` part needs at least 48 MiB, however small the budget is. Below the default budget
+//! its share is less than that, and the difference is taken from the parts that fall back to disk:
+//! dirty data, the memtables and the caches.
 
 use std::fs;
 use std::path::Path;
@@ -96,32 +97,39 @@ fn cgroup_limit(membership: &str, mounted_at: &Path) -> Option<u64> {
         let mut fields = line.splitn(3, ':').skip(1);
         let Some(controllers) = fields.next() else { continue };
         let Some(group) = fields.next() else { continue };
-        let (top, files): (_, &[&str]) = match controllers {
+        let (root, files): (_, &[&str]) = match controllers {
             "" => (mounted_at.to_owned(), &["memory.max", "memory.high"]),
             "memory" => (mounted_at.join("memory"), &["memory.limit_in_bytes"]),
             _ => continue,
         };
 
-        // A container may see its own group at the top, under another name.
+        // The limits of the parent groups apply too. In a container, the process's own group may be
+        // mounted as the root, in which case only the last of these paths exists.
         for level in Path::new(group.trim_start_matches('/')).ancestors() {
-            let read = |file| fs::read_to_string(top.join(level).join(file)).ok();
-            limits.extend(files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()));
+            for file in files {
+                limits.extend(read_limit(&root.join(level).join(file)));
+            }
         }
     }
 
     limits.into_iter().min()
 }
 
+/// Reads a limit in bytes. Returns `None` if the file is unreadable or says `max`.
+fn read_limit(path: &Path) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
 impl MemoryPlan {
     /// Like [`Self::of`], but lowers the default budget to fit this process's control group.
     pub(crate) fn of_this_process(config: &Config) -> Result<Self, String> {
         let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        Self::within(config, cgroup_limit(&membership, Path::new("/sys/fs/cgroup")))
+        Self::within_limit(config, cgroup_limit(&membership, Path::new("/sys/fs/cgroup")))
     }
 
     /// Lowers the default budget to three quarters of `limit`. A budget that the user has set
     /// stays.
-    fn within(config: &Config, limit: Option<u64>) -> Result<Self, String> {
+    fn within_limit(config: &Config, limit: Option<u64>) -> Result<Self, String> {
         let configured = Self::of(config)?;
         let is_default = config.mount.memory_bytes == Config::default().mount.memory_bytes;
         if !is_default {
@@ -129,10 +137,11 @@ impl MemoryPlan {
         }
         let Some(limit) = limit else { return Ok(configured) };
 
-        // The group also pays for the kernel's inodes and for dirty pages.
+        // The rest is headroom: the kernel's inodes and dirty pages also count against the limit.
         let budget = (limit / 4 * 3).clamp(MIN_BUDGET, configured.budget);
         let mut lowered = config.clone();
         lowered.mount.memory_bytes = ByteSize(budget);
+        // Keep the default budget if the configured parts do not fit in the lowered one.
         Self::of(&lowered).or(Ok(configured))
     }
 
@@ -167,7 +176,7 @@ impl MemoryPlan {
                 "store.engine_cache_bytes",
                 "store.node_cache_bytes",
             ];
-            return Err(InvalidSetting::among(&keys, reason));
+            return Err(InvalidSetting::with_keys(&keys, reason));
         }
 
         // Take what the program lacks from the parts that fall back to disk. They get only
@@ -312,7 +321,7 @@ mod tests {
     fn default_budget_fits_the_control_group() {
         let mut config = Config::default();
         let budget = |config: &Config, limit: u64| {
-            MemoryPlan::within(config, Some(limit << 20)).unwrap().budget >> 20
+            MemoryPlan::within_limit(config, Some(limit << 20)).unwrap().budget >> 20
         };
         assert_eq!([100, 256, 512, 4096].map(|limit| budget(&config, limit)), [128, 192, 384, 512]);
 

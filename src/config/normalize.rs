@@ -104,12 +104,14 @@ fn normalize_schedules(entries: &mut [Value]) {
         *value = match (name.as_str(), &*value) {
             ("task" | "compress", Value::String(word)) => keyword(word).into(),
             ("encrypt_to", Value::String(key)) => vec![key.clone()].into(),
+            // An unquoted `02:30:00` is a TOML time, but the field takes the text `02:30`.
             ("at", Value::Datetime(time)) if time.date.is_none() => {
                 time.to_string().get(.."HH:MM".len()).unwrap_or_default().into()
             }
             ("every" | "sample" | "keep_within", Value::Integer(number)) => {
                 number.to_string().into()
             }
+            // Except for `keep_within`, the `keep_` keys are counts, which may have been quoted.
             (_, Value::String(text)) if name.starts_with("keep_") && name != "keep_within" => {
                 text.trim().parse().map_or_else(|_| value.clone(), Value::Integer)
             }
@@ -130,7 +132,7 @@ fn normalize_backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), 
         };
         if let Some(name) = keys.keys().find(|name| !matches!(name.as_str(), "id" | "url")) {
             let hint = match closest(name, ["id", "url"]) {
-                Some(meant) => format!("did you mean `{meant}`?"),
+                Some(suggestion) => format!("did you mean `{suggestion}`?"),
                 None => {
                     format!("a backend has `id` and `url`, and settings go in the URL (?{name}=)")
                 }
@@ -138,15 +140,15 @@ fn normalize_backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), 
             return Err(fail(name, format!("unknown key `{name}` in [[backends]]; {hint}")));
         }
 
-        let text = |name: &str, example: &str| {
+        let required_text = |name: &str, example: &str| {
             keys.get(name).and_then(Value::as_str).ok_or_else(|| {
                 let cause = if keys.contains_key(name) { "must be text" } else { "is missing" };
                 fail(name, format!("backends.{name} {cause}; write {name} = \"{example}\""))
             })
         };
 
-        let id = text("id", "disk-b")?;
-        let url = text("url", "file:///mnt/disk-b/cairn")?;
+        let id = required_text("id", "disk-b")?;
+        let url = required_text("url", "file:///mnt/disk-b/cairn")?;
         let id: BackendId =
             id.trim().parse().map_err(|e| fail("id", format!("backends.id: {e}")))?;
         let url = BackendSpec::configured_url(url)

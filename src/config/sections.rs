@@ -1,7 +1,7 @@
 //! The sections of `cairn.toml` and their defaults.
 //!
-//! [`Config`] is the whole file, with one field for each section. A missing section or key takes
-//! its default, and an unknown one is an error.
+//! [`Config`] has one field for each section, apart from the few that only the crate's own
+//! `Settings` has. A missing section or key takes its default, and an unknown one is an error.
 
 use std::collections::BTreeMap;
 

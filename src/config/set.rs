@@ -15,8 +15,9 @@ use super::source::Source;
 use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
 
-/// Returns the setting that `name`, a `section.key` in any letter case, refers to.
-fn settable(name: &str) -> Result<&'static Key> {
+/// Returns the setting that `name`, a `section.key` in any letter case, refers to. Fails if it
+/// is unknown or has to be changed in another way.
+fn settable_key(name: &str) -> Result<&'static Key> {
     let name = keyword(name);
     let Some((section, key)) = name.split_once('.') else {
         let unknown = unknown_key("", &name);
@@ -75,19 +76,20 @@ impl Config {
             let before = Self::parse(&path, &document.to_string(), environment)?.settings;
             let current = toml::Table::try_from(&before).map_err(|e| invalid(e.to_string()))?;
 
-            let mut set_keys = Vec::new();
+            let mut seen_keys = Vec::new();
             for (name, text) in values {
-                let key = settable(name).map_err(|error| invalid(error.into()))?;
+                let key = settable_key(name).map_err(|error| invalid(error.into()))?;
                 let full_name = key.full_name();
-                if set_keys.contains(&full_name) {
+                if seen_keys.contains(&full_name) {
                     return Err(invalid(format!("{full_name} is set twice")));
                 }
 
                 let new_value =
                     key.kind.parse(text).map_err(|e| invalid(format!("{full_name}: {e}")))?;
-                set_keys.push(full_name);
-                if current.get(key.section).and_then(|keys| keys.get(key.name)) == Some(&new_value)
-                {
+                seen_keys.push(full_name);
+
+                let old_value = current.get(key.section).and_then(|keys| keys.get(key.name));
+                if old_value == Some(&new_value) {
                     // The value is unchanged, so keep the user's notation.
                     continue;
                 }
@@ -125,10 +127,11 @@ impl Config {
 }
 
 impl Settings {
-    /// Checks one value, by `section.key`, beside the defaults of the others.
+    /// Checks `text` as the value of `name`, a `section.key`, with all other settings at their
+    /// defaults.
     pub fn check_value(name: &str, text: &str) -> Result<()> {
         // Load an empty file, with the value supplied as if by its environment variable.
-        let variable = settable(name)?.variable();
+        let variable = settable_key(name)?.variable();
         let environment = |requested: &str| (requested == variable).then(|| text.to_owned());
         match Config::parse(Path::new(""), "", &environment) {
             Err(ConfigError::Environment { reason, .. }) => {
@@ -180,7 +183,7 @@ mod tests {
         assert!(text.contains("\ngrace_s = 60 # ours\n"), "{text}");
         assert_eq!(text.lines().count(), TEMPLATE.lines().count());
 
-        for (key, value, says) in [
+        for (key, value, expected) in [
             ("replication.grace", "1", "did you mean `grace_s`"),
             ("replication.retry_interval_s", "0", "at least 1"),
             ("replication.grace_s", "soon", "soon"),
@@ -189,8 +192,8 @@ mod tests {
             ("volume.policy", "min=1", "cairn policy set"),
             ("backends", "x", "SECTION.KEY"),
         ] {
-            let refused = set(dir.path(), &[("mount.threads", "8"), (key, value)]).unwrap_err();
-            assert!(refused.contains(says), "{refused}");
+            let error = set(dir.path(), &[("mount.threads", "8"), (key, value)]).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }

@@ -1,4 +1,8 @@
 //! The text of `cairn.toml`: decodes it, and finds the line of a key for error messages.
+//!
+//! Deserialized values have no positions, so a [`Source`] keeps the parsed document with its spans.
+//! A key is given as a path of names and array indexes, such as `["hooks", "0", "on"]`. For a file
+//! that is not valid TOML, the error names the likely typing mistake.
 
 use std::path::Path;
 
@@ -61,12 +65,14 @@ impl<'a> Source<'a> {
         let mut item = Some(self.document.as_item());
         let mut offset = None;
         for part in key {
-            let named = item.and_then(Item::as_table_like).and_then(|t| t.get_key_value(part));
-            item = match named {
+            let entry = item.and_then(Item::as_table_like).and_then(|t| t.get_key_value(part));
+            item = match entry {
                 Some((_, value)) => Some(value),
                 None => part.parse::<usize>().ok().and_then(|index| item?.get(index)),
             };
-            let span = named.and_then(|(key, _)| key.span()).or_else(|| item?.span());
+
+            // An array element has no key, so its own position is used.
+            let span = entry.and_then(|(key, _)| key.span()).or_else(|| item?.span());
             offset = span.map(|span| span.start).or(offset);
         }
 
@@ -85,6 +91,7 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Returns the number, counted from 1, of the line that has the byte at `offset`.
 fn line_at(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
@@ -94,15 +101,18 @@ fn line_at(text: &str, offset: usize) -> usize {
 fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
     let cause = error.message().trim().replace('\n', "; ");
     let Some(span) = error.span() else { return cause };
-    let number = line_at(text, span.start);
-    let line = text.lines().nth(number - 1).unwrap_or_default().trim();
+    let line_number = line_at(text, span.start);
+    let line = text.lines().nth(line_number - 1).unwrap_or_default().trim();
     let is_key = |key: &str| key.chars().all(|c| c.is_alphanumeric() || "_-.".contains(c));
     if let Some((key, value)) = line.split_once('=').filter(|(key, _)| is_key(key.trim())) {
         let key = key.trim();
         let value = value.split('#').next().unwrap_or_default().trim();
-        return format!("line {number}: {key}: {}", assignment_mistake(line, key, value, cause));
+        return format!(
+            "line {line_number}: {key}: {}",
+            assignment_mistake(line, key, value, cause)
+        );
     }
-    format!("line {number}: {cause}{}", hint_for_line(line, &cause))
+    format!("line {line_number}: {cause}{}", hint_for_line(line, &cause))
 }
 
 /// Names the likely mistake in a `key = value` line. `cause` is the parser's own message.
@@ -120,9 +130,9 @@ fn assignment_mistake(line: &str, key: &str, value: &str, cause: String) -> Stri
     } else if value.is_empty() {
         "the value is missing".to_owned()
     } else if value.len() > 1
-        && let Ok(truth) = parse_bool(value)
+        && let Ok(boolean) = parse_bool(value)
     {
-        format!("write {truth}, in lower case")
+        format!("write {boolean}, in lower case")
     } else if value.starts_with(['"', '\'', '[', '{']) {
         cause
     } else {

@@ -65,10 +65,14 @@ pub(super) enum Kind {
     /// One of these words.
     Choice(&'static [&'static str]),
     Path,
+    /// An `ADDRESS:PORT` to listen on.
     Address,
+    /// A log level, or a filter in `RUST_LOG` syntax.
     LogFilter,
+    /// A replication policy, which is validated when the file is loaded.
     Policy,
     Text,
+    /// A list of strings.
     List,
 }
 
@@ -79,16 +83,17 @@ impl Kind {
         Ok(match self {
             Self::Amount | Self::Path | Self::Address if text.is_empty() => text.into(),
             Self::Boolean => parse_bool(text)?.into(),
-            Self::Count(max) => integer(parse_count(text)?, max)?,
-            Self::Percent => integer(parse_count(text.trim_end_matches('%'))?, UNLIMITED)?,
+            Self::Count(max) => bounded_integer(parse_count(text)?, max)?,
+            Self::Percent => bounded_integer(parse_count(text.trim_end_matches('%'))?, UNLIMITED)?,
             Self::Size => {
                 let ByteSize(bytes) = text.parse().map_err(usage)?;
-                integer(bytes, UNLIMITED)?
+                bounded_integer(bytes, UNLIMITED)?
             }
-            Self::Rate => integer(parse_rate(text)?, UNLIMITED)?,
+            Self::Rate => bounded_integer(parse_rate(text)?, UNLIMITED)?,
             Self::Time(unit) => {
+                // The only setting in microseconds, `mount.poll_us`, is a `u16`.
                 let max = if unit == TimeUnit::Microseconds { u16::MAX.into() } else { UNLIMITED };
-                integer(time(text, unit)?, max)?
+                bounded_integer(parse_time(text, unit)?, max)?
             }
             Self::Amount if Micros::parse(text).is_some() => text.into(),
             Self::Amount => Micros(parse_amount(text)?).to_string().into(),
@@ -106,7 +111,7 @@ impl Kind {
             Self::Address => parse_listen_address(text)?.to_string().into(),
             Self::LogFilter => parse_log_filter(text)?.into(),
             Self::Policy | Self::Text => text.into(),
-            Self::List => list(text).into(),
+            Self::List => split_list(text).into(),
         })
     }
 
@@ -124,16 +129,16 @@ impl Kind {
                 Some(text) if self != Self::Amount => self.parse(text),
                 _ => self.parse(&number.to_string()),
             },
-            Value::Boolean(truth) if !is_text => self.parse(&truth.to_string()),
+            Value::Boolean(boolean) if !is_text => self.parse(&boolean.to_string()),
             other => Err(usage(format!(
                 "expected {}, but found a TOML {}",
-                self.expected(),
+                self.expected_form(),
                 other.type_str()
             ))),
         }
     }
 
-    fn expected(self) -> &'static str {
+    fn expected_form(self) -> &'static str {
         match self {
             Self::Boolean => "true or false",
             Self::Count(_) | Self::Percent | Self::Amount => "a number",
@@ -152,7 +157,7 @@ impl Kind {
                 exact_size(*bytes).map_or_else(|| (*bytes).into(), Into::into)
             }
             Value::Integer(number) => (*number).into(),
-            Value::Boolean(truth) => (*truth).into(),
+            Value::Boolean(boolean) => (*boolean).into(),
             Value::Array(items) => {
                 toml_edit::Value::Array(items.iter().filter_map(Value::as_str).collect())
             }
@@ -161,7 +166,7 @@ impl Kind {
     }
 }
 
-fn integer(number: u64, max: u64) -> Result<Value> {
+fn bounded_integer(number: u64, max: u64) -> Result<Value> {
     match i64::try_from(number) {
         Ok(integer) if number <= max => Ok(Value::Integer(integer)),
         _ => Err(usage(format!("{number} is too large; the maximum is {max}"))),
@@ -169,7 +174,7 @@ fn integer(number: u64, max: u64) -> Result<Value> {
 }
 
 /// Parses a bare number of `unit`, or a duration that is a whole number of them.
-fn time(text: &str, unit: TimeUnit) -> Result<u64> {
+fn parse_time(text: &str, unit: TimeUnit) -> Result<u64> {
     if !text.contains(char::is_alphabetic) {
         return parse_count(text).map_err(|error| {
             usage(format!("{error}; use a number of {}, or a duration with a unit", unit.name()))
@@ -190,7 +195,7 @@ fn time(text: &str, unit: TimeUnit) -> Result<u64> {
 }
 
 /// Splits `a, b`, `a b` or `["a", "b"]` into items.
-fn list(text: &str) -> Vec<&str> {
+fn split_list(text: &str) -> Vec<&str> {
     let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let items = inside.split(|c: char| matches!(c, ',' | ';') || c.is_whitespace());
     items.map(|item| item.trim_matches(['"', '\''])).filter(|item| !item.is_empty()).collect()

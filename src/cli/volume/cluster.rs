@@ -1,7 +1,8 @@
 //! `cairn cluster`: shows the nodes of a cluster, hands over its leadership and removes nodes.
 //!
 //! A cluster is a set of mounts of one volume that elect a single writer through etcd. Each
-//! subcommand is a request to the local node. `certs` has a module of its own.
+//! election starts a new *epoch*. The subcommands are requests to the local node, except for
+//! `certs`, which has a module of its own.
 
 use clap::Subcommand;
 
@@ -126,15 +127,16 @@ fn leave(target: &Target, node: Option<String>, output: &Output) -> Result<()> {
         return forget(target, &cluster, output);
     }
 
-    let left = target.call(&LeaveCluster { node }, output)?;
-    let consequence = match (left.had_store, left.is_mounted) {
+    let departure = target.call(&LeaveCluster { node }, output)?;
+    let consequence = match (departure.had_store, departure.is_mounted) {
         (true, true) => " Its store is no longer used; unmount the node.",
         (true, false) => " Its store is no longer used.",
         (false, true) => " Its mount is now a read-only follower.",
         (false, false) => "",
     };
-    let text = format!("Node \"{}\" has left the cluster.{consequence}", printable(&left.node));
-    output.sentence(&left, &text);
+    let text =
+        format!("Node \"{}\" has left the cluster.{consequence}", printable(&departure.node));
+    output.sentence(&departure, &text);
     Ok(())
 }
 
@@ -178,6 +180,7 @@ fn first_problem(status: &ClusterStatus) -> Option<String> {
     })
 }
 
+/// Returns the text of `cairn cluster status`: a summary, the table of nodes, and any problems.
 fn describe(status: &ClusterStatus) -> Vec<String> {
     let name = printable(&status.name);
     let mut lines = vec![match &status.leader {
@@ -197,14 +200,35 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
     lines.extend(status.stores_sentence().map(|text| printable(&text)));
     lines.extend(status.failover_sentence().map(|text| printable(&text)));
 
+    lines.push(String::new());
+    lines.extend(node_table(status).lines());
+
+    let mut problems = Vec::new();
+    for node in &status.nodes {
+        for remark in node.remarks() {
+            problems.push(printable(&format!("{}: {remark}", node.id)));
+        }
+    }
+    for warning in &status.warnings {
+        problems.push(format!("warning: {}", printable(warning)));
+    }
+
+    if !problems.is_empty() {
+        lines.push(String::new());
+        lines.extend(problems);
+    }
+    lines
+}
+
+fn node_table(status: &ClusterStatus) -> Table {
     let mut table =
         Table::new(&["NODE", "ROLE", "STATE", "HEALTH", "LAG", "EPOCH", "ADDRESS", "CAN LEAD"])
             .right_align(&[4, 5]);
     for node in &status.nodes {
-        let own = if node.id == status.node { " (this)" } else { "" };
+        let suffix = if node.id == status.node { " (this)" } else { "" };
         let lag_ms = if node.state == NodeState::Leader { None } else { node.lag_ms };
         table.row(vec![
-            format!("{}{own}", printable(&node.id)),
+            format!("{}{suffix}", printable(&node.id)),
             node.role.as_str().to_owned(),
             node.state.as_str().to_owned(),
             or_dash(node.health.map(VolumeState::as_str)),
@@ -215,18 +239,5 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
         ]);
     }
 
-    lines.push(String::new());
-    lines.extend(table.lines());
-    let problems = status
-        .nodes
-        .iter()
-        .flat_map(|node| node.remarks().map(|remark| printable(&format!("{}: {remark}", node.id))));
-
-    let warnings = status.warnings.iter().map(|warning| format!("warning: {}", printable(warning)));
-    let problems: Vec<String> = problems.chain(warnings).collect();
-    if !problems.is_empty() {
-        lines.push(String::new());
-        lines.extend(problems);
-    }
-    lines
+    table
 }

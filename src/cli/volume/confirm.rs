@@ -1,8 +1,10 @@
-//! `cairn config confirm`: enables what a recovery has disabled, and what other nodes have sent
-//! through an open etcd.
+//! `cairn config confirm`: reviews and enables settings that came from an untrusted source.
 //!
-//! An *open* etcd is one that does not authenticate its clients. Such settings wait for
-//! confirmation because anyone who could write to a backend, or reach etcd, may have made them.
+//! There are two such sources. A recovery reads schedules, hooks and API tokens (together, the
+//! [`Protections`]) from a backend, and leaves them disabled. In a cluster whose etcd does not
+//! authenticate its clients, the settings that other nodes send are held as [`Unconfirmed`]. Both
+//! wait for the user, because anyone who could write to the backend, or reach etcd, may have made
+//! them.
 
 use serde::Serialize;
 
@@ -19,7 +21,7 @@ use crate::volume::settings::unconfirmed::Unconfirmed;
 
 /// The output of `cairn config confirm --dry-run`.
 #[derive(Serialize)]
-struct Waiting {
+struct PendingSettings {
     #[serde(flatten)]
     protections: Protections,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -51,7 +53,7 @@ pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
 
     protections.append(received.protections());
     let Unconfirmed { backend_changes, credentials, .. } = received;
-    output.lines(&Waiting { protections, backend_changes, credentials }, &lines);
+    output.lines(&PendingSettings { protections, backend_changes, credentials }, &lines);
     Ok(())
 }
 
@@ -74,7 +76,7 @@ fn review(target: &Target) -> Result<String> {
     Ok(received.digest())
 }
 
-fn make_change(target: &Target, change: BackendChange, output: &Output) -> Result<()> {
+fn apply_backend_change(target: &Target, change: BackendChange, output: &Output) -> Result<()> {
     match change {
         BackendChange::Add(request) => target.call(&request, output).map(drop),
         BackendChange::Set(request) => target.call(&request, output).map(drop),
@@ -91,10 +93,11 @@ pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result
     let reviewed = if needs_review { Some(review(target)?) } else { None };
     let mut report = target.call(&ConfirmSettings { discard, reviewed }, output)?;
 
+    // Each confirmed backend change is a separate request. A failure does not stop the others.
     let mut outcome = Ok(());
     for change in std::mem::take(&mut report.backend_changes) {
         let name = Unconfirmed::describe(&change);
-        match make_change(target, change, output) {
+        match apply_backend_change(target, change, output) {
             Ok(()) => report.enabled.push(name),
             Err(error) => {
                 report.not_restored.push(format!("{name} ({})", error.one_line()));

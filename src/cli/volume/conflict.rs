@@ -95,7 +95,7 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
             let path = path.unwrap_or_default().into_os_string().into_vec();
             let request = CompareConflict { id, path, limit: limit as usize };
             let comparison = select_volume(target)?.call(&request, output)?;
-            output.lines(&comparison, &differences(&comparison));
+            output.lines(&comparison, &describe_differences(&comparison));
         }
         ConflictVerb::Resolve { target, id, keep } => {
             resolve(&select_volume(target)?, id, keep, output)?;
@@ -110,12 +110,12 @@ fn list(target: &Target, output: &Output) -> Result<()> {
     let listing = target.call(&ListConflicts {}, output)?;
     let mut lines = match listing.conflicts.as_slice() {
         [] => vec!["The volume has no conflict.".to_owned()],
-        conflicts => table(conflicts),
+        conflicts => conflict_table(conflicts),
     };
     if !listing.leftovers.is_empty() {
         let heading = "Former leaders left unacknowledged changes, which expire:";
         lines.extend([String::new(), heading.to_owned()]);
-        lines.extend(table(&listing.leftovers));
+        lines.extend(conflict_table(&listing.leftovers));
     }
     output.lines(&listing, &lines);
     Ok(())
@@ -140,11 +140,11 @@ fn resolve(target: &Target, id: Option<String>, keep: Side, output: &Output) -> 
         }
     };
 
-    let kept = match keep {
+    let action = match keep {
         Side::Mine => "kept this volume's files",
         Side::Theirs => "replaced this volume's files with the other side's",
     };
-    output.sentence(&resolution, &format!("Resolved conflict {}: {kept}.", resolution.id));
+    output.sentence(&resolution, &format!("Resolved conflict {}: {action}.", resolution.id));
     Ok(())
 }
 
@@ -152,7 +152,7 @@ fn is_in_cluster(target: &Target, output: &Output) -> bool {
     matches!(target.call(&GetCluster {}, output), Ok(Some(_)))
 }
 
-fn table(conflicts: &[ConflictSummary]) -> Vec<String> {
+fn conflict_table(conflicts: &[ConflictSummary]) -> Vec<String> {
     let mut table =
         Table::new(&["ID", "LAST WRITTEN", "FILES", "SIZE", "STATE"]).right_align(&[2, 3]);
     for conflict in conflicts {
@@ -180,7 +180,8 @@ pub(crate) fn describe(conflict: &ConflictSummary) -> String {
     )
 }
 
-fn differences(comparison: &Comparison) -> Vec<String> {
+/// Returns one line for each listed difference, and counts those that `--limit` has left out.
+fn describe_differences(comparison: &Comparison) -> Vec<String> {
     let label = |difference| match difference {
         Difference::OnlyMine => "only mine",
         Difference::OnlyTheirs => "only theirs",
@@ -188,13 +189,16 @@ fn differences(comparison: &Comparison) -> Vec<String> {
         Difference::Attributes => "attributes",
     };
 
-    let listed = comparison.differences.iter();
-    let mut lines: Vec<String> =
-        listed.map(|entry| format!("{:12} {}", label(entry.difference), entry.path)).collect();
-    match comparison.total - lines.len() as u64 {
-        0 if lines.is_empty() => lines.push("Names, contents, owners and modes are equal.".into()),
-        0 => {}
-        unlisted => lines.push(format!("and {} more; use --path or --limit", grouped(unlisted))),
+    let mut lines = Vec::new();
+    for entry in &comparison.differences {
+        lines.push(format!("{:12} {}", label(entry.difference), entry.path));
+    }
+
+    let unlisted = comparison.total - lines.len() as u64;
+    if unlisted > 0 {
+        lines.push(format!("and {} more; use --path or --limit", grouped(unlisted)));
+    } else if lines.is_empty() {
+        lines.push("Names, contents, owners and modes are equal.".to_owned());
     }
     lines
 }

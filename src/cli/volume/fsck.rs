@@ -1,4 +1,8 @@
 //! `cairn fsck`: checks a volume and optionally repairs it.
+//!
+//! A volume with damaged metadata may not open at all. With `--repair`, this process therefore
+//! first rebuilds such metadata, unless the volume is in use. The check that follows a rebuild is
+//! always a deep one, which hashes every local block.
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
@@ -11,8 +15,8 @@ use crate::volume::identity::Lock;
 use crate::volume::rebuild::repair::{Rebuilt, Tables, check_tables, repair_metadata};
 use crate::volume::startup::Intent;
 
-/// Number of repaired problems that are listed.
-const SHOWN_PROBLEMS: usize = 10;
+/// Maximum number of repaired problems that are listed.
+const MAX_LISTED_PROBLEMS: usize = 10;
 
 pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Output) -> Result<()> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
@@ -33,16 +37,17 @@ pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Out
     Ok(())
 }
 
-/// Describes a check that left no problem unrepaired.
+/// Describes a check that left no problem unrepaired. `may_lack_files` means that a rebuild of the
+/// metadata may have lost files, so that unreferenced data could still be of value.
 fn describe(report: &FsckReport, target: &Target, may_lack_files: bool) -> Vec<String> {
     let mut lines = vec![match (report.problems, report.deep) {
         (0, true) => "No problems found. Every local block matches its hash.".to_owned(),
         (0, false) => "No problems found. Use --deep to also hash every local block.".to_owned(),
-        (found, _) => format!("Found and repaired {}:", counted(found, "problem", "problems")),
+        (count, _) => format!("Found and repaired {}:", counted(count, "problem", "problems")),
     }];
-    lines.extend(report.details.iter().take(SHOWN_PROBLEMS).map(|text| format!("  {text}")));
-    if report.details.len() > SHOWN_PROBLEMS {
-        lines.push(format!("  (only the first {SHOWN_PROBLEMS} are shown)"));
+    lines.extend(report.details.iter().take(MAX_LISTED_PROBLEMS).map(|text| format!("  {text}")));
+    if report.details.len() > MAX_LISTED_PROBLEMS {
+        lines.push(format!("  (only the first {MAX_LISTED_PROBLEMS} are shown)"));
     }
 
     let Some(bytes @ 1..) = report.reclaimable_bytes else { return lines };

@@ -3,6 +3,9 @@
 //! A block is normally deleted from a backend after two scans, a grace period apart, have found it
 //! unreferenced. The content that waits in between is the trash, from which files can still be
 //! restored. `cairn gc` is a dry run unless `--run` is given, and `--no-grace` skips the wait.
+//!
+//! The report has one line per *location*, which is a backend or the local store. The trash has one
+//! entry per *content*: the data of a file, identified by its CID, whichever paths it had.
 
 use std::path::{Path, PathBuf};
 
@@ -99,6 +102,7 @@ fn describe_blocks(count: u64, bytes: u64) -> String {
     format!("{} ({})", ByteSize(bytes), counted(count, "block", "blocks"))
 }
 
+/// Formats seconds since the Unix epoch as a local time.
 fn format_time(seconds: i64) -> String {
     let time = Timestamp { seconds, nanoseconds: 0 }.to_system();
     local_time(&humantime::format_rfc3339_seconds(time).to_string())
@@ -146,7 +150,8 @@ fn describe(pass: &GcPass, run: bool) -> String {
 }
 
 /// Describes the counters of the location `id`. A block is *dead* if nothing references it, and
-/// *due* once its grace period has ended.
+/// *due* once its grace period has ended. A *released* copy is a replica that the backend no longer
+/// has to keep.
 fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     let mut parts = vec![match counts.dead_blocks {
         0 => format!("{id}: no unreferenced data"),
@@ -171,8 +176,9 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
         count => parts.push(format!("{} can be removed", copies(count))),
     }
 
-    if let count @ 1.. = counts.waiting_copies {
-        parts.push(format!("keeping {} until other copies are verified again", copies(count)));
+    if counts.waiting_copies > 0 {
+        let waiting_copies = copies(counts.waiting_copies);
+        parts.push(format!("keeping {waiting_copies} until other copies are verified again"));
     }
 
     if let Some(seconds) = counts.next_due_s.filter(|due| *due > SystemClock.now().seconds) {
@@ -263,7 +269,9 @@ fn trash_table(page: &TrashPage) -> Table {
 /// slash is taken for one, so that a mistyped CID is reported as such.
 fn as_cid(source: &Path, has_destination: bool) -> Option<&str> {
     let text = source.to_str()?.trim();
-    (is_cid_reference(text) || has_destination && !text.contains(['.', '/'])).then_some(text)
+    let is_bare_word = !text.contains(['.', '/']);
+    let is_cid = is_cid_reference(text) || (has_destination && is_bare_word);
+    is_cid.then_some(text)
 }
 
 /// Restores the deleted files whose last path was at or below `source`. Fails if any is left out.
@@ -317,6 +325,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
     }
 }
 
+/// Prints one page of the trash, and says how to get the next one or why this one is empty.
 fn list_trash(target: &Target, request: &ListTrash, output: &Output) -> Result<()> {
     let is_first_page = request.after.is_none();
     let page = target.call(request, output)?;

@@ -1,8 +1,10 @@
 //! The dialogue of `cairn recover`, which leads from a disk or a bucket to mounted folders.
 //!
-//! A user who has lost a machine may know no more than where the backends are. At a terminal, the
-//! recovery lists the folders that it finds there, and offers to recover and mount each one. Paths
-//! and schedules come from a backend and are not trusted, so the user confirms them.
+//! A user who has lost a machine may know no more than where the backends are, and thinks of each
+//! volume as the *folder* at which it was mounted. At a terminal, the recovery lists the folders
+//! that it finds, and offers to recover and mount each one. The result is laid out as `cairn adopt`
+//! would leave it. Paths and schedules come from a backend and are not trusted, so the user
+//! confirms them.
 
 use std::io::IsTerminal;
 use std::path::{Component, Path, PathBuf};
@@ -46,61 +48,74 @@ pub(super) fn may_prompt(output: &Output) -> bool {
 /// Returns the mountpoint that a backend has recorded, if it is safe to propose. Files in a system
 /// directory, a `bin` directory or a hidden one could be run automatically, so those are refused.
 fn proposed_path(recorded: Option<&str>) -> Option<PathBuf> {
-    let path = expand_home(recorded?.into()).ok()?;
-    let is_ordinary = |part: Component<'_>| match part {
+    let recorded = recorded?;
+    let path = expand_home(recorded.into()).ok()?;
+    if !path.is_absolute() || path.file_name().is_none() {
+        return None;
+    }
+    if SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory)) {
+        return None;
+    }
+
+    // Check the path as it was recorded, so that the home directory itself may have any name.
+    let is_harmless = |part: Component<'_>| match part {
         Component::Normal(name) => name != "bin" && !name.as_encoded_bytes().starts_with(b"."),
         other => other == Component::RootDir,
     };
-    let is_system = SYSTEM_DIRECTORIES.iter().any(|directory| path.starts_with(directory));
-    let is_visible = Path::new(recorded?.trim_start_matches('~')).components().all(is_ordinary);
-    (path.is_absolute() && path.file_name().is_some() && is_visible && !is_system).then_some(path)
+    let mut parts = Path::new(recorded.trim_start_matches('~')).components();
+    parts.all(is_harmless).then_some(path)
 }
 
-/// Returns the name of the folder, or else one for its backend.
+/// Returns a name for the folder: that of its `recorded` mountpoint if that is safe to propose, or
+/// else the last segment of the backend's URL if that is a plain word, or else the backend's id.
 fn folder_name(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
     if let Some(name) = proposed_path(recorded).as_deref().and_then(Path::file_name) {
         return Ok(name.into());
     }
+
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let address = spec.url.split('?').next().unwrap_or_default().trim_end_matches('/');
-    let last = address.rsplit('/').next().unwrap_or_default();
+    let last_segment = address.rsplit('/').next().unwrap_or_default();
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
-    Ok(if !last.is_empty() && last.chars().all(is_plain) { last } else { spec.id.as_str() }.into())
+    let is_plain_word = !last_segment.is_empty() && last_segment.chars().all(is_plain);
+    let name = if is_plain_word { last_segment } else { spec.id.as_str() };
+    Ok(name.into())
 }
 
-/// Returns a path for a recovered volume, where an adoption would put it.
-pub(super) fn unused_volume(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
-    let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
-    let preferred = data.join("cairn").join(folder_name(url, recorded)?);
-    let mut unused = preferred.clone();
+/// Returns a directory that holds no volume yet, in the place where `cairn adopt` creates volumes.
+/// It is named after the folder, with a number appended if that name is taken.
+pub(super) fn unused_volume_dir(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
+    let data_home = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let preferred = data_home.join("cairn").join(folder_name(url, recorded)?);
+    let mut candidate = preferred.clone();
     let mut number = 1;
     // The directory of an interrupted recovery is used again.
-    while Identity::exists(&unused) {
+    while Identity::exists(&candidate) {
         number += 1;
-        unused.clone_from(&preferred);
-        unused.as_mut_os_string().push(format!("-{number}"));
+        candidate.clone_from(&preferred);
+        candidate.as_mut_os_string().push(format!("-{number}"));
     }
-    Ok(unused)
+    Ok(candidate)
 }
 
-fn describe(held: &HeldFolder) -> Result<String> {
-    let name = match &held.folder {
+fn describe(recoverable: &HeldFolder) -> Result<String> {
+    let name = match &recoverable.folder {
         Some(folder) => folder.clone(),
-        None => folder_name(&held.url, None)?.display().to_string(),
+        None => folder_name(&recoverable.url, None)?.display().to_string(),
     };
-    Ok(printable(&format!("{name} ({})", held.contents)))
+    Ok(printable(&format!("{name} ({})", recoverable.contents)))
 }
 
 /// Returns the folder of this user that has the backend `url`.
 fn folder_using(url: &str) -> Option<PathBuf> {
     let spec = BackendSpec::parse(url, &[]).ok()?;
-    let uses_it = |folder: &Folder| {
+    let uses_backend = |folder: &Folder| {
         let settings = Settings::load(folder.target.volume());
         settings.is_ok_and(|settings| {
             settings.backends.iter().any(|backend| backend.is_same_place(&spec))
         })
     };
-    own_folders().into_iter().find(uses_it).map(|folder| folder.path)
+    own_folders().into_iter().find(uses_backend).map(|folder| folder.path)
 }
 
 /// Returns the command that recovers from `url`. A `file:` URL without settings is written as a
@@ -113,12 +128,12 @@ fn recovery_command(url: &str) -> Suggestion {
     }
 }
 
-/// Returns the directory into which the volume of `held` is recovered.
-fn volume_for(request: &Recover, held: &HeldFolder) -> Result<PathBuf> {
+/// Returns the directory into which the volume of `recoverable` is recovered.
+fn volume_dir_for(request: &Recover, recoverable: &HeldFolder) -> Result<PathBuf> {
     if request.names_volume() {
         volume_dir(request.volume.as_ref())
     } else {
-        unused_volume(&held.url, held.folder.as_deref())
+        unused_volume_dir(&recoverable.url, recoverable.folder.as_deref())
     }
 }
 
@@ -127,20 +142,20 @@ fn volume_for(request: &Recover, held: &HeldFolder) -> Result<PathBuf> {
 fn list_folders(request: &Recover, folders: &[HeldFolder], output: &Output) -> Result<Vec<String>> {
     let source = printable(&readable_url(&request.from));
     let mut listing = vec![format!("{source} is not a backend itself, but holds these folders:")];
-    for held in folders {
-        listing.push(format!("  {}", describe(held)?));
+    for recoverable in folders {
+        listing.push(format!("  {}", describe(recoverable)?));
         if !may_prompt(output) {
-            let mut command = recovery_command(&held.url);
-            if let Some(id) = held.volume {
+            let mut command = recovery_command(&recoverable.url);
+            if let Some(id) = recoverable.volume {
                 command = command.words("--volume-id").arg(id);
             }
-            listing
-                .push(format!("    to recover it, run {}", command.on(volume_for(request, held)?)));
+            let command = command.on(volume_dir_for(request, recoverable)?);
+            listing.push(format!("    to recover it, run {command}"));
         }
     }
 
-    let top = BackendSpec::parse(&request.from, &[]).ok().and_then(|spec| spec.path());
-    listing.extend(top.as_deref().and_then(unreadable_below));
+    let source_dir = BackendSpec::parse(&request.from, &[]).ok().and_then(|spec| spec.path());
+    listing.extend(source_dir.as_deref().and_then(unreadable_below));
     Ok(listing)
 }
 
@@ -161,19 +176,20 @@ pub(super) fn choose_folders(
     // The failure of one folder must not keep the user from the others. `outcome` stays `None` as
     // long as the user has declined every folder.
     let mut outcome = None;
-    for held in folders {
-        if let Some(folder) = folder_using(&held.url)
+    for recoverable in folders {
+        if let Some(folder) = folder_using(&recoverable.url)
             && !request.names_volume()
         {
             print_stderr(format_args!("\n{} is on this machine already.", shown(&folder)));
             outcome.get_or_insert(Ok(()));
             continue;
         }
-        if !propose(&format!("\nRecover {}?", describe(held)?)).map_err(failed)? {
+        if !propose(&format!("\nRecover {}?", describe(recoverable)?)).map_err(failed)? {
             continue;
         }
 
-        let recovered = recover(held, &volume_for(request, held)?);
+        let recovered = recover(recoverable, &volume_dir_for(request, recoverable)?);
+        // A directory that the user has named can hold only one volume.
         if request.names_volume() {
             return recovered;
         }
@@ -196,7 +212,8 @@ pub(super) fn choose_folders(
     outcome.unwrap_or_else(|| Err(failed("nothing was recovered")))
 }
 
-/// Makes the files of another account this user's, on request. Otherwise says how.
+/// If the files belong to another account, makes the mount show them as this user's. That needs
+/// `--map-owner` (`is_requested`) or consent at a terminal; without either, only advice is printed.
 pub(super) fn offer_owner_mapping(
     owner: FileOwner,
     is_requested: bool,
@@ -208,8 +225,8 @@ pub(super) fn offer_owner_mapping(
     }
     let question =
         format!("The files belong to uid {}, which is not yours. Take them over?", owner.uid);
-    let is_wanted = is_requested || may_prompt(output) && propose(&question).map_err(failed)?;
-    if !is_wanted {
+    let should_map = is_requested || (may_prompt(output) && propose(&question).map_err(failed)?);
+    if !should_map {
         print_stderr(format_args!("cairn: {}", foreign_owner_advice(owner, dir)));
         return Ok(());
     }
@@ -231,7 +248,9 @@ fn mountpoint_obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
 
     let metadata = folder.metadata().ok()?;
     let is_empty = || folder.read_dir().is_ok_and(|mut entries| entries.next().is_none());
-    (!metadata.is_dir() || !is_closed(&metadata) && !is_empty()).then_some("is not empty")
+    // A closed directory is one that only root can list, so it is accepted without a check.
+    let is_usable = metadata.is_dir() && (is_closed(&metadata) || is_empty());
+    if is_usable { None } else { Some("is not empty") }
 }
 
 /// Creates `folder` as the mountpoint of the volume `dir`, and returns its canonical path.
@@ -245,10 +264,10 @@ fn create_mountpoint(folder: &Path, dir: &Path) -> Result<PathBuf> {
 
 /// Asks for a mountpoint until the user names a usable one, and creates it. `None` means no mount.
 fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>> {
-    let mut is_chosen = false;
+    let mut is_confirmed = false;
     loop {
         let mut problem = mountpoint_obstacle(&folder, dir).map(str::to_owned);
-        if is_chosen && problem.is_none() {
+        if is_confirmed && problem.is_none() {
             match create_mountpoint(&folder, dir) {
                 Ok(created) => return Ok(Some(created)),
                 Err(error) => problem = Some(format!("cannot be used ({})", error.problem())),
@@ -263,7 +282,7 @@ fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>>
         };
 
         let Some(answer) = ask_for_text(&question).map_err(failed)? else { return Ok(None) };
-        is_chosen = match answer.to_lowercase().as_str() {
+        is_confirmed = match answer.to_lowercase().as_str() {
             "" | "y" | "yes" if problem.is_none() => true,
             "" | "n" | "no" => return Ok(None),
             _ if answer.starts_with(['/', '~', '.']) => {
@@ -282,19 +301,21 @@ fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>>
 /// Offers the schedules, hooks and tokens that the recovery has disabled, or else daily snapshots.
 fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
     let disabled = Protections::disabled(target.volume())?;
-    let snapshots =
-        disabled.schedules.iter().filter(|schedule| schedule.task == ScheduleTask::Snapshot);
+    let snapshot_schedules = disabled
+        .schedules
+        .iter()
+        .filter(|schedule| schedule.task == ScheduleTask::Snapshot)
+        .count();
 
     // Anything but a snapshot can run a program or send data, so its default answer is no.
-    if disabled.len() > snapshots.count() {
+    if disabled.len() > snapshot_schedules {
         let discard = false;
         if let Err(error) = super::confirm::confirm(target, discard, output) {
             output.note(&format!("{error}; to decide later, run `cairn config confirm`"));
         }
     } else if !disabled.schedules.is_empty() {
-        if propose(&format!("Enable the {}?", disabled.names().join(" and the ")))
-            .map_err(failed)?
-        {
+        let question = format!("Enable the {}?", disabled.names().join(" and the "));
+        if propose(&question).map_err(failed)? {
             target.call(&ConfirmSettings { discard: false, reviewed: None }, output)?;
         }
     } else if wants_snapshots(target.volume())? {
@@ -304,8 +325,8 @@ fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
     Ok(())
 }
 
-/// Offers to mount the volume that was recovered from `url`, as an adoption would leave it. Returns
-/// whether it is mounted.
+/// Offers to mount the volume that was recovered from `url`, and then autostart and the schedules.
+/// Returns whether the volume is mounted.
 pub(super) fn offer_mount(
     url: &str,
     recorded: Option<&str>,

@@ -12,7 +12,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::new_machine::{
-    choose_folders, may_prompt, offer_mount, offer_owner_mapping, unused_volume,
+    choose_folders, may_prompt, offer_mount, offer_owner_mapping, unused_volume_dir,
 };
 use super::setup::volume_dir;
 use super::whole_state::{self, WholeReport};
@@ -48,9 +48,12 @@ struct RecoveryReport<'r, S> {
     rows: u64,
     files: u64,
     bytes: u64,
+    /// The checkpoints and journal records that were incomplete, with the reason.
     skipped: &'r [String],
+    /// Files that have their previous version, because no backend has the latest one intact.
     #[serde(rename = "earlier")]
     rolled_back: FileSample<'r>,
+    /// Files that are lost, because their data is on no backend.
     missing: FileSample<'r>,
     readable_files: u64,
     /// Those of the readable files of which only the first block was looked for.
@@ -62,6 +65,7 @@ struct RecoveryReport<'r, S> {
     unreachable_backends: Vec<&'r BackendId>,
     settings: &'r S,
     conflicts: usize,
+    /// The result of the download, if `--full` was given.
     #[serde(skip_serializing_if = "Option::is_none")]
     fetched: Option<Fetched>,
     /// The newest state lacks an acknowledged change, and may have later ones.
@@ -87,6 +91,7 @@ impl<'r> From<&'r NamedFiles> for FileSample<'r> {
     }
 }
 
+/// Validates the arguments. `--full` implies that the local store is a replica.
 fn parse_options(request: &Recover) -> Result<RecoverOptions> {
     let usage = |text: &str| Error::new(ErrorCode::Usage, text);
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
@@ -111,7 +116,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     let options = parse_options(request)?;
     let mut dir = volume_dir(request.volume.as_ref())?;
     if !request.names_volume() && may_prompt(output) && Identity::exists(&dir) {
-        dir = unused_volume(&request.from, None)?;
+        dir = unused_volume_dir(&request.from, None)?;
     }
 
     let Err(failure) = recover_into(request, &options, &dir, output) else { return Ok(()) };
@@ -138,8 +143,12 @@ fn recover_into(
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
     let get_credential = || progress.suspend(|| request.unlock.credential());
-    let recovery =
-        crate::volume::recovery::recover(&dir, options, request.wanted(), &get_credential)?;
+    let recovery = crate::volume::recovery::recover(
+        &dir,
+        options,
+        request.requested_state(),
+        &get_credential,
+    )?;
     drop(progress);
     print_repeats();
 
@@ -147,6 +156,8 @@ fn recover_into(
 
     let readable = readable_files(&recovery);
     let display_dir = crate::types::named_path(&dir).display().to_string();
+
+    // `--at` and `--whole` recover the newest state first, and then restore an earlier one.
     let whole = request.whole_state(&recovery);
     let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
     let restored = at.map(|at| restore_earlier_state(&dir, at, output)).transpose()?;
@@ -279,7 +290,7 @@ fn fetch_all(dir: &Path, output: &Output) -> Result<Fetched> {
     Target::of_volume(Some(dir.to_owned()))?.call(&FetchAll {}, output)
 }
 
-/// Fails if the recovered volume is not all that the user can expect.
+/// Chooses the exit code: fails if the recovered state is incomplete or mixes points in time.
 fn check_complete(
     request: &Recover,
     recovery: &Recovery,
@@ -291,11 +302,16 @@ fn check_complete(
         restore_outcome(restored)?;
     }
     if let Some(state) = request.whole_state(recovery) {
-        return whole_state::outcome_of_whole(state);
+        return whole_state::check_whole_state(state);
     }
 
     if request.at.is_none() {
-        whole_state::outcome_of_newest(&recovery.wholeness, request.wanted(), dir, output)?;
+        whole_state::check_newest_state(
+            &recovery.wholeness,
+            request.requested_state(),
+            dir,
+            output,
+        )?;
     }
 
     if recovery.has_lost_data() {
@@ -339,10 +355,11 @@ fn report_differences(recovery: &Recovery, dir: &Path) {
         print_stderr(format_args!("cairn: {notice}"));
     }
 
-    let mut chosen = settings.restored.clone();
-    chosen.retain(|setting| !RestorePointsConfig::is_initial(setting));
-    if !chosen.is_empty() {
-        print_stderr(format_args!("cairn: restored settings: {}", chosen.join(", ")));
+    // Every new volume gets the initial restore point setting, so that is not worth reporting.
+    let mut user_settings = settings.restored.clone();
+    user_settings.retain(|setting| !RestorePointsConfig::is_initial(setting));
+    if !user_settings.is_empty() {
+        print_stderr(format_args!("cairn: restored settings: {}", user_settings.join(", ")));
     }
 
     for item in &settings.not_restored {
@@ -396,22 +413,27 @@ fn report_lost_changes(recovery: &Recovery, dir: &Path) {
 }
 
 /// Prints the last line of the report. Files count as readable only once their bytes were checked.
-fn report_count(found: u64, total: u64, is_verified: bool) {
+fn report_count(available: u64, total: u64, is_verified: bool) {
     let description = if is_verified { "readable files" } else { "files found, but not verified" };
-    print_stderr(format_args!("cairn: {description}: {} of {}", grouped(found), grouped(total)));
+    print_stderr(format_args!(
+        "cairn: {description}: {} of {}",
+        grouped(available),
+        grouped(total)
+    ));
 }
 
+/// Reports the time of the last whole state, and how many of its files are still available.
 fn report_whole_files(state: &WholeState, is_verified: bool) {
     let description =
         if state.unreadable_files == 0 { "this is" } else { "this is what is left of" };
     print_stderr(format_args!(
         "cairn: {description} the last whole state, as of {}",
-        whole_state::time_of(state)
+        whole_state::format_time(state)
     ));
     report_count(state.files.saturating_sub(state.unreadable_files), state.files, is_verified);
 }
 
-/// Reports the gaps of the newest state.
+/// Reports the files of the newest state that are rolled back, lost, unreadable or unchecked.
 fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: bool) {
     let recovered = &recovery.recovered;
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
@@ -530,7 +552,7 @@ pub(crate) struct Recover {
 }
 
 impl Recover {
-    fn wanted(&self) -> Wanted {
+    fn requested_state(&self) -> Wanted {
         if self.whole { Wanted::Whole } else { Wanted::Newest }
     }
 
@@ -539,6 +561,7 @@ impl Recover {
         if self.whole { recovery.wholeness.whole.as_ref() } else { None }
     }
 
+    /// Returns whether the user chose the volume's directory, with `--volume` or `CAIRN_VOLUME`.
     pub(super) fn names_volume(&self) -> bool {
         self.volume.is_some() || std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
     }

@@ -101,10 +101,11 @@ pub(crate) enum ConfigVerb {
 /// Returns the directory of a volume that may not exist yet. The working directory is not
 /// consulted, because a command that creates or mounts a volume cannot mean a mounted one.
 pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf> {
-    let named = expand_home(volume.cloned().unwrap_or_else(default_volume)).map_err(usage)?;
-    match mount_containing(&named)? {
+    let path = expand_home(volume.cloned().unwrap_or_else(default_volume)).map_err(usage)?;
+    match mount_containing(&path)? {
+        // The root of a mount stands for the volume that is mounted there.
         Some(mounted) if mounted.path.is_empty() => Ok(mounted.volume),
-        _ => std::path::absolute(named).map_err(failed),
+        _ => std::path::absolute(path).map_err(failed),
     }
 }
 
@@ -156,12 +157,13 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     output.lines(&created, &lines);
 
     let min = usize::from(options.policy.min);
-    let backends = options.backends.len();
-    if local.role == Some(LocalRole::Cache) && backends < min {
+    let backend_count = options.backends.len();
+    if local.role == Some(LocalRole::Cache) && backend_count < min {
         output.note(&format!(
             "The policy requires at least {min} copies, and a cache does not count as one. With \
-             {backends} backends no file can reach that minimum, so nothing is evicted from the \
-             cache. Add backends (`cairn backend add URL`), or set a lower min (`cairn policy set`)."
+             {backend_count} backends no file can reach that minimum, so nothing is evicted from \
+             the cache. Add backends (`cairn backend add URL`), or set a lower min (`cairn policy \
+             set`)."
         ));
     }
     Ok(())
@@ -230,6 +232,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let (settings, origins) = Settings::load_with_origins(&dir).map_err(usage)?;
     let values = serde_json::to_value(&settings).map_err(failed)?;
     let config = settings.config;
+
     let mut rows = Vec::new();
     let mut lines = Vec::new();
     for (key, origin) in &origins {
@@ -241,6 +244,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
         rows.push(Setting { key: key.clone(), value, origin: *origin });
     }
 
+    // Policies, hooks, schedules and backends have no defaults and no environment variables.
     let mut add_file_setting = |line: &str, key: String, value: Value| {
         lines.push(format!("{line}  # file"));
         rows.push(Setting { key, value, origin: Origin::File });

@@ -38,24 +38,25 @@ impl<'r> WholeReport<'r> {
     }
 }
 
-pub(super) fn time_of(state: &WholeState) -> String {
+pub(super) fn format_time(state: &WholeState) -> String {
     local_time(&rfc3339_rounded_up(state.time))
 }
 
-/// Keeps the restore point `name`, which has the changes after the whole state, for a week.
+/// Keeps the restore point `name` for a week. It has the newest state, so the user can still get
+/// the changes that the rollback to the whole state has undone.
 pub(super) fn keep_newest_state(dir: &Path, name: &str) -> Result<()> {
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
     let points = volume.namespace.points.list();
     let point = points.all.iter().find(|point| point.name() == name);
-    let hold = point.map(|point| volume.namespace.points.keep(point.number, HOLD_S, None));
+    let hold_result = point.map(|point| volume.namespace.points.keep(point.number, HOLD_S, None));
 
     // The volume is closed even if the hold has failed.
     volume.close()?;
-    hold.transpose().map(drop).map_err(failed)
+    hold_result.transpose().map(drop).map_err(failed)
 }
 
 /// Fails if the backends have lost files of the whole state that was recovered.
-pub(super) fn outcome_of_whole(state: &WholeState) -> Result<()> {
+pub(super) fn check_whole_state(state: &WholeState) -> Result<()> {
     if state.unreadable_files == 0 {
         return Ok(());
     }
@@ -65,17 +66,18 @@ pub(super) fn outcome_of_whole(state: &WholeState) -> Result<()> {
     Err(damaged(text).with_hint("restore what is missing from a backup"))
 }
 
-fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
-    let restore = |path| Suggestion::cairn(path).arg(&state.name).words("--delete").on(dir);
-    let lost = match state.unreadable_files {
+/// Returns the message that names the commands for restoring `state`.
+fn rollback_advice(state: &WholeState, dir: &Path) -> String {
+    let restore = |words| Suggestion::cairn(words).arg(&state.name).words("--delete").on(dir);
+    let loss_note = match state.unreadable_files {
         0 => String::new(),
         count => format!(" (it has since lost {} too)", counted(count, "file", "files")),
     };
 
     format!(
-        "the last whole state, as of {}, is the restore point {}{lost}; return one folder to it with {}, \
-         or everything with {} (which is what `cairn recover --whole` does)",
-        time_of(state),
+        "the last whole state, as of {}, is the restore point {}{loss_note}; return one folder to \
+         it with {}, or everything with {} (which is what `cairn recover --whole` does)",
+        format_time(state),
         state.name,
         restore("restore /FOLDER --at"),
         restore("restore / --at"),
@@ -85,13 +87,13 @@ fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
 /// Tells the user how to return to the last whole state, if the recovery has found one.
 pub(super) fn suggest_whole_state(wholeness: &Wholeness, dir: &Path, output: &Output) {
     if let Some(state) = &wholeness.whole {
-        output.note(&how_to_go_back(state, dir));
+        output.note(&rollback_advice(state, dir));
     }
 }
 
 /// Judges a recovery of the newest state. Fails if a whole state was `wanted` and this one has
 /// gaps, or if it has later changes without some earlier ones.
-pub(super) fn outcome_of_newest(
+pub(super) fn check_newest_state(
     wholeness: &Wholeness,
     wanted: Wanted,
     dir: &Path,
@@ -110,7 +112,7 @@ pub(super) fn outcome_of_newest(
         return Ok(());
     }
 
-    let advice = wholeness.whole.as_ref().map(|state| how_to_go_back(state, dir));
+    let advice = wholeness.whole.as_ref().map(|state| rollback_advice(state, dir));
     Err(damaged(
         "the volume was recovered and can be mounted, but it mixes moments: the reachable backends \
          lack some saved changes and have later ones, so files that belong together, such as those \

@@ -1,5 +1,12 @@
 //! `[access]`: what the files of a volume, its API tokens and the other nodes may do on this
 //! machine.
+//!
+//! | key | what it decides |
+//! |---|---|
+//! | `mount_flags` | which of `nosuid`, `nodev` and `noexec` every mount gets |
+//! | `former_owner` | whose files a mount shows as those of its user; see [`OwnerMap`] |
+//! | `http_sources` | which sources of credentials an HTTP client may give to a backend |
+//! | `trust_network` | whether other nodes are trusted although etcd does not authenticate them |
 
 mod owner_map;
 
@@ -39,7 +46,9 @@ impl AccessConfig {
 
     /// Returns the flags that every mount gets, or `None` if nobody has set them.
     pub fn mount_flags(&self) -> Option<Vec<&'static str>> {
+        // An empty setting means "not set", whereas `none` yields an empty list.
         self.flag_words().next()?;
+
         let is_set = |flag: &&str| self.flag_words().any(|word| word.eq_ignore_ascii_case(flag));
         Some(RESTRICTIONS.into_iter().filter(is_set).collect())
     }

@@ -1,5 +1,5 @@
-//! `[restore_points]`, `[backup]` and `[[schedules]]`. Like `[commit]`, they are not fields of the
-//! released [`super::Config`].
+//! `[restore_points]`, `[backup]` and `[[schedules]]`. They are not fields of [`super::Config`],
+//! because a new field would break programs that construct one.
 
 pub(super) mod schedules;
 pub(super) mod sections;

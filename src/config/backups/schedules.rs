@@ -1,5 +1,5 @@
-//! Writes `[[schedules]]` entries, the backup folders and the setting of a new volume into
-//! `cairn.toml`.
+//! Edits the parts of `cairn.toml` that concern backups: the `[[schedules]]` entries,
+//! `backup.folders`, and the `[restore_points]` section that a new volume gets.
 
 use std::path::Path;
 
@@ -12,28 +12,28 @@ use crate::config::sections::Config;
 
 const SECTION: &str = "schedules";
 
-fn invalid(volume: &Path, reason: &dyn std::fmt::Display) -> ConfigError {
+fn invalid_config(volume: &Path, reason: &dyn std::fmt::Display) -> ConfigError {
     ConfigError::Invalid { path: Config::path(volume), reason: reason.to_string() }
 }
 
-fn parse(volume: &Path, text: &str) -> Result<DocumentMut, ConfigError> {
-    text.parse().map_err(|error: toml_edit::TomlError| invalid(volume, &error))
+fn parse_document(volume: &Path, text: &str) -> Result<DocumentMut, ConfigError> {
+    text.parse().map_err(|error: toml_edit::TomlError| invalid_config(volume, &error))
 }
 
 fn has_name(table: &toml_edit::Table, name: &str) -> bool {
     table.get("name").and_then(Item::as_str) == Some(name)
 }
 
-/// Gives the schedule `name` the keys of `new`, and appends it to `tables` if it is missing.
-fn insert_or_update(tables: &mut ArrayOfTables, name: &str, new: &DocumentMut) {
+/// Gives the schedule `name` the keys of `entry`, and appends it to `tables` if it is missing.
+fn insert_or_update(tables: &mut ArrayOfTables, name: &str, entry: &DocumentMut) {
     if !tables.iter().any(|table| has_name(table, name)) {
-        tables.push(new.iter().map(|(key, value)| (key, value.clone())).collect());
+        tables.push(entry.iter().map(|(key, value)| (key, value.clone())).collect());
     }
 
     for table in tables.iter_mut().filter(|table| has_name(table, name)) {
         // Keys are changed one by one, which keeps the comments above them.
-        table.retain(|key, _| new.contains_key(key));
-        for (key, value) in new.as_table() {
+        table.retain(|key, _| entry.contains_key(key));
+        for (key, value) in entry.as_table() {
             table[key] = value.clone();
         }
     }
@@ -52,9 +52,10 @@ impl Config {
 
     /// Turns automatic restore points on.
     pub(crate) fn enable_restore_points(volume: &Path) -> Result<(), ConfigError> {
-        let mut section = parse(volume, &format!("\n{NEW_VOLUME}"))?;
+        let mut section = parse_document(volume, &format!("\n{NEW_VOLUME}"))?;
         Self::edit(volume, |document| {
             if let Some(Item::Table(mut table)) = section.remove(RESTORE_POINTS) {
+                // Its position refers to the document that it was parsed from.
                 table.set_position(None);
                 document[RESTORE_POINTS] = Item::Table(table);
             }
@@ -67,20 +68,23 @@ impl Config {
         name: &str,
         spec: Option<&ScheduleSpec>,
     ) -> Result<(), ConfigError> {
-        let text = spec.map(toml::to_string).transpose().map_err(|e| invalid(volume, &e))?;
-        let new = text.map(|text| parse(volume, &text)).transpose()?;
+        let text = spec.map(toml::to_string).transpose().map_err(|e| invalid_config(volume, &e))?;
+        let entry = text.map(|text| parse_document(volume, &text)).transpose()?;
         Self::edit_checked(volume, |document| {
             let item = document.remove(SECTION).unwrap_or_else(|| ArrayOfTables::new().into());
             let mut tables = match item.into_array_of_tables() {
                 Ok(tables) => tables,
+                // `schedules = []` is another way to write that there are none.
                 Err(item) if item.as_array().is_some_and(toml_edit::Array::is_empty) => {
                     ArrayOfTables::new()
                 }
-                Err(_) => return Err(invalid(volume, &"start each entry with [[schedules]]")),
+                Err(_) => {
+                    return Err(invalid_config(volume, &"start each entry with [[schedules]]"));
+                }
             };
 
-            if let Some(new) = &new {
-                insert_or_update(&mut tables, name, new);
+            if let Some(entry) = &entry {
+                insert_or_update(&mut tables, name, entry);
             } else {
                 tables.retain(|table| !has_name(table, name));
             }
