@@ -50,7 +50,7 @@ const SETTINGS_REQUESTS: [&str; 7] = [
 
 impl DaemonState {
     /// Returns the cluster's node, or the error for a mount outside a cluster.
-    fn member(&self) -> Result<&Arc<Node>> {
+    fn require_node(&self) -> Result<&Arc<Node>> {
         self.node().ok_or_else(|| {
             usage("the volume is not mounted in a cluster; see `cairn mount --help`")
         })
@@ -63,23 +63,26 @@ impl DaemonState {
         client: i32,
         progress: Progress<'_>,
     ) -> Result<Value> {
-        // These wait for other nodes, and must not keep a replaced session open meanwhile.
+        // These wait for other nodes, so they run without a reference to the volume, which would
+        // keep it open when a change of role replaces it.
         match message.name() {
             GetCluster::NAME => {
-                // Client 0 is no local process, but for example the dashboard. That polls, so it
-                // gets the status that sends no request to the backends.
+                // Client 0 is not a local process, but for example the dashboard. The dashboard
+                // polls, so it gets the status that sends no request to the backends.
                 let status = if client == 0 { Node::status } else { Node::checked_status };
                 return message
                     .serve(|GetCluster {}| Ok::<_, Error>(self.node().map(|node| status(node))));
             }
             PromoteNode::NAME => {
                 return message.serve(|request| {
-                    let node = self.member()?;
-                    let promoted = node.promote(request)?;
-                    node.await_mount_link().map(|()| promoted)
+                    let node = self.require_node()?;
+                    let promotion = node.promote(request)?;
+                    node.await_mount_link().map(|()| promotion)
                 });
             }
-            LeaveCluster::NAME => return message.serve(|request| self.member()?.remove(request)),
+            LeaveCluster::NAME => {
+                return message.serve(|request| self.require_node()?.remove(request));
+            }
             AwaitLatest::NAME => return message.serve(|AwaitLatest {}| self.await_latest()),
             GetStatus::NAME => self.check_mount()?,
             _ => {}
@@ -117,16 +120,16 @@ impl DaemonState {
     ) -> Result<Value> {
         let mountpoint = self.mountpoint.as_deref();
         let name_editor = &self.name_editor;
-        let requests = &self.requests;
+        let pin_queue = &self.requests;
         match message.name() {
-            ListPinRequests::NAME => message.serve(|request| requests.list(volume, &request)),
-            GetPinRequest::NAME => message.serve(|request| requests.get(volume, &request)),
+            ListPinRequests::NAME => message.serve(|request| pin_queue.list(volume, &request)),
+            GetPinRequest::NAME => message.serve(|request| pin_queue.get(volume, &request)),
             AddPinRequest::NAME => {
-                message.serve(|request| requests.add_one(volume, name_editor, request))
+                message.serve(|request| pin_queue.add_one(volume, name_editor, request))
             }
-            AddPinRequests::NAME => message.serve(|request| requests.add_all(volume, request)),
+            AddPinRequests::NAME => message.serve(|request| pin_queue.add_all(volume, request)),
             RemovePinRequest::NAME => {
-                message.serve(|RemovePinRequest { id }| requests.remove(volume, name_editor, &id))
+                message.serve(|RemovePinRequest { id }| pin_queue.remove(volume, name_editor, &id))
             }
             EditFiles::NAME => {
                 message.serve(|request| edit(volume, name_editor, request, progress))
@@ -143,11 +146,11 @@ impl DaemonState {
                 message.serve(|request| remount(volume, mountpoint.is_some(), &request))
             }
             Unmount::NAME => message.serve(|request| {
-                let unmounted = umount(volume, mountpoint, &request, progress);
-                if unmounted.is_ok() {
+                let result = umount(volume, mountpoint, &request, progress);
+                if result.is_ok() {
                     self.stop_signal.begin();
                 }
-                unmounted
+                result
             }),
             _ => {
                 let context = Context { volume, mountpoint, sql: &self.sql, client, progress };

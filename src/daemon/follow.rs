@@ -49,12 +49,12 @@ impl DaemonState {
         }
 
         let mut query = request.query;
-        let ended =
+        let unmounted_response =
             || Ok(EventsResponse::Ended { ended: "the volume is being unmounted".to_owned() });
         let mut filter_cids = HashSet::new();
         let mut commits_at_resolution = None;
         loop {
-            let Some(volume) = self.volume.lock().clone() else { return ended() };
+            let Some(volume) = self.volume.lock().clone() else { return unmounted_response() };
             let events = volume.events.clone();
             let log = Arc::clone(&volume.log);
             let paths = Arc::clone(&volume.paths);
@@ -78,6 +78,7 @@ impl DaemonState {
                 }
             }
 
+            // The client's limit applies only to the first page.
             query.after = Some(page.next);
             query.limit = PAGE;
             if is_caught_up {

@@ -52,6 +52,7 @@ fn unmounting_error() -> BackendError {
     BackendError::new(ErrorKind::Unavailable, "the volume is being unmounted")
 }
 
+/// Returns the volume, or fails with `Unavailable` if it is being unmounted.
 pub(super) fn upgrade(volume: &VolumeRef) -> Result<Arc<Volume>, BackendError> {
     volume.upgrade().ok_or_else(unmounting_error)
 }
@@ -69,6 +70,8 @@ fn block_not_found(id: &Cid) -> BackendError {
     BackendError::new(ErrorKind::NotFound, format!("the volume has no block {id}"))
 }
 
+/// Reads a block. One without a good replica is `NotFound` only if every backend is reachable.
+/// Otherwise it is `Unavailable`, because an unreachable backend may have it.
 fn fetch_block(volume: &Volume, id: &Cid) -> Result<Bytes, BackendError> {
     blocks::fetch(volume, id).map_err(|error| match error {
         ReplicationError::NoGoodCopy { .. } => {
@@ -91,21 +94,21 @@ impl Source for BlockSource {
             return Err(block_not_found(id));
         }
 
-        let weak = self.volume.clone();
+        let volume = self.volume.clone();
         let id = *id;
         let missing = Arc::clone(&self.missing);
         let permits = Arc::clone(&self.fetch_permits);
         let permit = permits.acquire_owned().await.map_err(|_| unmounting_error())?;
         let read = move || {
             let _permit = permit;
-            let result = fetch_block(&*upgrade(&weak)?, &id);
+            let result = fetch_block(&*upgrade(&volume)?, &id);
             if result.as_ref().is_err_and(|error| error.kind == ErrorKind::NotFound) {
                 missing.insert(id, Instant::now());
             }
             result
         };
-        let read = tokio::task::spawn_blocking(read).await;
-        read.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
+        let joined = tokio::task::spawn_blocking(read).await;
+        joined.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
     }
 
     fn hold(&self) -> Option<Box<dyn Any + Send>> {
@@ -178,26 +181,27 @@ impl FileTree {
         }
     }
 
-    /// Implements [`Tree::quick`]. The caller discards errors, so every refusal maps to `EAGAIN`.
+    /// Looks up `path` for [`Tree::quick`], and reads it too if it is a file of at most
+    /// `max_bytes`. The caller discards errors, so every refusal maps to `EAGAIN`.
     fn read_small(
         &self,
         volume: &Volume,
         path: &[u8],
         max_bytes: usize,
     ) -> Result<(Found, Option<Bytes>), VfsError> {
-        let refused = |_| VfsError::from(Errno::AGAIN);
-        let Resolved { ino, record } = self.resolve(volume, path).map_err(refused)?;
-        self.require_permission(volume, ino, &record, Principal::READ).map_err(refused)?;
+        let to_eagain = |_| VfsError::from(Errno::AGAIN);
+        let Resolved { ino, record } = self.resolve(volume, path).map_err(to_eagain)?;
+        self.require_permission(volume, ino, &record, Principal::READ).map_err(to_eagain)?;
         let found = found(ino, &record).ok_or(Errno::AGAIN)?;
         if found.is_directory || found.size > max_bytes as u64 {
             return Ok((found, None));
         }
 
-        let id = volume.vfs.open_file(ino, OpenOptions::default())?;
+        let handle = volume.vfs.open_file(ino, OpenOptions::default())?;
         let mut data = vec![0; found.size as usize];
-        let read = volume.vfs.read(id, 0, &mut data);
-        volume.vfs.release(id)?;
-        data.truncate(read?);
+        let bytes_read = volume.vfs.read(handle, 0, &mut data);
+        volume.vfs.release(handle)?;
+        data.truncate(bytes_read?);
         Ok((found, Some(data.into())))
     }
 
@@ -210,14 +214,14 @@ impl FileTree {
         let mut remaining = component_stack(path);
         let mut ancestors = Vec::new();
         let mut followed_links = 0;
-        while let Some(part) = remaining.pop() {
-            if part.is_empty() || part == b"." {
+        while let Some(component) = remaining.pop() {
+            if component.is_empty() || component == b"." {
                 continue;
             }
             if record.kind != FileKind::Directory {
                 return Err(not_found());
             }
-            if part == b".." {
+            if component == b".." {
                 // `..` must not escape the volume root.
                 ino = ancestors.pop().ok_or_else(not_found)?;
                 record = volume.vfs.attributes(ino).map_err(backend_error)?;
@@ -225,11 +229,11 @@ impl FileTree {
             }
 
             self.require_permission(volume, ino, &record, Principal::SEARCH)?;
-            if part.starts_with(HIDDEN.as_bytes()) {
+            if component.starts_with(HIDDEN.as_bytes()) {
                 return Err(not_found());
             }
 
-            let name = Name::new(part).map_err(|_| not_found())?;
+            let name = Name::new(component).map_err(|_| not_found())?;
             let entry = volume.vfs.namespace().lookup(ino, &name);
             let child = entry.map_err(|error| backend_error(error.into()))?.ino;
             let child_record = volume.vfs.attributes(child).map_err(backend_error)?;
@@ -296,8 +300,8 @@ impl Tree for FileTree {
     fn open(&self, found: &Found) -> Result<Arc<dyn Opened>, BackendError> {
         let volume = upgrade(&self.volume)?;
         let options = OpenOptions::default();
-        let id = volume.vfs.open_file(Ino(found.inode), options).map_err(backend_error)?;
-        Ok(Arc::new(OpenFile { volume: self.volume.clone(), id }))
+        let handle = volume.vfs.open_file(Ino(found.inode), options).map_err(backend_error)?;
+        Ok(Arc::new(OpenFile { volume: self.volume.clone(), handle }))
     }
 
     fn cid(&self, found: &Found) -> Result<Cid, BackendError> {
@@ -322,10 +326,10 @@ impl Tree for FileTree {
         // `near` runs the read with local data only, and reports if it would have to wait.
         let step =
             volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));
-        if let Some(last) = Arc::into_inner(volume) {
+        if let Some(last_reference) = Arc::into_inner(volume) {
             // Dropping the last reference closes the volume, which is slow and must not happen on
             // an async worker thread.
-            drop(Worker::new("cairn-close").run(move || drop(last)));
+            drop(Worker::new("cairn-close").run(move || drop(last_reference)));
         }
 
         match step {
@@ -335,16 +339,17 @@ impl Tree for FileTree {
     }
 }
 
+/// A file that is open for an HTTP response. Dropping it releases the handle.
 struct OpenFile {
     volume: VolumeRef,
-    id: HandleId,
+    handle: HandleId,
 }
 
 impl Opened for OpenFile {
     fn read(&self, offset: u64, max_bytes: usize) -> Result<Bytes, BackendError> {
         let volume = upgrade(&self.volume)?;
         let mut data = vec![0; max_bytes];
-        let len = volume.vfs.read(self.id, offset, &mut data).map_err(backend_error)?;
+        let len = volume.vfs.read(self.handle, offset, &mut data).map_err(backend_error)?;
         data.truncate(len);
         Ok(data.into())
     }
@@ -353,7 +358,7 @@ impl Opened for OpenFile {
 impl Drop for OpenFile {
     fn drop(&mut self) {
         if let Some(volume) = self.volume.upgrade()
-            && let Err(error) = volume.vfs.release(self.id)
+            && let Err(error) = volume.vfs.release(self.handle)
         {
             tracing::warn!(%error, "cannot close a file opened for an HTTP read");
         }

@@ -46,11 +46,12 @@ const CATCH_UP_RETRY: Duration = Duration::from_millis(100);
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
 
 impl DaemonState {
-    /// Returns the node that forwards changes, or `None` if this mount makes them itself.
+    /// Returns this mount's cluster node if it must forward changes to the leader, or `None` if
+    /// this mount makes them itself.
     ///
     /// # Errors
     /// Fails on a follower that has nobody to forward `operation` to.
-    fn forwarder(&self, operation: &str) -> Result<Option<&Arc<Node>>> {
+    fn forwarding_node(&self, operation: &str) -> Result<Option<&Arc<Node>>> {
         let volume = self.volume()?;
         let is_passive = volume.follower.is_some() || volume.vfs.is_frozen();
         match self.node() {
@@ -67,14 +68,14 @@ impl DaemonState {
 
     /// Runs a request here, or on the leader of the cluster.
     fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
-        let is_local_run = runs_local_schedule(&*self.volume()?, message)?;
-        let placement = if is_local_run { Placement::Here } else { placement(message) };
+        let is_local_schedule = runs_local_schedule(&*self.volume()?, message)?;
+        let placement = if is_local_schedule { Placement::Here } else { placement(message) };
         let forwards_writes = self.node().is_some_and(|node| node.forwards_writes());
         // An export or a local schedule reads this node's own tree, which may lag behind what a
         // forwarding mount shows. So have the leader publish its changes, and catch up first.
         if forwards_writes
-            && (exports_files(message) || is_local_run)
-            && let Some(node) = self.forwarder(message.name())?
+            && (exports_files(message) || is_local_schedule)
+            && let Some(node) = self.forwarding_node(message.name())?
         {
             node.request_publication()?;
             self.await_latest()?;
@@ -82,12 +83,12 @@ impl DaemonState {
 
         let forwarder = match placement {
             Placement::Here if forwards_writes && describes_file(message) => {
-                self.forwarder(message.name())?
+                self.forwarding_node(message.name())?
             }
             Placement::Here => None,
             Placement::LeaderIfAny if self.node().is_none() => None,
             Placement::Leader | Placement::LeaderIfAny | Placement::OnlyOnLeader => {
-                self.forwarder(message.name())?
+                self.forwarding_node(message.name())?
             }
         };
 
@@ -223,7 +224,7 @@ impl DaemonState {
 
     /// Starts an upload here, or on the leader of the cluster.
     fn route_upload(&self, target: UploadTarget) -> Result<Box<dyn Upload>> {
-        let Some(node) = self.forwarder(&printable_path(&target.path))? else {
+        let Some(node) = self.forwarding_node(&printable_path(&target.path))? else {
             return self.upload_here(&target);
         };
         let state = self.weak_self.clone();
@@ -251,6 +252,7 @@ impl Handler for DaemonState {
             remote::admit_http(self.volume()?.as_ref(), message)?;
         }
         if let Some(user) = message.user() {
+            // The inner call has no user, so that it does not take this branch again.
             let run = || self.call(&message.clone().with_user(None), client, progress);
             return as_user::execute(self.volume()?.as_ref(), user, message, run);
         }
@@ -289,8 +291,10 @@ impl Handler for DaemonState {
             ListEvents::NAME => {
                 // `call` reports a request that does not decode.
                 let ListEvents { follow, .. } = message.decode().ok()?;
-                follow
-                    .then(|| message.serve_stream(item, |request, sink| self.follow(request, sink)))
+                if !follow {
+                    return None;
+                }
+                Some(message.serve_stream(item, |request, sink| self.follow(request, sink)))
             }
             ServeHttp::NAME => Some(message.serve_stream(item, |ServeHttp { listen }, sink| {
                 self.http(listen, sink).map(Some)
@@ -329,7 +333,7 @@ impl Handler for DaemonState {
         let expected = expected.clone();
         let access = access.clone();
         let target = UploadTarget { path: path.to_vec(), expected, access, is_archive: false };
-        match self.forwarder(&printable_path(path))? {
+        match self.forwarding_node(&printable_path(path))? {
             Some(node) => {
                 node.forward_removal(target)?;
                 self.await_forwarded_change();

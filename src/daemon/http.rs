@@ -43,7 +43,7 @@ fn check_listen_address(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Resul
         return Ok(());
     }
 
-    let missing = if auth.tokens()?.is_empty() {
+    let problem = if auth.tokens()?.is_empty() {
         "No token exists, so nobody could sign in; create one first (`cairn token create NAME \
          --role viewer`)"
     } else if serve.tls.is_none() && !serve.insecure {
@@ -52,7 +52,7 @@ fn check_listen_address(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Resul
     } else {
         return Ok(());
     };
-    Err(usage(format!("{listen} is not a loopback address. {missing}")))
+    Err(usage(format!("{listen} is not a loopback address. {problem}")))
 }
 
 /// Returns the dashboard URL for a browser on this machine.
@@ -102,7 +102,8 @@ pub(super) fn start(
     };
     let Some(listen) = listen else { return Ok(None) };
 
-    let HttpServer { thread, url } = listen_at(daemon_state, volume, listen, &Shutdown::default())?;
+    let HttpServer { thread, url } =
+        spawn_server(daemon_state, volume, listen, &Shutdown::default())?;
     *daemon_state.url.lock() = Some(url);
     Ok(Some(thread))
 }
@@ -114,26 +115,28 @@ struct HttpServer {
     url: String,
 }
 
-/// Serves on `listen` until `ended` is triggered or the volume closes.
-fn listen_at(
+/// Starts a server on `listen`, and returns once it is listening. It runs until `stop` is triggered
+/// or the volume closes.
+fn spawn_server(
     daemon_state: &Arc<DaemonState>,
     volume: &Arc<Volume>,
     listen: SocketAddr,
-    ended: &Shutdown,
+    stop: &Shutdown,
 ) -> Result<HttpServer> {
     let config = &volume.config.http;
     let serve = Serve { listen, tls: config.tls(), tokens: None, insecure: config.insecure };
     check_listen_address(listen, &serve, &daemon_state.auth)?;
     wait_for_address(listen);
+
     let app = api::router(Arc::new(provider(daemon_state, volume, &serve)));
     let (sender, receiver) = sync_channel(1);
     let state = Arc::clone(daemon_state);
-    let ended = ended.clone();
+    let stop = stop.clone();
     let options = serve.clone();
-    let serving = move || {
+    let run_server = move || {
         // The receiver is gone if the mount was abandoned in the meantime.
         let report = |result| sender.send(result).unwrap_or_default();
-        let keep_serving = || !ended.is_triggered() && state.volume.lock().is_some();
+        let keep_serving = || !stop.is_triggered() && state.volume.lock().is_some();
         if let Err(error) = serve_routes(app, &options, |address| report(Ok(address)), keep_serving)
         {
             tracing::error!(%error, "the HTTP server failed; the API and the dashboard are unavailable");
@@ -141,11 +144,11 @@ fn listen_at(
         }
     };
 
-    let thread = Worker::new("cairn-http").spawn(serving);
-    let thread = thread.map_err(failed)?;
+    let thread = Worker::new("cairn-http").spawn(run_server).map_err(failed)?;
     let hint = "choose another address: --http ADDRESS:PORT, or http.listen in cairn.toml";
     let address = receiver.recv().map_err(failed)?;
     let address = address.map_err(|error| failed(format!("{error}; {hint}")))?;
+
     let url = dashboard_url(address, &serve, &config.hosts);
     pin_requests::start(daemon_state).map_err(failed)?;
     tracing::info!(%url, "serving the API and the dashboard");
@@ -206,8 +209,8 @@ impl DaemonState {
         }
 
         let expires = lifetime.map(|lifetime| self.auth.until(lifetime)).or(latest_expiry);
-        if let Some(latest_expiry) =
-            latest_expiry.filter(|latest_expiry| expires > Some(*latest_expiry))
+        if let Some(latest_expiry) = latest_expiry
+            && expires > Some(latest_expiry)
         {
             let text = format!(
                 "the new token would outlive the caller's own, which expires at {}; shorten or \
@@ -259,7 +262,7 @@ impl DaemonState {
     ) -> Result<ServerStopped> {
         let daemon_state =
             self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
-        let ended = Shutdown::default();
+        let stop = Shutdown::default();
         let thread = {
             let volume = self.volume()?;
             let mut current_url = self.url.lock();
@@ -269,16 +272,16 @@ impl DaemonState {
                 )));
             }
 
-            let HttpServer { thread, url } = listen_at(&daemon_state, &volume, listen, &ended)?;
+            let HttpServer { thread, url } = spawn_server(&daemon_state, &volume, listen, &stop)?;
             sink(Some(DashboardUrl { url: url.clone() }));
             *current_url = Some(url);
             thread
         };
 
         // `sink(None)` sends nothing, and returns whether the client is still connected.
-        while !thread.is_finished() && sink(None) && !ended.wait(POLL_INTERVAL) {}
+        while !thread.is_finished() && sink(None) && !stop.wait(POLL_INTERVAL) {}
         let stopped_early = thread.is_finished();
-        ended.trigger();
+        stop.trigger();
         *self.url.lock() = None;
         if thread.join().is_err() {
             tracing::error!("the HTTP server thread panicked");
@@ -309,19 +312,19 @@ impl DaemonState {
             self.weak_self.upgrade().ok_or_else(|| failed("the volume is closed"))?;
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let HttpServer { url, .. } =
-            listen_at(&daemon_state, &self.volume()?, listen, &Shutdown::default())?;
+            spawn_server(&daemon_state, &self.volume()?, listen, &Shutdown::default())?;
         Ok(current_url.insert(url).clone())
     }
 
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
     pub(super) fn sign_in_url(&self) -> Result<SignInUrl> {
-        let served = self.url.lock().clone();
-        let url = match served {
+        let running_url = self.url.lock().clone();
+        let url = match running_url {
             Some(url) => url,
             None => self.url_on_demand()?,
         };
-        let once = self.auth.offer()?;
-        let address = format!("{url}/sign-in?once={}", once.expose());
+        let one_time_secret = self.auth.offer()?;
+        let address = format!("{url}/sign-in?once={}", one_time_secret.expose());
         Ok(SignInUrl { url: address, lasts_s: SIGN_IN.as_secs() })
     }
 }

@@ -108,12 +108,12 @@ struct CachedAddresses {
 }
 
 /// A file or directory in the volume.
-struct FoundEntry {
+struct VolumeEntry {
     path: EntryPath,
     kind: FileKind,
 }
 
-impl FoundEntry {
+impl VolumeEntry {
     /// Removes the entry and everything below it.
     fn remove(&self, volume: &Volume, name_editor: &NameEditor) -> Result<()> {
         name_editor.remove_all(volume, &self.path, self.kind)
@@ -125,9 +125,9 @@ fn not_found(id: &str) -> Error {
 }
 
 /// Reads the stored requests. Those that were in progress are queued again.
-fn read(path: &Path) -> Result<Vec<StoredRequest>> {
+fn load_requests(path: &Path) -> Result<Vec<StoredRequest>> {
     #[derive(Deserialize)]
-    struct Head {
+    struct FormatHeader {
         format: u32,
     }
 
@@ -140,7 +140,7 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>> {
         Error::new(ErrorCode::Damaged, text)
     };
 
-    let Head { format } = serde_json::from_slice(&text).map_err(damaged)?;
+    let FormatHeader { format } = serde_json::from_slice(&text).map_err(damaged)?;
     if format > FORMAT {
         return Err(failed(format!(
             "{} has unsupported format {format}; use a newer cairn",
@@ -158,15 +158,16 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>> {
     Ok(requests)
 }
 
-fn name_matches(name: &str, wanted: &str, matching: NameMatch) -> bool {
+fn name_matches(name: &str, pattern: &str, matching: NameMatch) -> bool {
     match matching {
-        NameMatch::Exact => name == wanted,
-        NameMatch::Iexact => name.to_lowercase() == wanted.to_lowercase(),
-        NameMatch::Partial => name.contains(wanted),
-        NameMatch::Ipartial => name.to_lowercase().contains(&wanted.to_lowercase()),
+        NameMatch::Exact => name == pattern,
+        NameMatch::Iexact => name.to_lowercase() == pattern.to_lowercase(),
+        NameMatch::Partial => name.contains(pattern),
+        NameMatch::Ipartial => name.to_lowercase().contains(&pattern.to_lowercase()),
     }
 }
 
+/// Returns whether both texts are valid CIDs with the same hash.
 fn is_same_cid(first: &str, second: &str) -> bool {
     let Ok(first) = parse_cid(first) else { return false };
     let Ok(second) = parse_cid(second) else { return false };
@@ -184,7 +185,7 @@ impl StoredRequest {
         let has_cid =
             filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same_cid(cid, &self.pin.cid));
         let has_name =
-            filter.name.as_ref().is_none_or(|wanted| name_matches(name, wanted, filter.matching));
+            filter.name.as_ref().is_none_or(|pattern| name_matches(name, pattern, filter.matching));
         // A pinned request is reported as failed once its files have changed.
         let may_have_failed =
             self.state == RequestState::Pinned && filter.states.contains(&RequestState::Failed);
@@ -228,7 +229,7 @@ impl PinRequestQueue {
     fn with_requests<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T> {
         let mut requests = self.stored.lock();
         if requests.is_none() {
-            *requests = Some(read(&self.path)?);
+            *requests = Some(load_requests(&self.path)?);
         }
         Ok(work(requests.get_or_insert_default()))
     }
@@ -238,18 +239,18 @@ impl PinRequestQueue {
         let mut stored = self.stored.lock();
         let mut requests = match stored.take() {
             Some(requests) => requests,
-            None => read(&self.path)?,
+            None => load_requests(&self.path)?,
         };
 
         let before = requests.clone();
-        let changed = work(&mut requests).and_then(|value| {
+        let result = work(&mut requests).and_then(|value| {
             let text =
                 serde_json::to_vec(&RequestFile { format: FORMAT, requests: requests.clone() });
             replace_file(&self.path, &text.map_err(failed)?, QUEUE_FILE_MODE).map_err(failed)?;
             Ok(value)
         });
-        *stored = Some(if changed.is_ok() { requests } else { before });
-        changed
+        *stored = Some(if result.is_ok() { requests } else { before });
+        result
     }
 
     /// Changes the request `id`, and saves the queue.
@@ -274,7 +275,7 @@ impl PinRequestQueue {
         ))
     }
 
-    /// Returns the Kubo node's addresses, which clients should connect to.
+    /// Returns the Kubo node's addresses. The API calls them *delegates*: clients connect to them.
     fn delegates(&self, volume: &Volume) -> Vec<String> {
         let mut cache = self.addresses.lock();
         if let Some(cached) = &*cache
@@ -317,7 +318,7 @@ impl PinRequestQueue {
         let mut path = request.path.clone();
         if request.refers_to_existing_files() {
             match existing_path(volume, &request.pin.cid) {
-                Ok(found) => path = found,
+                Ok(file_path) => path = file_path,
                 Err(failure) if failure.code == ErrorCode::NotFound => {
                     state = RequestState::Failed;
                     details = "every file with this CID was removed or changed".into();
@@ -368,8 +369,8 @@ impl PinRequestQueue {
             for (pin, created) in pins.into_iter().zip(now.max(last_created + 1)..) {
                 let exists = existing.contains(&pin.cid);
                 // Registering an existing file again returns the same request.
-                let same = |old: &&StoredRequest| old.refers_to_existing_files() && old.pin == pin;
-                if exists && let Some(old) = requests.iter().find(same) {
+                let is_duplicate = |old: &&StoredRequest| old.refers_to_existing_files() && old.pin == pin;
+                if exists && let Some(old) = requests.iter().find(is_duplicate) {
                     added.push(old.clone());
                     continue;
                 }
@@ -420,25 +421,26 @@ impl PinRequestQueue {
         volume: &Volume,
         ListPinRequests { filter }: &ListPinRequests,
     ) -> Result<PinRequests> {
-        let mut found = self.with_requests(|requests| {
-            let found = requests.iter().filter(|request| request.matches(filter)).cloned();
-            found.collect::<Vec<StoredRequest>>()
+        let mut candidates = self.with_requests(|requests| {
+            let matching = requests.iter().filter(|request| request.matches(filter)).cloned();
+            matching.collect::<Vec<StoredRequest>>()
         })?;
-        found.sort_by_key(|request| std::cmp::Reverse(request.created));
-        let delegates = if found.is_empty() { Vec::new() } else { self.delegates(volume) };
+        candidates.sort_by_key(|request| std::cmp::Reverse(request.created));
+        let delegates = if candidates.is_empty() { Vec::new() } else { self.delegates(volume) };
         // Only the response shows whether a pinned request has failed since, so filter again. The
         // count includes the matches beyond the limit.
-        let current = found.iter().map(|stored| Self::to_response(volume, stored, &delegates));
-        let mut current = current.filter(|request| filter.states.contains(&request.status));
-        let results: Vec<_> = current.by_ref().take(filter.limit).collect();
-        Ok(PinRequests { count: (results.len() + current.count()) as u64, results })
+        let responses =
+            candidates.iter().map(|stored| Self::to_response(volume, stored, &delegates));
+        let mut matches = responses.filter(|request| filter.states.contains(&request.status));
+        let results: Vec<_> = matches.by_ref().take(filter.limit).collect();
+        Ok(PinRequests { count: (results.len() + matches.count()) as u64, results })
     }
 
     pub fn get(&self, volume: &Volume, GetPinRequest { id }: &GetPinRequest) -> Result<PinRequest> {
-        let found = self
+        let request = self
             .with_requests(|requests| requests.iter().find(|stored| stored.id == *id).cloned())?;
-        let found = found.ok_or_else(|| not_found(id))?;
-        Ok(Self::to_response(volume, &found, &self.delegates(volume)))
+        let request = request.ok_or_else(|| not_found(id))?;
+        Ok(Self::to_response(volume, &request, &self.delegates(volume)))
     }
 
     /// Adds a request, then removes the one that it replaces.
@@ -521,14 +523,14 @@ fn existing_path(volume: &Volume, cid: &str) -> Result<Option<String>> {
 }
 
 /// Returns the entry at `path`, if there is one.
-fn find_entry(volume: &Volume, path: &str) -> Result<Option<FoundEntry>> {
+fn find_entry(volume: &Volume, path: &str) -> Result<Option<VolumeEntry>> {
     let entry = match resolve_entry(volume, path.as_bytes()) {
         // The parent directory is missing too.
         Err(failure) if failure.code == ErrorCode::NotFound => return Ok(None),
         entry => entry?,
     };
     match volume.vfs.lookup(entry.parent, &entry.name) {
-        Ok((_, record)) => Ok(Some(FoundEntry { path: entry, kind: record.kind })),
+        Ok((_, record)) => Ok(Some(VolumeEntry { path: entry, kind: record.kind })),
         Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(None),
         Err(error) => Err(vfs_failure(error, &entry.what)),
     }
@@ -539,9 +541,9 @@ fn find_if_unchanged(
     volume: &Volume,
     request: &StoredRequest,
     path: &str,
-) -> Result<Option<FoundEntry>> {
-    let Some(found) = find_entry(volume, path)? else { return Ok(None) };
-    Ok(is_same_cid(&cid_at(volume, path)?, &request.pin.cid).then_some(found))
+) -> Result<Option<VolumeEntry>> {
+    let Some(entry) = find_entry(volume, path)? else { return Ok(None) };
+    Ok(is_same_cid(&cid_at(volume, path)?, &request.pin.cid).then_some(entry))
 }
 
 /// Returns the CID of the entry at `path`.
@@ -577,7 +579,7 @@ fn ensure_folder(volume: &Volume) -> Result<()> {
 }
 
 /// Returns an unused path for the request, creating `pinned/` if necessary.
-fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
+fn unused_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
     ensure_folder(volume)?;
 
     let name = request.file_name();
@@ -629,7 +631,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
     let Some(mut archive) = fetch(daemon_state, request)? else { return Ok(None) };
     archive.rewind().map_err(failed)?;
     let volume = daemon_state.volume()?;
-    let path = free_path(&volume, request)?;
+    let path = unused_path(&volume, request)?;
     daemon_state.requests.change_one(&request.id, |stored| stored.path = Some(path.clone()))?;
     import(&volume, path.as_bytes(), archive, Unpacking::FilesIfPossible, &mut |_| {})?;
 
@@ -724,7 +726,7 @@ mod tests {
     fn old_request_file_loads_and_requeues_active_pins() {
         let golden =
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/pin-requests-1.json");
-        let requests = read(Path::new(golden)).unwrap();
+        let requests = load_requests(Path::new(golden)).unwrap();
         let states: Vec<RequestState> = requests.iter().map(|request| request.state).collect();
         assert_eq!(states, [RequestState::Pinned, RequestState::Queued, RequestState::Failed]);
         assert_eq!(requests[0].path.as_deref(), Some("pinned/a"));
@@ -733,7 +735,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let newer = dir.path().join("newer.json");
         fs::write(&newer, r#"{"format":2,"requests":[{}]}"#).unwrap();
-        assert!(read(&newer).is_err_and(|error| error.to_string().contains("newer cairn")));
+        assert!(
+            load_requests(&newer).is_err_and(|error| error.to_string().contains("newer cairn"))
+        );
     }
 
     #[test]
@@ -782,11 +786,11 @@ mod tests {
         }
         assert_eq!(request.file_name(), "Some_Name");
 
-        for (name, wanted) in
+        for (name, expected) in
             [("..", CID), ("", CID), ("é".repeat(120).as_str(), &*"é".repeat(100))]
         {
             request.pin.name = Some(name.to_owned());
-            assert_eq!(request.file_name(), wanted);
+            assert_eq!(request.file_name(), expected);
         }
     }
 }

@@ -3,6 +3,10 @@
 //! Joining starts the peer server, under a new self-signed certificate, and registers the node in
 //! etcd. Elections and the periodic tasks start in a second step. The shutdown has two steps too:
 //! elections stop first, and the lease is released only after the volume has been closed.
+//!
+//! The *lease* keeps the node's registration in etcd alive, and expires unless it is renewed.
+//! A node may also have a *store*, a directory that it serves to the others as a backend. To
+//! *enlist* the store is to add it to the volume's backends.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -50,7 +54,7 @@ pub(crate) struct ClusterService {
 
 /// Returns this machine's address on the route to etcd. No packet is sent.
 fn address_towards(url: &ClusterUrl) -> Result<SocketAddr> {
-    let route = |member: SocketAddr| {
+    let local_address_to = |member: SocketAddr| {
         let any: IpAddr = if member.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
@@ -60,9 +64,12 @@ fn address_towards(url: &ClusterUrl) -> Result<SocketAddr> {
         socket.connect(member).and_then(|()| socket.local_addr()).ok()
     };
 
-    let members = url.endpoints.iter().flat_map(|one| one.socket_addrs(|| None)).flatten();
-    let own = members.filter_map(route).min_by_key(|address| address.ip().is_loopback());
-    own.map(|address| SocketAddr::new(address.ip(), 0)).ok_or_else(|| {
+    let members =
+        url.endpoints.iter().flat_map(|endpoint| endpoint.socket_addrs(|| None)).flatten();
+    // Other machines cannot reach a loopback address, so any other is preferred.
+    let local =
+        members.filter_map(local_address_to).min_by_key(|address| address.ip().is_loopback());
+    local.map(|address| SocketAddr::new(address.ip(), 0)).ok_or_else(|| {
         failed("there is no route to etcd").with_hint(format!(
             "check the host names, or set peer=IP:PORT in the URL; {ALONE_HINT}"
         ))
@@ -102,18 +109,23 @@ fn create_certificate(dir: &Path) -> Result<OwnCertificate> {
 /// Creates a certificate and starts the peer server.
 fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<PeerServer> {
     let node = Arc::clone(&elector.node);
-    let listen = node.options.url.peer.map_or_else(|| address_towards(&node.options.url), Ok)?;
+    let listen = match node.options.url.peer {
+        Some(address) => address,
+        None => address_towards(&node.options.url)?,
+    };
     let OwnCertificate { pem: certificate, certificate_path, key_path } = create_certificate(dir)?;
 
     let tls = Some((certificate_path, key_path));
     let options = Serve { listen, tls, tokens: None, insecure: false };
     let store = node.options.store.as_ref().map(stores::serve).transpose()?;
     let app = router(Arc::clone(elector), store);
+
+    // The server's thread reports the address that it has bound, or why it has failed.
     let (sender, receiver) = sync_channel(1);
     let serve = move || {
         let report = |result| sender.send(result).unwrap_or_default();
-        if let Err(error) =
-            serve_routes(app, &options, |address| report(Ok(address)), || !node.stop.is_triggered())
+        let keep_serving = || !node.stop.is_triggered();
+        if let Err(error) = serve_routes(app, &options, |address| report(Ok(address)), keep_serving)
         {
             tracing::error!(%error, "the peer server failed");
             report(Err(error.message));
@@ -141,9 +153,9 @@ fn try_to_enlist(node: &Node) -> bool {
     result.is_ok()
 }
 
-/// Registers the node at `address`. If it replaces a machine that has just died, it waits for that
-/// one's lease to expire.
-fn register_after_namesake(node: &Node, address: SocketAddr) -> Result<()> {
+/// Registers the node at `address`. If a dead node still holds its name, retries until that node's
+/// lease has had time to expire.
+fn register_with_retry(node: &Node, address: SocketAddr) -> Result<()> {
     let start = Instant::now();
     let is_dead = |other: &Member| {
         other.address == address
@@ -152,10 +164,9 @@ fn register_after_namesake(node: &Node, address: SocketAddr) -> Result<()> {
     loop {
         let result = node.bridge.block_on(node.register());
         let is_refused = result.as_ref().is_err_and(|error| error.code == ErrorCode::Usage);
-        if !is_refused
-            || start.elapsed() > node.options.url.lease + SETTLE_TIMEOUT
-            || !node.view().members.get(&node.id).is_some_and(is_dead)
-        {
+        let is_out_of_time = || start.elapsed() > node.options.url.lease + SETTLE_TIMEOUT;
+        let dead_node_has_name = || node.view().members.get(&node.id).is_some_and(is_dead);
+        if !is_refused || is_out_of_time() || !dead_node_has_name() {
             return result;
         }
         node.pause(PEER_INTERVAL / 4)?;
@@ -184,8 +195,9 @@ impl ClusterService {
             node.is_mount_linked.get_or_init(|| Box::new(is_linked));
         }
 
-        let weak = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak));
+        let weak_mount = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let elector =
+            Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak_mount));
         let service = Self { elector, mount: Mutex::new(mount) };
         if let Err(failure) = service.register(&volume) {
             service.stop_elections();
@@ -227,7 +239,7 @@ impl ClusterService {
             resumes: true,
         })?;
 
-        let registered = register_after_namesake(node, address);
+        let registered = register_with_retry(node, address);
         node.record_lease_result(&registered);
         if let Some(leader) = node.leader()
             && options.forwards
@@ -326,10 +338,11 @@ impl ClusterService {
         mount.inspect(|mount| mount.fs.end_startup());
         let role = node.options.role.as_str();
         let cluster = &node.options.url.name;
-        let is_unserved = node.options.store.is_none()
+        // The volume lists a store for this node, but this mount does not serve it.
+        let is_store_missing = node.options.store.is_none()
             && stores::backend_of(&node.view(), &node.id).is_some()
             && stores::current_backend_of(node, &node.id).is_some();
-        let warning = if is_unserved {
+        let warning = if is_store_missing {
             ". The cluster lacks its store: mount it again with --store DIR"
         } else {
             ""
@@ -345,9 +358,11 @@ impl ClusterService {
         loop {
             let leader = node.leader_name().filter(|leader| *leader != node.id);
             let obstacle = node.lease_error.lock().clone().or_else(|| self.elector.problem());
-            let is_alone =
+            // A node that only reads is never elected, so it needs another node to lead.
+            let has_no_candidate =
                 node.options.role == ClusterRole::Leecher && node.candidates().is_empty();
             let is_linked = mount.is_none_or(MountLink::is_linked);
+
             match (node.state(&*self.elector.state.volume()?), leader, obstacle) {
                 (NodeState::Leader, ..) if is_linked => return Ok("is the leader".to_owned()),
                 (NodeState::Follower, Some(leader), _) if is_linked => {
@@ -357,7 +372,7 @@ impl ClusterService {
                     return Ok(format!("is read-only for now: {cause}; {ALONE_HINT}"));
                 }
                 (_, _, Some(cause)) => return Ok(format!("is read-only for now: {cause}")),
-                _ if is_alone || start.elapsed() >= SETTLE_TIMEOUT => {
+                _ if has_no_candidate || start.elapsed() >= SETTLE_TIMEOUT => {
                     return Ok("is read-only for now, and waits for a leader".to_owned());
                 }
                 _ => node.pause(POLL_INTERVAL)?,
@@ -380,8 +395,8 @@ impl ClusterService {
         Ok(format!("follows node \"{leader}\", and {access}{warning}"))
     }
 
-    /// Keeps the current session. The lease is still renewed, so that a leader can upload its
-    /// changes.
+    /// Stops taking part in elections. The volume stays open and the lease is still renewed, so
+    /// that a leader can upload its changes.
     pub fn stop_elections(&self) {
         self.elector.stop();
         if let Some(mount) = self.mount.lock().take() {
@@ -389,7 +404,7 @@ impl ClusterService {
         }
     }
 
-    /// Gives up the lease, after the volume was closed.
+    /// Stops the node's threads and releases its lease. The volume must have been closed.
     pub fn end(self) {
         let node = &self.elector.node;
         node.term.lock().take();

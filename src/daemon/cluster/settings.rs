@@ -1,13 +1,15 @@
-//! Exchanges the shared settings and the history of the schedules between masters and workers.
+//! Keeps the shared settings and the history of the schedules the same across a cluster.
 //!
-//! A node announces a change before its command returns, and one that has missed that finds it by
-//! polling. Leechers, the nodes that only read, keep their own settings. If etcd is *open* to
-//! clients without credentials, some changes wait until the owner confirms them.
+//! Masters and workers, the nodes that can be elected, take part. *Leechers*, the nodes that only
+//! read, keep their own settings.
 //!
 //! Each node makes an *offer* of its state to the others. In it, the settings are *registers*:
-//! values with a version, so that two nodes' states can be merged.
+//! values with a version, so that two nodes' states can be merged. A node announces a change before
+//! its command returns, and a node that misses the announcement finds the change by polling. If
+//! etcd is *open* to clients without credentials, some changes wait until the owner confirms them.
 //!
-//! A schedule whose target is a directory stays on its node. The others learn only its deadline.
+//! A schedule whose target is a directory stays on its node. The others learn only its *deadline*:
+//! when its next successful run is due.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,8 +44,10 @@ const MAX_NAME_BYTES: usize = 256;
 /// The shared settings and the schedule history that one node offers to the others.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Offer {
+    /// A hash of the other fields, with which a node avoids fetching the same offer twice.
     digest: String,
     registers: Registers,
+    /// The history of each schedule, by its name.
     runs: BTreeMap<String, ScheduleRecord>,
     /// The deadlines of the schedules that only the offering node can run. Earlier releases send
     /// none.
@@ -66,13 +70,15 @@ impl SettingsExchange {
         self.problem.lock().clone()
     }
 
-    /// Records this node's changes, and applies those in `offers`.
+    /// Records this node's changes, and applies those in `offers`. Returns the merged registers.
     fn update(&self, node: &Node, volume: &Volume, offers: &[Offer]) -> Result<Registers> {
         let _lock = SharedSettings::lock();
         let dir = &volume.dir;
         let before = SharedSettings::load(dir)?;
         let mut shared = before.clone();
-        shared.scan(dir, &node.id, node.options.role == ClusterRole::Master, volume.clock.now())?;
+        let is_master = node.options.role == ClusterRole::Master;
+        shared.scan(dir, &node.id, is_master, volume.clock.now())?;
+
         let registers = offers.iter().map(|offer| offer.registers.clone());
         let unconfirmed =
             Unconfirmed::merge(dir, &mut shared, registers, node.exposure.trusts_members())?;
@@ -85,6 +91,7 @@ impl SettingsExchange {
         self.set_problem(applied.as_ref().err());
         if shared != before || !offers.is_empty() {
             let settings = Settings::load(dir).map_err(failed)?;
+            // Reading creates the record of a new schedule, before the offered ones are merged.
             for spec in &settings.schedules {
                 volume.schedule_log.read(spec, volume.clock.now(), |_| ());
             }
@@ -116,12 +123,16 @@ impl SettingsExchange {
         if !shares_settings(node) {
             return Ok(None);
         }
+
         let registers = self.update(node, volume, &[])?;
         let deadlines = own_deadlines(volume)?;
         let runs = volume.schedule_log.records();
         let state = json!([registers, runs, deadlines]).to_string();
         let digest = cid::of_raw(state.as_bytes()).to_string();
-        Ok((last_digest != Some(&digest)).then_some(Offer { digest, registers, runs, deadlines }))
+        if last_digest == Some(digest.as_str()) {
+            return Ok(None);
+        }
+        Ok(Some(Offer { digest, registers, runs, deadlines }))
     }
 
     /// Merges the state of every node that responds.
@@ -201,7 +212,9 @@ fn forget_departed_nodes(node: &Node, volume: &Volume) {
     }
     let takes_part =
         |id: &String| view.nodes.get(id).is_some_and(|role| *role != ClusterRole::Leecher);
-    if volume.schedule_log.update_remote(|by_node| by_node.retain(|id, _| takes_part(id))) {
+    let has_changed =
+        volume.schedule_log.update_remote(|by_node| by_node.retain(|id, _| takes_part(id)));
+    if has_changed {
         volume.registry.activity().note();
     }
 }
@@ -211,7 +224,7 @@ pub(super) fn shares_settings(node: &Node) -> bool {
     node.options.role != ClusterRole::Leecher && !node.has_left()
 }
 
-/// Has the other running nodes fetch this node's changes.
+/// Asks the other running nodes to fetch this node's changes. Failures are only logged.
 pub(crate) fn announce(node: &Node) {
     let peers = if shares_settings(node) { node.candidates() } else { Vec::new() };
     let request = PeerRequest::FetchSettings;

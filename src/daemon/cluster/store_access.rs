@@ -28,6 +28,7 @@ use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::volume::follow::cluster::RememberedCluster;
 
 const TOKEN_BYTES: usize = 32;
+/// A guest's registration expires after this long without a renewal.
 const GUEST_LEASE: Duration = Duration::from_mins(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that a reader waits for the stores of the nodes that etcd lists as running.
@@ -59,7 +60,8 @@ impl Drop for Reader {
 pub(super) struct StoreAccess {
     pub authorization: HeaderValue,
     pub token_digest: String,
-    /// Each node's last token. It outlasts the lease, so that trouble with etcd stops no read.
+    /// The digest of each node's last token. It is kept after the node's lease has expired, so
+    /// that an outage of etcd does not interrupt reads.
     digests: Mutex<BTreeMap<String, String>>,
 }
 
@@ -78,10 +80,8 @@ impl StoreAccess {
 
     /// Sets the route to a member's store, or removes it if the member serves none.
     pub fn add_route(&self, id: &str, member: &Member) {
-        set_route(
-            id,
-            member.has_store.then(|| Route::Served(member.endpoint(&self.authorization))),
-        );
+        let route = member.has_store.then(|| Route::Served(member.endpoint(&self.authorization)));
+        set_route(id, route);
     }
 
     /// Updates the tokens and routes of the other nodes from `view`. The record of the node
@@ -98,17 +98,16 @@ impl StoreAccess {
     /// Returns whether `token` belongs to this process, to another node or to a guest.
     pub fn admits(&self, token: &str, view: &View) -> bool {
         let digest = token_digest(token);
-        view.has_guest(&digest)
-            || self
-                .digests
-                .lock()
-                .values()
-                .chain([&self.token_digest])
-                .any(|valid| digests_match(valid, &digest))
+        if view.has_guest(&digest) {
+            return true;
+        }
+
+        let node_digests = self.digests.lock();
+        node_digests.values().chain([&self.token_digest]).any(|valid| digests_match(valid, &digest))
     }
 }
 
-/// Access to the nodes' stores for a process that is no member. It keeps the routes current.
+/// Access to the nodes' stores for a process that is not a member. It keeps the routes current.
 struct Guest {
     access: Arc<StoreAccess>,
     directory: Arc<Directory>,
@@ -116,8 +115,8 @@ struct Guest {
     bridge: Bridge,
 }
 
-/// Registers this process's token as a guest. Returns the lease with which that expires.
-async fn admit(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdError> {
+/// Registers this process's token as a guest. Returns the ID of the lease that keeps it registered.
+async fn register_guest(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdError> {
     let lease = directory.etcd.grant(GUEST_LEASE).await?;
     directory.add_guest(&access.token_digest, lease).await?;
     Ok(lease)
@@ -127,7 +126,11 @@ async fn admit(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdE
 /// expired.
 async fn renew(directory: &Directory, access: &StoreAccess, lease: i64) -> Result<i64, EtcdError> {
     access.update(&directory.read().await?, GUEST_ID);
-    if directory.etcd.keep_alive(lease).await? { Ok(lease) } else { admit(directory, access).await }
+    if directory.etcd.keep_alive(lease).await? {
+        Ok(lease)
+    } else {
+        register_guest(directory, access).await
+    }
 }
 
 /// Calls [`renew`] periodically until the task is aborted.
@@ -145,11 +148,11 @@ async fn keep_renewing(directory: Arc<Directory>, access: Arc<StoreAccess>, mut 
 
 impl Guest {
     /// Registers as a guest, and starts the task that renews the registration.
-    fn enter(url: &ClusterUrl) -> Result<Self> {
+    fn register(url: &ClusterUrl) -> Result<Self> {
         let access = Arc::new(StoreAccess::new()?);
         let directory = Arc::new(Directory::new(url).map_err(usage)?);
         let bridge = Bridge::start(1).map_err(failed)?;
-        let lease = bridge.block_on(admit(&directory, &access))?;
+        let lease = bridge.block_on(register_guest(&directory, &access))?;
 
         let renewal =
             bridge.spawn(keep_renewing(Arc::clone(&directory), Arc::clone(&access), lease));
@@ -171,9 +174,9 @@ impl Guest {
 
         let start = Instant::now();
         loop {
-            let mut opened = in_parallel(&waiting, store_id).into_iter();
+            let mut store_ids = in_parallel(&waiting, probe_store_id).into_iter();
             // The results are in the order of `waiting`. Keep the stores that have not responded.
-            waiting.retain(|_| opened.next().flatten().is_none());
+            waiting.retain(|_| store_ids.next().flatten().is_none());
             if waiting.is_empty()
                 || start.elapsed() >= ADMISSION_WAIT
                 || Shutdown::default().wait(RETRY_DELAY)
@@ -190,27 +193,29 @@ impl Drop for Guest {
     }
 }
 
+/// Returns whether `node` is running and serves a store.
 fn is_served(view: &View, node: &str) -> bool {
     view.members.get(node).is_some_and(|member| member.has_store)
 }
 
-/// Returns the id of a store that responds.
-fn store_id(spec: &BackendSpec) -> Option<Uuid> {
+/// Opens a store read-only and returns its ID, or `None` if it does not respond.
+fn probe_store_id(spec: &BackendSpec) -> Option<Uuid> {
     let create = false;
     open(&spec.read_only(), create).ok()?.id()
 }
 
-/// Runs `load` on one of the nodes' `stores` that has the volume, for a node that is no member yet.
+/// Runs `load` on one of the nodes' `stores` that has the volume. It is for a node that is not a
+/// member yet, and so registers as a guest meanwhile.
 pub(super) fn as_guest(
     url: &ClusterUrl,
     stores: &[BackendSpec],
     load: impl Fn(&BackendSpec) -> Result<()>,
 ) -> Result<()> {
-    let guest = Guest::enter(url)?;
-    let loaded = load_from_any(&guest, url, stores, load);
+    let guest = Guest::register(url)?;
+    let result = load_from_any(&guest, url, stores, load);
     drop(guest);
     clear_routes();
-    loaded
+    result
 }
 
 /// Tries the usable stores in turn, until one has the volume or [`GUEST_TIMEOUT`] has passed.
@@ -227,7 +232,7 @@ fn load_from_any(
             match load(store) {
                 // A store that has just been added responds before it has its first checkpoint.
                 Err(error) if error.code == ErrorCode::NotFound => last_failure = Some(error),
-                loaded => return loaded,
+                result => return result,
             }
         }
 
@@ -242,7 +247,7 @@ fn usable_stores<'s>(view: &View, stores: &'s [BackendSpec]) -> Vec<&'s BackendS
     let in_sync = view.in_sync.as_ref().filter(|set| !set.voters.is_empty());
     let is_usable = |id: Uuid| in_sync.is_none_or(|set| set.members.contains(&id));
 
-    let probed = stores.iter().zip(in_parallel(stores, store_id));
+    let probed = stores.iter().zip(in_parallel(stores, probe_store_id));
     probed.filter(|(_, id)| id.is_some_and(is_usable)).map(|(store, _)| store).collect()
 }
 
@@ -252,10 +257,11 @@ fn no_store_responds(url: &ClusterUrl) -> Error {
     )
 }
 
-/// Lets this process read the stores of the cluster that the folder `dir` remembers: those of the
-/// running nodes, and this machine's own from its disk. It is for sessions that write to no
-/// backend, in a process that is no node. A store that it cannot reach stays an unreachable
-/// backend.
+/// Sets up the routes to a cluster's stores for a process that only reads, and is not a node.
+///
+/// The cluster is the one that the volume folder `dir` remembers. The stores of running nodes are
+/// read through their servers, and this machine's own store from its disk if no mount serves it.
+/// A store that cannot be reached remains an unreachable backend.
 pub(crate) fn reach_stores(dir: &Path) {
     let mut reader = READER.lock();
     *reader = None;
@@ -277,7 +283,7 @@ fn add_routes(dir: &Path, reader: &mut Option<Reader>) -> Result<()> {
     let node = url.node_name()?;
     let reader = reader.insert(Reader { guest: None });
     let view =
-        Guest::enter(&url).and_then(|guest| reader.guest.insert(guest).await_admission(&stores));
+        Guest::register(&url).and_then(|guest| reader.guest.insert(guest).await_admission(&stores));
     // If no mount on this machine serves its store, read that directly from the disk.
     if let Some(store) = &cluster.store
         && !view.as_ref().is_ok_and(|view| is_served(view, &node))

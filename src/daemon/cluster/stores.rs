@@ -2,7 +2,7 @@
 //!
 //! A node's *store* is a directory on its own disk, which the other nodes use as a backend. A store
 //! is filled with the volume's data and then becomes a *voter*: it counts towards the majority that
-//! writes and elections need.
+//! writes and elections need. A voter is *in sync* while it has every acknowledged write.
 
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use crate::types::BackendId;
 use crate::types::error::{ErrorCode, Result, busy, failed};
 use crate::volume::Volume;
 
+/// The timeout for one operation on the store's disk.
 const DISK_DEADLINE: Duration = Duration::from_mins(1);
 /// How long the leader may take to confirm what etcd says about a store.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,27 +110,36 @@ pub(super) fn remove(node: &Node, id: &str) -> Result<bool> {
 /// Describes the voters, and the stores that are being filled to become voters.
 pub(super) fn describe(volume: &Volume) -> Vec<ClusterStore> {
     let voting = &volume.registry.voting;
-    let set = voting.newest_set().unwrap_or_default();
+    let in_sync = voting.newest_set().unwrap_or_default();
     let filling = voting.filling();
     let store_ids = volume.registry.markers();
     let is_forced = false;
-    let absent = volume.dispensable_backends(is_forced);
+    let unreachable = volume.dispensable_backends(is_forced);
+
     let mut stores = Vec::new();
     for status in volume.registry.statuses() {
-        let voter = set.voters.iter().find(|(_, id)| **id == status.id).map(|(store, _)| store);
+        // The ID of the store that votes for this backend, if any.
+        let voter = in_sync.voters.iter().find(|(_, id)| **id == status.id).map(|(store, _)| store);
         let state = match voter {
             None if !filling.contains_key(&status.id) => continue,
-            _ if absent.contains(&status.id) => StoreState::Unreachable,
+            _ if unreachable.contains(&status.id) => StoreState::Unreachable,
             // The backend's present store is not a voter yet: it is new, or it has been wiped.
             _ if voter != store_ids.get(&status.id) => StoreState::Joining,
-            Some(store) if set.members.contains(store) => StoreState::InSync,
+            Some(store) if in_sync.members.contains(store) => StoreState::InSync,
             _ => StoreState::Behind,
         };
 
-        let problem = (filling.get(&status.id).cloned().flatten())
-            .or(status.paused.then(|| "it is paused".to_owned()))
-            .or(status.stopped.then(|| "it is above its stop= threshold".to_owned()))
-            .or(Some(status.last_error).filter(|error| !error.is_empty()));
+        let problem = if let Some(Some(error)) = filling.get(&status.id) {
+            Some(error.clone())
+        } else if status.paused {
+            Some("it is paused".to_owned())
+        } else if status.stopped {
+            Some("it is above its stop= threshold".to_owned())
+        } else if status.last_error.is_empty() {
+            None
+        } else {
+            Some(status.last_error)
+        };
         stores.push(ClusterStore {
             backend: status.id.to_string(),
             state,

@@ -22,8 +22,8 @@ const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 /// With its default timing, etcd grants no lease below 2 s.
 const LEASE_SECONDS: std::ops::RangeInclusive<u64> = 2..=300;
 const MAX_NAME_BYTES: usize = 64;
-const FORM: &str = "expected etcd://HOST:2379,HOST2:2379/NAME, or etcd+https:// for TLS";
-const CREDENTIALS: &str = "USER:PASSWORD";
+const EXPECTED_FORM: &str = "expected etcd://HOST:2379,HOST2:2379/NAME, or etcd+https:// for TLS";
+const CREDENTIALS_FORM: &str = "USER:PASSWORD";
 
 /// A parsed cluster URL: how to reach etcd, the cluster's name, and this node's options.
 #[derive(Debug, Clone)]
@@ -33,13 +33,16 @@ pub(crate) struct ClusterUrl {
     /// The base URL of each etcd member.
     pub endpoints: Vec<Url>,
     pub name: String,
+    /// The certificate authority with which etcd's certificate is verified.
     pub ca: Option<PathBuf>,
     pub identity: Option<ClientIdentity>,
+    /// Where to read the user name and the password for etcd.
     pub auth: Option<SecretSource>,
     /// This node's name, if it is not the host name.
     pub node: Option<String>,
     /// The address at which this node listens for the others.
     pub peer: Option<SocketAddr>,
+    /// The time after which etcd drops this node's registration unless it is renewed.
     pub lease: Duration,
 }
 
@@ -51,6 +54,7 @@ pub(crate) struct ClientIdentity {
 }
 
 impl ClusterUrl {
+    /// Returns the value of `node=`, or else this machine's host name.
     pub fn node_name(&self) -> Result<String> {
         if let Some(name) = &self.node {
             return Ok(name.clone());
@@ -65,14 +69,16 @@ impl ClusterUrl {
         let mut key = None;
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
             match &*name {
-                "ca" => self.ca = Some(absolute_path("ca", &value)?),
-                "cert" => cert = Some(absolute_path("cert", &value)?),
-                "key" => key = Some(absolute_path("key", &value)?),
-                "auth" => self.auth = Some(http_client::auth(&value, CREDENTIALS)?),
+                "ca" => self.ca = Some(parse_absolute_path("ca", &value)?),
+                "cert" => cert = Some(parse_absolute_path("cert", &value)?),
+                "key" => key = Some(parse_absolute_path("key", &value)?),
+                "auth" => self.auth = Some(http_client::auth(&value, CREDENTIALS_FORM)?),
                 "node" => self.node = Some(check_name("node", &value)?),
-                "peer" => self.peer = Some(peer_address(&value)?),
-                "lease" => self.lease = lease(&value)?,
-                "user" | "password" => return Err(http_client::secret_in_url_error(CREDENTIALS)),
+                "peer" => self.peer = Some(parse_peer_address(&value)?),
+                "lease" => self.lease = parse_lease(&value)?,
+                "user" | "password" => {
+                    return Err(http_client::secret_in_url_error(CREDENTIALS_FORM));
+                }
                 _ => {
                     let known = "ca, cert, key, auth, node, peer, lease";
                     return Err(format!("unknown setting `{}`; known: {known}", printable(&name)));
@@ -100,7 +106,8 @@ pub(crate) fn check_name(kind: &str, name: &str) -> Result<String> {
     )))
 }
 
-fn endpoint(scheme: &str, host: &str) -> Result<Url> {
+/// Returns the base URL of the etcd member `HOST` or `HOST:PORT`.
+fn parse_endpoint(scheme: &str, host: &str) -> Result<Url> {
     // The colons inside the brackets of an IPv6 address do not introduce a port.
     let has_port = host.rsplit(']').next().is_some_and(|rest| rest.contains(':'));
     let port = if has_port { String::new() } else { format!(":{DEFAULT_PORT}") };
@@ -108,7 +115,7 @@ fn endpoint(scheme: &str, host: &str) -> Result<Url> {
     parsed.map_err(|error| usage(format!("etcd member `{}`: {error}", printable(host))))
 }
 
-fn absolute_path(key: &str, value: &str) -> Result<PathBuf> {
+fn parse_absolute_path(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
     if !path.is_absolute() {
         return Err(usage(format!("{key}={}: use an absolute path", printable(value))));
@@ -117,7 +124,7 @@ fn absolute_path(key: &str, value: &str) -> Result<PathBuf> {
 }
 
 /// Parses `IP:PORT`, or a bare IP address, for which the system then chooses a port.
-fn peer_address(value: &str) -> Result<SocketAddr> {
+fn parse_peer_address(value: &str) -> Result<SocketAddr> {
     let address = value.parse().or_else(|_| value.parse().map(|ip| SocketAddr::new(ip, 0)));
     address.ok().filter(|address| !address.ip().is_unspecified()).ok_or_else(|| {
         usage(format!(
@@ -127,7 +134,7 @@ fn peer_address(value: &str) -> Result<SocketAddr> {
     })
 }
 
-fn lease(value: &str) -> Result<Duration> {
+fn parse_lease(value: &str) -> Result<Duration> {
     let seconds =
         parse_seconds(value).map_err(|error| usage(format!("lease=: {error}")))?.as_secs();
     if LEASE_SECONDS.contains(&seconds) {
@@ -145,20 +152,20 @@ impl FromStr for ClusterUrl {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (scheme, rest) = text.trim().split_once("://").ok_or(FORM)?;
+        let (scheme, rest) = text.trim().split_once("://").ok_or(EXPECTED_FORM)?;
         let scheme = match scheme.to_ascii_lowercase().as_str() {
             "etcd" | "etcd+http" => "http",
             "etcd+https" | "etcds" => "https",
-            _ => return Err(FORM.to_owned()),
+            _ => return Err(EXPECTED_FORM.to_owned()),
         };
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if rest.contains('@') {
-            return Err(http_client::secret_in_url_error(CREDENTIALS));
+            return Err(http_client::secret_in_url_error(CREDENTIALS_FORM));
         }
 
-        let unnamed = || format!("the cluster has no name; {FORM}");
-        let (hosts, name) = rest.trim_end_matches('/').split_once('/').ok_or_else(unnamed)?;
-        let endpoints = hosts.split(',').map(|host| endpoint(scheme, host.trim()));
+        let missing_name = || format!("the cluster has no name; {EXPECTED_FORM}");
+        let (hosts, name) = rest.trim_end_matches('/').split_once('/').ok_or_else(missing_name)?;
+        let endpoints = hosts.split(',').map(|host| parse_endpoint(scheme, host.trim()));
         let mut url = Self {
             text: text.to_owned(),
             endpoints: endpoints.collect::<Result<_, _>>()?,

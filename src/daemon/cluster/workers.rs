@@ -23,7 +23,8 @@ use crate::backends::journal::vote::InSyncSet;
 use crate::replication::{Peers, Watermark, WorkerCopies};
 use crate::types::Cid;
 
-/// A worker that is slower than this delays one acknowledgement, and then none until it recovers.
+/// The time that a worker has to store a record. After a timeout, acknowledgements do not wait for
+/// that worker until it has stored a record again.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 const WATERMARK_TIMEOUT: Duration = Duration::from_secs(3);
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,15 +35,16 @@ const COUNTED_RECORDS: usize = 4096;
 
 /// The number of workers that have stored each of the recent journal records.
 #[derive(Default)]
-struct Copies {
+struct CopyCounts {
     by_record: Mutex<BTreeMap<u64, WorkerCopies>>,
+    /// Signalled whenever an attempt to send a record has ended.
     changed: watch::Sender<()>,
 }
 
-/// The peers of one session.
+/// The other nodes of the cluster, as the replication of an open volume uses them.
 pub(super) struct Workers {
     node: Arc<Node>,
-    copies: Arc<Copies>,
+    copies: Arc<CopyCounts>,
 }
 
 impl Workers {
@@ -87,15 +89,15 @@ impl Peers for Workers {
             let copies = Arc::clone(&self.copies);
             let record = record.clone();
             self.node.bridge.spawn(async move {
-                let stored = peer.store_record(record, RECORD_TIMEOUT).await;
+                let result = peer.store_record(record, RECORD_TIMEOUT).await;
                 drop(permit);
-                let was_failing = peer.is_failing.swap(stored.is_err(), Ordering::AcqRel);
-                if !was_failing && let Err(error) = &stored {
+                let was_failing = peer.is_failing.swap(result.is_err(), Ordering::AcqRel);
+                if !was_failing && let Err(error) = &result {
                     tracing::info!(node = peer.id, %error, "a worker is not storing journal records");
                 }
 
                 if is_expected && let Some(count) = copies.by_record.lock().get_mut(&sequence) {
-                    match stored {
+                    match result {
                         Ok(()) => count.stored += 1,
                         Err(_) => count.reachable -= 1,
                     }
@@ -122,8 +124,12 @@ impl Peers for Workers {
         let this_leader = Some(Leader { node: node.id.clone(), epoch: set.epoch });
         let commit = async {
             // Just after an election, the cached view may not show this node as the leader yet.
-            let cached = node.view();
-            let view = if cached.leader == this_leader { cached } else { node.refresh().await? };
+            let cached_view = node.view();
+            let view = if cached_view.leader == this_leader {
+                cached_view
+            } else {
+                node.refresh().await?
+            };
             if view.leader != this_leader {
                 return Ok(false);
             }

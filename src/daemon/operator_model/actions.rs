@@ -5,6 +5,9 @@
 //! invariants: no acknowledged file is deleted from its last backend, and whenever a status is
 //! `ok`, a recovery from a reachable backend returns the acknowledged files.
 //!
+//! A *folder* is one machine's local state of the volume, and the *owner* is the folder that may
+//! write. A file is *acknowledged* once its `fsync` has succeeded.
+//!
 //! Folders, backends and files are identified by numbers. Each action returns a description of what
 //! it did, for the trace that a failure prints.
 
@@ -42,7 +45,7 @@ type Action = fn(&mut Model, usize) -> String;
 const ACTIONS: [(u32, Action); 17] = [
     (16, Model::write),
     (3, Model::remove),
-    (8, Model::collect),
+    (8, Model::collect_garbage),
     (5, Model::mount),
     (4, Model::take_over),
     (4, Model::unmount),
@@ -51,12 +54,12 @@ const ACTIONS: [(u32, Action); 17] = [
     (4, Model::restore_folder),
     (2, Model::back_up_backend),
     (4, Model::roll_back_backend),
-    (2, Model::alias),
+    (2, Model::add_alias),
     (3, Model::toggle_access),
     (3, Model::partition),
     (3, Model::reconnect),
     (3, Model::drain),
-    (4, Model::resolve),
+    (4, Model::resolve_conflict),
 ];
 
 /// A volume folder, as if on a machine of its own.
@@ -74,6 +77,7 @@ impl Folder {
         Self { dir, volume: None, has_probed: false, is_replaced: false }
     }
 
+    /// Stops the volume without closing it, as a crash would.
     fn kill(&mut self) {
         if let Some(volume) = self.volume.take() {
             volume.vfs.abandon();
@@ -101,7 +105,7 @@ pub struct Model {
     /// The last backup of each backend.
     backend_backups: BTreeMap<usize, BackendBackup>,
     /// The number of attempted writes, which is also the name of the newest file.
-    written: u64,
+    write_count: u64,
     recoveries_checked: u64,
     trace: Vec<String>,
     /// An invariant violation detected during an action.
@@ -133,7 +137,7 @@ impl Model {
             ledger: Ledger::default(),
             folder_backups: Vec::new(),
             backend_backups: BTreeMap::new(),
-            written: 0,
+            write_count: 0,
             recoveries_checked: 0,
             trace: Vec::new(),
             violation: None,
@@ -210,6 +214,8 @@ impl Model {
         self.folders[folder].has_probed = true;
     }
 
+    /// Checks that a recovery returns the acknowledged files if the folder's status is `ok`. Skips
+    /// a folder that is unmounted, or has not probed the backends since they changed.
     fn check_status(&mut self, folder: usize) -> Result<(), String> {
         let Folder { volume: Some(volume), has_probed: true, .. } = &self.folders[folder] else {
             return Ok(());
@@ -263,11 +269,11 @@ impl Model {
         let volume = Volume::open(&dir, &mode).map_err(failed)?;
 
         let read = |file: &u64| (*file, site::reads_back(&volume, *file));
-        let lost = expected.iter().map(read).find(|(_, read)| !matches!(read, Ok(true)));
+        let first_lost = expected.iter().map(read).find(|(_, read)| !matches!(read, Ok(true)));
         volume.close().map_err(failed)?;
         std::fs::remove_dir_all(dir).unwrap_or_else(|error| eprintln!("a drill's folder: {error}"));
 
-        match lost {
+        match first_lost {
             Some((file, read)) => {
                 Err(format!("a recovery from b{source} lacks file {file}: {read:?}"))
             }
@@ -286,6 +292,8 @@ impl Model {
         self.folders.iter_mut().for_each(|folder| folder.has_probed = false);
     }
 
+    /// Mounts a folder unless it is mounted. A mount that reaches every backend replaces the
+    /// other folders as the owner.
     fn start(&mut self, folder: usize, intent: Intent) -> String {
         if self.folders[folder].volume.is_some() {
             return "is mounted".into();
@@ -325,15 +333,15 @@ impl Model {
         if volume.is_some_and(|volume| volume.registry.is_fenced()) && self.random.bool() {
             self.unmount(folder);
         }
-        let mounted =
+        let mount_outcome =
             if self.random.u8(..3) == 0 { self.take_over(folder) } else { self.mount(folder) };
-        let Some(volume) = &self.folders[folder].volume else { return mounted };
-        format!("{mounted}; {}", action(volume, &mut self.ledger, &mut self.random))
+        let Some(volume) = &self.folders[folder].volume else { return mount_outcome };
+        format!("{mount_outcome}; {}", action(volume, &mut self.ledger, &mut self.random))
     }
 
     fn write(&mut self, folder: usize) -> String {
-        self.written += 1;
-        let file = self.written;
+        self.write_count += 1;
+        let file = self.write_count;
         let outcome = self.with_volume(folder, |volume, ledger, random| {
             let result = site::write(volume, file);
             if result.is_ok() {
@@ -359,7 +367,7 @@ impl Model {
         })
     }
 
-    fn collect(&mut self, folder: usize) -> String {
+    fn collect_garbage(&mut self, folder: usize) -> String {
         self.with_volume(folder, |volume, _, _| {
             let request = CollectGarbage {
                 id: None,
@@ -380,6 +388,7 @@ impl Model {
         })
     }
 
+    /// Stops the drain of a backend if one is draining, and otherwise starts one.
     fn drain(&mut self, folder: usize) -> String {
         self.with_volume(folder, |volume, _, random| {
             let statuses = volume.registry.statuses();
@@ -396,6 +405,7 @@ impl Model {
         })
     }
 
+    /// Unmounts a folder and backs it up. A folder that is not mounted is mounted instead.
     fn unmount(&mut self, folder: usize) -> String {
         let Some(volume) = self.folders[folder].volume.take() else { return self.mount(folder) };
         let closed = volume.close().map_err(|failure| failure.message);
@@ -405,19 +415,19 @@ impl Model {
     }
 
     fn kill(&mut self, folder: usize) -> String {
-        let written = self.write(folder);
+        let outcome = self.write(folder);
         self.folders[folder].kill();
-        format!("{written}; killed")
+        format!("{outcome}; killed")
     }
 
     /// Adds a folder; if there are too many, it replaces `folder`, whose machine is lost.
     fn add_folder(&mut self, folder: usize, dir: &Path) -> String {
-        let new = Folder::new(dir.to_owned());
+        let new_folder = Folder::new(dir.to_owned());
         let index = if self.folders.len() < MAX_FOLDERS {
-            self.folders.push(new);
+            self.folders.push(new_folder);
             self.folders.len() - 1
         } else {
-            std::mem::replace(&mut self.folders[folder], new).kill();
+            std::mem::replace(&mut self.folders[folder], new_folder).kill();
             folder
         };
         let intent = if self.random.bool() { Intent::Own } else { Intent::TakeOver };
@@ -495,7 +505,7 @@ impl Model {
     fn reconnect(&mut self, folder: usize) -> String {
         self.set_reachable(|_| true);
         self.probe(folder);
-        format!("all backends are back; {}", self.collect(folder))
+        format!("all backends are back; {}", self.collect_garbage(folder))
     }
 
     /// Revokes or restores access to each backend, so that exactly those that are `reachable` work.
@@ -509,7 +519,7 @@ impl Model {
     }
 
     /// Adds a second URL for a backend, by command or, if unmounted, in the settings file.
-    fn alias(&mut self, folder: usize) -> String {
+    fn add_alias(&mut self, folder: usize) -> String {
         let backend = self.random.usize(..BACKENDS);
         let url = self.site.alias_url(backend);
         let Folder { dir, volume, .. } = &self.folders[folder];
@@ -526,7 +536,7 @@ impl Model {
     }
 
     /// Resolves the first conflict, and stops protecting the files that only the losing side has.
-    fn resolve(&mut self, folder: usize) -> String {
+    fn resolve_conflict(&mut self, folder: usize) -> String {
         let Some(volume) = &self.folders[folder].volume else { return self.mount(folder) };
         let Some(conflict) = volume.checkpointer.conflicts().into_iter().next() else {
             return self.write(folder);
@@ -585,6 +595,6 @@ fn model_finds_patches_in_an_encrypted_journal() {
     // A write is committed instead while the journal is not ready.
     assert!((0..20).any(|_| {
         model.write(0);
-        model.site.has(model.written, site::Form::Patch)
+        model.site.has(model.write_count, site::Form::Patch)
     }));
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::site::{Form, Site};
 
+/// What has happened to one acknowledged file.
 #[derive(Default)]
 struct FileHistory {
     /// The step at which each backend was first seen with a checkpoint that names the file.
@@ -25,6 +26,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
+    /// Records that the `fsync` of `file` has succeeded.
     pub fn acknowledge(&mut self, file: u64) {
         self.files.insert(file, FileHistory::default());
     }
@@ -33,6 +35,7 @@ impl Ledger {
         self.files.contains_key(&file)
     }
 
+    /// Records that the operator has discarded `file`, so that the backends may lose it.
     pub fn discard(&mut self, file: u64) {
         self.files.entry(file).and_modify(|entry| entry.discarded = true);
     }

@@ -40,7 +40,7 @@ pub struct Site {
     /// Backends that refuse every request.
     pub revoked: BTreeSet<usize>,
     /// The number of paths that [`Site::new_folder`] has returned.
-    folders: usize,
+    folder_count: usize,
     /// Set if the backends are encrypted.
     keyring: Option<Keyring>,
 }
@@ -49,7 +49,12 @@ impl Site {
     pub fn new(is_encrypted: bool) -> Self {
         let post_quantum = false;
         let keyring = is_encrypted.then(|| Keyring::generate(post_quantum).unwrap());
-        Self { root: tempfile::tempdir().unwrap(), revoked: BTreeSet::new(), folders: 0, keyring }
+        Self {
+            root: tempfile::tempdir().unwrap(),
+            revoked: BTreeSet::new(),
+            folder_count: 0,
+            keyring,
+        }
     }
 
     /// Returns a folder for a new or recovered volume. It holds the keys, if there are any.
@@ -61,37 +66,47 @@ impl Site {
         dir
     }
 
-    fn layout(&self) -> &'static str {
+    fn url_options(&self) -> &'static str {
         if self.keyring.is_some() { "encrypt=1" } else { "packs=0" }
     }
 
     /// Returns a path that does not exist yet.
     pub fn new_folder(&mut self) -> PathBuf {
-        self.folders += 1;
-        self.root.path().join(format!("folder{}", self.folders))
+        self.folder_count += 1;
+        self.root.path().join(format!("folder{}", self.folder_count))
     }
 
-    fn address(&self, backend: usize) -> PathBuf {
+    /// Returns the path that the backend's URL names.
+    fn configured_path(&self, backend: usize) -> PathBuf {
         self.root.path().join(format!("b{backend}"))
     }
 
     /// Returns the backend's current directory, which is renamed while access is revoked.
     pub fn location(&self, backend: usize) -> PathBuf {
         let extension = if self.revoked.contains(&backend) { "revoked" } else { "" };
-        self.address(backend).with_extension(extension)
+        self.configured_path(backend).with_extension(extension)
     }
 
     /// Returns the backend's URL. Without encryption, packs are disabled so that the model can find
     /// each block as a file.
     pub fn url(&self, backend: usize) -> String {
-        format!("file://{}?domain=b{backend}&{}", self.address(backend).display(), self.layout())
+        format!(
+            "file://{}?domain=b{backend}&{}",
+            self.configured_path(backend).display(),
+            self.url_options()
+        )
     }
 
     /// Creates a symbolic link to the backend and returns its URL.
     pub fn alias_url(&mut self, backend: usize) -> String {
         let link = self.new_folder();
-        std::os::unix::fs::symlink(self.address(backend), &link).unwrap();
-        format!("file://{}?domain=alias{}&{}", link.display(), self.folders, self.layout())
+        std::os::unix::fs::symlink(self.configured_path(backend), &link).unwrap();
+        format!(
+            "file://{}?domain=alias{}&{}",
+            link.display(),
+            self.folder_count,
+            self.url_options()
+        )
     }
 
     /// Revokes or restores access to a backend, by renaming its directory.
@@ -103,6 +118,7 @@ impl Site {
         fs::rename(before, self.location(backend)).unwrap();
     }
 
+    /// Copies `dir` to a new folder, and returns that.
     pub fn back_up(&mut self, dir: &Path) -> PathBuf {
         let backup = self.new_folder();
         copy_tree(dir, &backup).unwrap();
@@ -126,19 +142,19 @@ impl Site {
 
     /// Returns whether any backend has the file's bytes in this form.
     pub fn has(&self, file: u64, form: Form) -> bool {
-        let wanted = content(file);
+        let expected = content(file);
         if let Some(keyring) = &self.keyring {
             return (0..BACKENDS)
-                .any(|backend| has_encrypted(&self.location(backend), keyring, &wanted, form));
+                .any(|backend| has_encrypted(&self.location(backend), keyring, &expected, form));
         }
 
         let is_block = |path: &PathBuf| {
             fs::metadata(path).is_ok_and(|metadata| metadata.len() == FILE_BYTES as u64)
-                && fs::read(path).is_ok_and(|bytes| bytes == wanted)
+                && fs::read(path).is_ok_and(|bytes| bytes == expected)
         };
 
         let has_patch = |path: &PathBuf| {
-            fs::read(path).is_ok_and(|bytes| bytes.windows(FILE_BYTES).any(|part| part == wanted))
+            fs::read(path).is_ok_and(|bytes| bytes.windows(FILE_BYTES).any(|part| part == expected))
         };
         let files = |folder| {
             (0..BACKENDS).flat_map(move |backend| files_below(&self.location(backend).join(folder)))
@@ -151,7 +167,7 @@ impl Site {
 }
 
 /// Searches an encrypted backend as a machine that has never seen it would.
-fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bool {
+fn has_encrypted(dir: &Path, keyring: &Keyring, expected: &[u8], form: Form) -> bool {
     static BRIDGE: LazyLock<Bridge> = LazyLock::new(|| Bridge::start(1).unwrap());
 
     let scratch = tempfile::tempdir().unwrap();
@@ -165,7 +181,9 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
     let cache_dir = None;
     let backend = open_with_keys(&spec, create, cache_dir, Some(keys)).unwrap();
     let has_block = || {
-        bridge.block_on(backend.get(&cid::of_raw(wanted), None)).is_ok_and(|data| data == wanted)
+        bridge
+            .block_on(backend.get(&cid::of_raw(expected), None))
+            .is_ok_and(|data| data == expected)
     };
     let has_patch = |path: PathBuf| {
         let cipher = backend.journal().unwrap().cipher().unwrap();
@@ -176,7 +194,7 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
             rest = &rest[len..];
             Some(records)
         });
-        envelopes.any(|records| records.windows(FILE_BYTES).any(|part| part == wanted))
+        envelopes.any(|records| records.windows(FILE_BYTES).any(|part| part == expected))
     };
 
     match form {
@@ -226,6 +244,7 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Returns the bytes of a file, which are random but determined by its number.
 fn content(file: u64) -> Vec<u8> {
     let mut bytes = vec![0; FILE_BYTES];
     fastrand::Rng::with_seed(file).fill(&mut bytes);

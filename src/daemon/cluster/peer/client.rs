@@ -60,10 +60,12 @@ pub(crate) struct Peer {
     /// Set if the peer did not store the last journal record. Acknowledgements then do not wait for
     /// it.
     pub is_failing: AtomicBool,
+    /// Limits the journal records in flight to [`MAX_RECORDS_IN_FLIGHT`].
     pub record_permits: Arc<Semaphore>,
 }
 
 impl Peer {
+    /// Creates a client for the node `id`. It does not connect until the first request.
     pub fn new(id: &str, member: &Member, authorization: &HeaderValue) -> Result<Self> {
         let client = member
             .endpoint(authorization)
@@ -98,7 +100,7 @@ impl Peer {
 
     /// Sends a request, and returns the body of a successful response.
     async fn fetch_body(&self, request: RequestBuilder) -> Result<Bytes, PeerError> {
-        let failed = |error: reqwest::Error| {
+        let transport_error = |error: reqwest::Error| {
             let is_unsent = error.is_connect();
             let cause = match TransportFailure::of(error) {
                 (TransportFailure::Late, _) => "timed out".to_owned(),
@@ -108,9 +110,9 @@ impl Peer {
             PeerError { is_unsent, ..self.error(&cause) }
         };
 
-        let response = request.send().await.map_err(failed)?;
+        let response = request.send().await.map_err(transport_error)?;
         match response.status() {
-            StatusCode::OK => response.bytes().await.map_err(failed),
+            StatusCode::OK => response.bytes().await.map_err(transport_error),
             status => {
                 // A client error, such as a rejected token, means that the request was not
                 // executed.
@@ -120,7 +122,8 @@ impl Peer {
         }
     }
 
-    async fn reply_to(&self, request: RequestBuilder) -> Result<Reply, PeerError> {
+    /// Sends a request, and parses the body of the response as a [`Reply`].
+    async fn fetch_reply(&self, request: RequestBuilder) -> Result<Reply, PeerError> {
         let body = self.fetch_body(request).await?;
         serde_json::from_slice(&body).map_err(|error| self.error(&error.to_string()))
     }
@@ -135,7 +138,7 @@ impl Peer {
         if let Some(timeout) = timeout {
             builder = builder.timeout(timeout);
         }
-        self.reply_to(builder).await
+        self.fetch_reply(builder).await
     }
 
     /// Like [`Peer::request`], with every failure as an error.
@@ -159,13 +162,13 @@ impl Peer {
     /// Sends a journal record to a follower, and waits until it is stored.
     pub async fn store_record(&self, record: Bytes, timeout: Duration) -> Result<()> {
         let request = self.client.post(self.url(RECORD_PATH)).body(record).timeout(timeout);
-        self.accept(self.reply_to(request).await?)
+        self.accept(self.fetch_reply(request).await?)
     }
 
     /// Fetches a block that the peer has locally.
     pub async fn block(&self, id: &Cid, timeout: Duration) -> Result<Bytes, PeerError> {
-        self.fetch_body(self.client.get(self.url(&format!("{BLOCK_PATH}{id}"))).timeout(timeout))
-            .await
+        let url = self.url(&format!("{BLOCK_PATH}{id}"));
+        self.fetch_body(self.client.get(url).timeout(timeout)).await
     }
 
     /// Opens the connection over which a mount forwards its filesystem calls. It uses a new client,
@@ -176,6 +179,7 @@ impl Peer {
         let version = if self.member.resumes { PROTOCOL_VERSION } else { OLDEST_PROTOCOL_VERSION };
         let request =
             client.post(self.url(&format!("{MOUNT_PATH}{version}"))).body(Body::wrap(calls));
+
         let handshake = async {
             let response = request
                 .send()
@@ -183,6 +187,7 @@ impl Peer {
                 .map_err(|error| self.unsent_error(&TransportFailure::describe(error)))?;
             match response.status() {
                 StatusCode::OK => Ok(response),
+                // The peer has refused the mount, and the body says why.
                 StatusCode::CONFLICT => Err(busy(response.text().await.map_err(busy)?)),
                 status => Err(self.unsent_error(&format!("HTTP status {status}")).into()),
             }
@@ -200,13 +205,14 @@ impl Peer {
     pub async fn upload(&self, target: &UploadTarget, data: Body) -> Result<Reply, PeerError> {
         let target = Base::Base64Url.encode(json!(target).to_string());
         let request = self.client.post(self.url(UPLOAD_PATH)).header(TARGET_HEADER, target);
-        self.reply_to(request.body(data)).await
+        self.fetch_reply(request.body(data)).await
     }
 }
 
 /// Returns the data of a body. An error names its root cause, which the HTTP layers leave out.
 pub(super) fn chunks_of(body: axum::body::Body) -> impl Stream<Item = std::io::Result<Bytes>> {
     body.into_data_stream().map_err(|error| {
-        std::io::Error::other(causes(&error).last().map(ToString::to_string).unwrap_or_default())
+        let root_cause = causes(&error).last().map(ToString::to_string);
+        std::io::Error::other(root_cause.unwrap_or_default())
     })
 }

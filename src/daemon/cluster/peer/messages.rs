@@ -29,7 +29,9 @@ pub(crate) const BLOCK_PATH: &str = "/v1/block/";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct UploadTarget {
     pub path: Vec<u8>,
+    /// The precondition on what is at `path` now.
     pub expected: Expected,
+    /// The identity used for permission checks.
     pub access: Access,
     /// The data is a CAR archive to import.
     pub is_archive: bool,
@@ -38,6 +40,7 @@ pub(crate) struct UploadTarget {
 /// The progress of a leader, which followers compare to find out whether there are new changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
+    /// Identifies the leader's term of office.
     pub epoch: u64,
     /// Changes whenever a backend stores a journal record or a checkpoint.
     pub published: u64,
@@ -65,16 +68,16 @@ pub(crate) enum PeerRequest {
     FetchSettings,
     /// Returns the backends that the node has open, with their sources of credentials.
     OpenBackends,
-    /// Leader only. Repairs what the sender's reads have found.
+    /// Leader only. Repairs the damage that the sender has found while reading.
     Repair(Vec<Damage>),
     /// Leader only. Waits briefly for a [`Position`] other than this one, and returns the current
     /// one.
     AwaitChange(Option<Position>),
-    /// Leader only. Returns what the whole in-sync set has.
+    /// Leader only. Returns the journal position that all in-sync stores have reached.
     Watermark,
     /// Leader only. Runs an operation, in the form of the control socket.
     Call(Value),
-    /// Leader only.
+    /// Leader only. Removes a path.
     Remove(UploadTarget),
     /// Leader only. Fails if an upload could not start.
     CheckUpload(UploadTarget),
@@ -82,7 +85,7 @@ pub(crate) enum PeerRequest {
     Audit { action: String, detail: String },
     /// Leader only. Gives every changed file a CID, and tells the followers.
     Publish,
-    /// Leader only. Uploads all changes and hands over.
+    /// Leader only. Uploads all changes and hands the leadership over.
     HandOver(Successor),
 }
 

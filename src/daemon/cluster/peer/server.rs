@@ -1,9 +1,12 @@
 //! The HTTP routes that the other nodes of a cluster call.
 //!
-//! Every request carries a member's bearer token; the routes of this node's store also admit
-//! guests. Most calls are a JSON [`PeerRequest`]. Journal records, uploads, blocks and forwarded
-//! mounts have routes of their own. A node that cannot execute a request because it does not lead
-//! replies [`Reply::NotLeader`], which tells the caller that it is safe to retry.
+//! Every request carries a member's bearer token. If this node serves a directory as a backend (its
+//! *store*), those routes also admit *guests*: processes that are not members, but have registered
+//! a token in etcd.
+//!
+//! Most calls are a JSON [`PeerRequest`]. Journal records, uploads, blocks and forwarded mounts
+//! have routes of their own. A node that cannot execute a request because it does not lead replies
+//! [`Reply::NotLeader`], which tells the caller that it is safe to retry.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -56,20 +59,20 @@ const MAX_FORWARDED: usize = 20;
 struct Server {
     elector: Arc<Elector>,
     /// Limits the forwarded requests to [`MAX_FORWARDED`].
-    forwarded: Arc<Semaphore>,
+    forward_permits: Arc<Semaphore>,
 }
 
 /// Returns the routes of the peer server, and those of this node's store if it has one.
 pub(crate) fn router(elector: Arc<Elector>, store: Option<Router>) -> Router {
-    let server = Server { elector, forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)) };
+    let server = Server { elector, forward_permits: Arc::new(Semaphore::new(MAX_FORWARDED)) };
     let store =
         store.map(|routes| routes.layer(from_fn_with_state(server.clone(), admit_to_store)));
     let peers = Router::new()
-        .route(REQUEST_PATH, post(request))
-        .route(RECORD_PATH, post(record))
-        .route(UPLOAD_PATH, post(upload))
-        .route(&format!("{BLOCK_PATH}{{cid}}"), get(block))
-        .route(&format!("{MOUNT_PATH}{{version}}"), post(mount))
+        .route(REQUEST_PATH, post(handle_request))
+        .route(RECORD_PATH, post(handle_record))
+        .route(UPLOAD_PATH, post(handle_upload))
+        .route(&format!("{BLOCK_PATH}{{cid}}"), get(handle_block))
+        .route(&format!("{MOUNT_PATH}{{version}}"), post(handle_mount))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(server.clone(), authenticate))
         .with_state(server);
@@ -124,8 +127,11 @@ impl Server {
             // After a timeout, the caller gets the unchanged position.
             drop(tokio::time::timeout(CHANGE_WAIT, published).await);
         }
-        (self.elector.node.leading_epoch() == Some(epoch))
-            .then(|| Position { epoch, published: vfs.journal().published() })
+
+        if self.elector.node.leading_epoch() != Some(epoch) {
+            return None;
+        }
+        Some(Position { epoch, published: vfs.journal().published() })
     }
 
     /// Returns the journal's *watermark*, the position that all in-sync stores have reached, if
@@ -144,7 +150,7 @@ impl Server {
 
     /// Runs a request for the leader once a permit is free.
     async fn run_forwarded(&self, request: PeerRequest) -> Reply {
-        let permit = Arc::clone(&self.forwarded).acquire_owned().await;
+        let permit = Arc::clone(&self.forward_permits).acquire_owned().await;
         if !self.elector.accepts_changes() {
             return Reply::NotLeader;
         }
@@ -161,10 +167,13 @@ impl Server {
         let mut upload = self.blocking(move |elector| elector.state.upload_here(&target)).await?;
         let mut chunks = body.into_data_stream();
         loop {
-            let next = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, chunks.next()).await;
-            let next = next.map_err(failed).and_then(|next| next.transpose().map_err(failed));
+            let next_chunk = match tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, chunks.next()).await {
+                Ok(chunk) => chunk.transpose().map_err(failed),
+                Err(elapsed) => Err(failed(elapsed)),
+            };
+
             // Even a failed upload is dropped on a blocking thread, because that removes a file.
-            let step = self.blocking(move |_| match next? {
+            let step = self.blocking(move |_| match next_chunk? {
                 Some(chunk) => {
                     upload.write(&chunk)?;
                     Ok(ControlFlow::Continue(upload))
@@ -233,7 +242,7 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
 }
 
 /// Dispatches a [`PeerRequest`].
-async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
+async fn handle_request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
     let result = match serde_json::from_slice(&body) {
         Err(error) => Err(usage(format!("{error}; do all nodes run the same version of cairn?"))),
         Ok(PeerRequest::State) => server.blocking(|elector| encode(&elector.describe()?)).await,
@@ -272,7 +281,7 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
 }
 
 /// Stores a journal record that the leader has sent to this follower.
-async fn record(State(server): State<Server>, record: Bytes) -> Json<Reply> {
+async fn handle_record(State(server): State<Server>, record: Bytes) -> Json<Reply> {
     let store = move |elector: &Elector| {
         let follower = elector.state.volume()?.follower.clone();
         let follower = follower.ok_or_else(|| failed("the node is not following"))?;
@@ -281,7 +290,12 @@ async fn record(State(server): State<Server>, record: Bytes) -> Json<Reply> {
     Json(server.blocking(store).await.into())
 }
 
-async fn upload(State(server): State<Server>, headers: HeaderMap, body: Body) -> Json<Reply> {
+/// Receives the data of an upload that a follower has forwarded to this node.
+async fn handle_upload(
+    State(server): State<Server>,
+    headers: HeaderMap,
+    body: Body,
+) -> Json<Reply> {
     if !server.elector.accepts_changes() {
         return Json(Reply::NotLeader);
     }
@@ -289,7 +303,7 @@ async fn upload(State(server): State<Server>, headers: HeaderMap, body: Body) ->
 }
 
 /// Serves the filesystem calls of another node's mount with `writes=forward`.
-async fn mount(
+async fn handle_mount(
     State(server): State<Server>,
     Path(version): Path<u32>,
     headers: HeaderMap,
@@ -304,7 +318,8 @@ async fn mount(
             .upgrade()
             .ok_or_else(|| usage("the leader has no mount with writes=forward"))?;
         let member = bearer_token(&headers).and_then(|token| elector.node.member_with_token(token));
-        mount.admit(&member.unwrap_or_default(), version == PROTOCOL_VERSION)
+        let can_resume = version == PROTOCOL_VERSION;
+        mount.admit(&member.unwrap_or_default(), can_resume)
     };
 
     match server.blocking(admit).await {
@@ -314,7 +329,7 @@ async fn mount(
 }
 
 /// Returns a block, if this node has it locally.
-async fn block(State(server): State<Server>, Path(id): Path<String>) -> Response {
+async fn handle_block(State(server): State<Server>, Path(id): Path<String>) -> Response {
     let read = move |elector: &Elector| {
         elector.state.volume()?.replicator.here(&id.parse().map_err(usage)?).map_err(failed)
     };
