@@ -5,7 +5,8 @@
 //!
 //! A *content* is one version of a file's bytes, named by the CID of its root block. Written bytes
 //! are first *staged* in a local file, and then *sealed*: hashed into the blocks of a content. A
-//! *pin* is a content to which at least one file refers, and a *replica* is its copy in one place.
+//! *pin* is a content to which at least one file refers, and a *replica* is its copy in one
+//! location. A directory entry's *cookie* is its position in a listing.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -493,7 +494,7 @@ pub(crate) fn encode<T: Stored>(record: &T) -> Vec<u8> {
 /// Decodes a value that [`encode`] wrote in this or an earlier version. Trailing bytes count as
 /// corruption.
 pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataError> {
-    let Some((&version, rest)) = value.split_first() else {
+    let Some((&version, payload)) = value.split_first() else {
         return Err(damaged(key, "the value is empty"));
     };
     if version > T::VERSION {
@@ -501,14 +502,14 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
     }
 
     let upgraded;
-    let rest = if version == T::VERSION {
-        rest
+    let payload = if version == T::VERSION {
+        payload
     } else {
-        upgraded = add_missing_fields::<T>(key, version, rest)?;
+        upgraded = add_missing_fields::<T>(key, version, payload)?;
         &upgraded
     };
 
-    match postcard::take_from_bytes(rest) {
+    match postcard::take_from_bytes(payload) {
         Ok((record, [])) => Ok(record),
         Ok((_, trailing)) => Err(damaged(key, format!("{} trailing bytes", trailing.len()))),
         Err(error) => Err(damaged(key, error.to_string())),

@@ -1,5 +1,5 @@
-//! Records the *origin* of an imported inode: the CID that it had in its archive. See
-//! `src/docs/design/ipfs.md`.
+//! Records the *origin* of an imported inode: the CID that it had in its archive. This lets an
+//! unmodified inode keep that CID. See `src/docs/design/ipfs.md`.
 //!
 //! Changes to the inode do not clear its origin. Instead, the origin includes a description of the
 //! inode's state at the import, and it applies only while the inode is in that state.
@@ -39,13 +39,16 @@ impl Origin {
         content.map(cid::text).unwrap_or_default()
     }
 
+    /// Parses the imported CID. Returns `None` if its text is invalid.
     pub fn wide_cid(&self) -> Option<WideCid> {
         WideCid::parse(&self.cid)
     }
 
+    /// Decodes the attribute stored under `key`. A missing `value` yields `None`.
     pub(super) fn decode(key: &[u8], value: Option<Vec<u8>>) -> Result<Option<Self>> {
-        let origin = value.map(|value| serde_json::from_slice(&value)).transpose();
-        origin.map_err(|error| damaged(key, error.to_string()))
+        let Some(json) = value else { return Ok(None) };
+        let origin = serde_json::from_slice(&json).map_err(|e| damaged(key, e.to_string()))?;
+        Ok(Some(origin))
     }
 }
 
@@ -55,6 +58,7 @@ impl Origin {
 pub(crate) struct EntriesDigest([u128; 2]);
 
 impl EntriesDigest {
+    /// Adds the entry `name`, which links to `target`.
     pub fn add(&mut self, name: &[u8], target: &Cid) {
         let hash = cid::sha256(&[&cid::bytes(target), name].concat());
         for (sum, half) in self.0.iter_mut().zip(hash.as_chunks().0) {
@@ -77,8 +81,14 @@ pub(crate) fn remove_origin(tx: &mut Tx<'_>, ino: Ino, inode: &mut InodeRecord) 
 }
 
 impl TreeView<'_> {
+    /// Returns the origin stored for an inode. The caller must compare [`Origin::state`] to learn
+    /// whether it still applies.
     pub fn origin(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<Origin>> {
+        if !inode.has_xattrs {
+            return Ok(None);
+        }
+
         let key = keys::under(keys::XATTR, ino, ATTRIBUTE);
-        Origin::decode(&key, if inode.has_xattrs { self.rows.get(&key)? } else { None })
+        Origin::decode(&key, self.rows.get(&key)?)
     }
 }

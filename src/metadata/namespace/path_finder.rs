@@ -1,7 +1,8 @@
 //! Finds the paths of files by their content, for messages and listings.
 //!
-//! There is no index from root CIDs to inodes, so a lookup scans the inode table. The scan is
-//! bounded, and its results are cached.
+//! A *content* is one version of a file's bytes, named by the CID of its *root* block. There is no
+//! index from roots to inodes, so a lookup scans the inode table. The scan is bounded, and its
+//! results are cached.
 
 use std::collections::{HashMap, hash_map};
 use std::sync::Arc;
@@ -22,10 +23,12 @@ use crate::types::{Cid, Ino, Name, printable_path};
 const SCAN_LIMIT: usize = 2_000_000;
 /// Maximum number of inodes read for the further paths of shared contents, which are not cached.
 const SHARED_SCAN_LIMIT: usize = 100_000;
+/// Directory entries read at a time.
 const PAGE: usize = 1024;
+/// Number of roots whose lookup is cached.
 const CACHE_ENTRIES: usize = 4096;
 /// The time for which a failed lookup is cached.
-const RETRY_MISS: Duration = Duration::from_mins(1);
+const MISS_TTL: Duration = Duration::from_mins(1);
 
 /// A name in a directory of a file that has the content `root`.
 struct Entry {
@@ -45,7 +48,7 @@ impl Entry {
 /// The cached result of a lookup: the entry of a file with the content, or the time at which none
 /// was found.
 #[derive(Clone)]
-enum Cached {
+enum CachedLookup {
     Found { directory: Ino, name: Name },
     Missed(Instant),
 }
@@ -53,7 +56,7 @@ enum Cached {
 /// Maps a root CID to the path of one file with that content.
 pub(crate) struct PathFinder {
     namespace: Arc<Namespace>,
-    cache: Cache<Cid, Cached>,
+    cache: Cache<Cid, CachedLookup>,
 }
 
 impl PathFinder {
@@ -78,7 +81,7 @@ impl PathFinder {
             }
 
             let Entry { root, directory, name } = entry;
-            self.cache.insert(root, Cached::Found { directory, name });
+            self.cache.insert(root, CachedLookup::Found { directory, name });
         }
 
         Ok(paths)
@@ -87,26 +90,26 @@ impl PathFinder {
     /// Finds one directory entry for each of `roots`, in the cache or else by a scan.
     fn find_entries(&self, roots: impl IntoIterator<Item = Cid>) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        let mut wanted = HashMap::new();
+        let mut files_to_find = HashMap::new();
         for root in roots {
             match self.cache.get(&root) {
-                Some(Cached::Found { directory, name })
+                Some(CachedLookup::Found { directory, name })
                     if self.content_of(directory, &name)? == Some(root) =>
                 {
                     entries.push(Entry { root, directory, name });
                 }
-                Some(Cached::Missed(missed_at)) if missed_at.elapsed() < RETRY_MISS => {}
+                Some(CachedLookup::Missed(missed_at)) if missed_at.elapsed() < MISS_TTL => {}
                 _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
                     // Cache a miss in advance. The caller replaces it if the scan finds a file.
-                    self.cache.insert(root, Cached::Missed(Instant::now()));
-                    wanted.insert(root, 1);
+                    self.cache.insert(root, CachedLookup::Missed(Instant::now()));
+                    files_to_find.insert(root, 1);
                 }
                 // No file has this content, so a scan would find nothing.
                 _ => {}
             }
         }
 
-        for (directory, files) in self.scan(wanted, SCAN_LIMIT)? {
+        for (directory, files) in self.scan(files_to_find, SCAN_LIMIT)? {
             entries.extend(self.names_in(directory, files)?);
         }
         Ok(entries)
@@ -120,12 +123,18 @@ impl PathFinder {
         roots: &[(Cid, u64)],
         limit: u64,
     ) -> Result<HashMap<Cid, Vec<String>>> {
-        let first = self.paths(roots.iter().map(|(root, _)| *root))?;
+        let first_paths = self.paths(roots.iter().map(|(root, _)| *root))?;
         let mut paths: HashMap<Cid, Vec<String>> =
-            first.into_iter().map(|(root, path)| (root, vec![path])).collect();
-        let shared = roots.iter().filter(|(_, files)| *files > 1);
-        let wanted = shared.map(|(root, files)| (*root, limit.min(*files))).collect();
-        for (directory, files) in self.scan(wanted, SHARED_SCAN_LIMIT)? {
+            first_paths.into_iter().map(|(root, path)| (root, vec![path])).collect();
+
+        // Only a content that several files share can have further paths.
+        let mut files_to_find = HashMap::new();
+        for &(root, file_count) in roots {
+            if file_count > 1 {
+                files_to_find.insert(root, limit.min(file_count));
+            }
+        }
+        for (directory, files) in self.scan(files_to_find, SHARED_SCAN_LIMIT)? {
             let Some(parent) = self.directory_path(directory)? else { continue };
             for entry in self.names_in(directory, files)? {
                 let path = entry.path_in(&parent);
@@ -144,8 +153,8 @@ impl PathFinder {
         Ok(paths)
     }
 
-    /// Returns up to `limit` queued pins that are below their minimum replica count, riskiest
-    /// first.
+    /// Returns up to `limit` roots from the replication queue that are below their minimum replica
+    /// count, riskiest first.
     pub fn riskiest(&self, limit: usize) -> Result<Vec<Cid>> {
         let mut roots = Vec::new();
         for (_, root) in self.namespace.waiting_page(None)?.into_iter().take(limit) {
@@ -169,41 +178,41 @@ impl PathFinder {
         Ok(inode.and_then(|inode| inode.content))
     }
 
-    /// Reads up to `limit` inodes to find the `wanted` number of files for each root. Returns the
-    /// root of each file that was found, grouped by parent directory.
+    /// Reads up to `limit` inodes to find as many files for each root as `files_to_find` says.
+    /// Returns the root of each file that was found, grouped by parent directory.
     fn scan(
         &self,
-        mut wanted: HashMap<Cid, u64>,
+        mut files_to_find: HashMap<Cid, u64>,
         limit: usize,
     ) -> Result<HashMap<Ino, HashMap<Ino, Cid>>> {
-        let mut found = HashMap::<_, HashMap<_, _>>::new();
+        let mut by_directory = HashMap::<_, HashMap<_, _>>::new();
         let mut scanned = 0;
-        if wanted.is_empty() {
-            return Ok(found);
+        if files_to_find.is_empty() {
+            return Ok(by_directory);
         }
 
         self.namespace.each_row(&[Table::Inodes], &mut |row| {
             if let Change::Inode(ino, Some(inode)) = row
                 && let Some(root) = inode.content
                 && inode.nlink > 0
-                && let Some(remaining) = wanted.get_mut(&root)
+                && let Some(remaining) = files_to_find.get_mut(&root)
             {
                 *remaining = remaining.saturating_sub(1);
                 if *remaining == 0 {
-                    wanted.remove(&root);
+                    files_to_find.remove(&root);
                 }
-                found.entry(inode.parent).or_default().insert(ino, root);
+                by_directory.entry(inode.parent).or_default().insert(ino, root);
             }
 
             scanned += 1;
-            continue_if(!wanted.is_empty() && scanned != limit)
+            continue_if(!files_to_find.is_empty() && scanned != limit)
         })?;
-        Ok(found)
+        Ok(by_directory)
     }
 
     /// Lists a directory once to find the names of `files`.
     fn names_in(&self, directory: Ino, mut files: HashMap<Ino, Cid>) -> Result<Vec<Entry>> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         let mut after = 0;
         while let Some(page) =
             unless_removed(self.namespace.read_directory(directory, after, PAGE))?
@@ -211,7 +220,7 @@ impl PathFinder {
             for (name, entry) in page.entries {
                 after = entry.cookie;
                 if let Some(root) = files.remove(&entry.ino) {
-                    found.push(Entry { root, directory, name });
+                    entries.push(Entry { root, directory, name });
                 }
             }
             if page.last || files.is_empty() {
@@ -219,7 +228,7 @@ impl PathFinder {
             }
         }
 
-        Ok(found)
+        Ok(entries)
     }
 }
 

@@ -34,6 +34,7 @@ pub(crate) enum Principal {
 }
 
 impl Principal {
+    // The access bits that `may` checks.
     pub const READ: u32 = 0o4;
     pub const WRITE: u32 = 0o2;
     pub const SEARCH: u32 = 0o1;
@@ -44,15 +45,16 @@ impl Principal {
         Self::User(user.unwrap_or_else(|_| Arc::new(User { uid, groups: Vec::new() })))
     }
 
-    /// Returns whether the inode itself grants all of `wanted`. Its ancestors are not examined.
-    pub fn may(&self, tree: &Tree, ino: Ino, record: &InodeRecord, wanted: u32) -> Result<bool> {
+    /// Returns whether the inode itself grants all bits of `access`. Its ancestors are not
+    /// examined.
+    pub fn may(&self, tree: &Tree, ino: Ino, record: &InodeRecord, access: u32) -> Result<bool> {
         Ok(match self {
             Self::Owner => true,
-            Self::Anyone => tree.access_list(ino, record)?.allows_anyone(wanted),
+            Self::Anyone => tree.access_list(ino, record)?.allows_anyone(access),
             Self::User(user) if user.uid == 0 => true,
             Self::User(user) => {
                 let list = tree.access_list(ino, record)?;
-                list.allows((user.uid, &user.groups), (record.uid, record.gid), wanted)
+                list.allows((user.uid, &user.groups), (record.uid, record.gid), access)
             }
         })
     }
@@ -80,10 +82,12 @@ struct PendingListing {
 pub(crate) struct TreeCheck {
     /// The inodes that were listed, and whose permissions are still to be checked.
     unchecked: Vec<Ino>,
+    /// The directories whose listing has not reached the end.
     unlisted: Vec<PendingListing>,
 }
 
 impl TreeCheck {
+    /// Starts a check of the inode `top` and everything below it.
     pub fn new(top: Ino) -> Self {
         Self { unchecked: vec![top], unlisted: Vec::new() }
     }
@@ -102,13 +106,13 @@ impl TreeCheck {
                 record => record?,
             };
 
-            let wanted = match record.kind {
+            let access = match record.kind {
                 FileKind::Directory => Principal::READ | Principal::SEARCH,
                 FileKind::File => Principal::READ,
                 // Whoever can search a directory can read the symlinks in it.
                 _ => continue,
             };
-            if !principal.may(tree, ino, &record, wanted)? {
+            if !principal.may(tree, ino, &record, access)? {
                 return Ok(Some(false));
             }
 

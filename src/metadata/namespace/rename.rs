@@ -61,8 +61,8 @@ component! {
 
 impl Renamer {
     /// Moves the entry `from` to `to`, and returns the inode that was replaced, if any. If `walk`
-    /// is true, also requests a policy walk, so that the moved inodes adopt the policy of their
-    /// new location.
+    /// is true, also requests a policy walk: a later pass that applies the replication policy of
+    /// the new location to the moved inodes.
     pub fn rename(
         &self,
         from: EntryName<'_>,
@@ -94,11 +94,11 @@ impl Renamer {
             rename.put_directories(tx);
 
             let moved = rename.source.ino;
-            let former = match &removed {
+            let fallback = match &removed {
                 Some(removed) if removed.inode.nlink == 0 => inherit_history(tx, moved, removed)?,
                 _ => None,
             };
-            move_inode(tx, moved, from.parent, to.parent, now, former)?;
+            move_inode(tx, moved, from.parent, to.parent, now, fallback)?;
 
             if walk {
                 request_walk(tx, moved);
@@ -189,12 +189,14 @@ impl<'n> Rename<'n> {
         if self.mode == RenameMode::Exchange { self.target } else { None }
     }
 
+    /// Checks that the immutable and append-only flags of both directories allow the rename.
     fn check_flags(&self, tx: &Tx<'_>) -> Result<()> {
         flags_of(tx, self.from.parent, &self.old_directory)?.permit_change()?;
         let flags = flags_of(tx, self.to.parent, self.new_directory())?;
         if self.target.is_some() { flags.permit_change() } else { flags.permit_addition() }
     }
 
+    /// Checks that no directory moves below itself.
     fn check_loops(&self, tx: &Tx<'_>) -> Result<()> {
         if self.is_within_directory() {
             return Ok(());
@@ -228,6 +230,7 @@ impl<'n> Rename<'n> {
         }
     }
 
+    /// Moves the quota charge of each inode that changes its directory.
     fn charge_quotas(&self, tx: &mut Tx<'_>) -> Result<()> {
         if self.is_within_directory() || !tx.db.has_quotas() {
             return Ok(());
@@ -253,8 +256,8 @@ impl<'n> Rename<'n> {
             return Err(MetadataError::TooManyLinks(self.to.parent));
         }
 
-        let returns_directory = self.mode == RenameMode::Exchange && target_is_directory;
-        if returns_directory && !source_is_directory && self.old_directory.nlink >= MAX_LINKS {
+        let moves_directory_back = self.mode == RenameMode::Exchange && target_is_directory;
+        if moves_directory_back && !source_is_directory && self.old_directory.nlink >= MAX_LINKS {
             return Err(MetadataError::TooManyLinks(self.from.parent));
         }
         Ok(())
@@ -298,8 +301,8 @@ impl<'n> Rename<'n> {
 
         let entry = DentryRecord { cookie: self.source.cookie, ..target };
         add_entry_at(tx, from.parent, &mut self.old_directory, from.name, entry, now);
-        let replaced = None;
-        move_inode(tx, target.ino, to.parent, from.parent, now, replaced)?;
+        let inherited_fallback = None;
+        move_inode(tx, target.ino, to.parent, from.parent, now, inherited_fallback)?;
         Ok(None)
     }
 
@@ -318,6 +321,7 @@ impl<'n> Rename<'n> {
         Ok(())
     }
 
+    /// Stores the directory records, which the earlier steps have changed only in memory.
     fn put_directories(&self, tx: &mut Tx<'_>) {
         tx.put_inode(self.from.parent, &self.old_directory);
         if let Some(directory) = &self.other_directory {
@@ -330,16 +334,16 @@ impl<'n> Rename<'n> {
 /// content to fall back on.
 fn inherit_history(tx: &mut Tx<'_>, ino: Ino, replaced: &Removed) -> Result<Option<Cid>> {
     inherit_chain(tx, ino, replaced.ino)?;
-    let former = settled_content(tx, &replaced.inode)?;
-    if let Some(former) = &former {
-        keep_displaced(tx, ino, former, replaced.ino, &replaced.inode)?;
+    let fallback = settled_content(tx, &replaced.inode)?;
+    if let Some(fallback) = &fallback {
+        keep_displaced(tx, ino, fallback, replaced.ino, &replaced.inode)?;
     }
-    Ok(former)
+    Ok(fallback)
 }
 
-/// Fails if moving `moved` into `into` would make a directory its own ancestor.
-fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
-    let mut ancestor = into;
+/// Fails if moving `moved` into `destination` would make a directory its own ancestor.
+fn refuse_loop(tx: &Tx<'_>, moved: Ino, destination: Ino) -> Result<()> {
+    let mut ancestor = destination;
     for _ in 0..MAX_DEPTH {
         if ancestor == moved {
             return Err(MetadataError::Invalid("cannot move a directory into itself"));
@@ -350,14 +354,14 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
         ancestor = tx.inode(ancestor)?.parent;
     }
 
-    Err(damaged(&keys::inode(into), "its parents form a cycle"))
+    Err(damaged(&keys::inode(destination), "its parents form a cycle"))
 }
 
 /// Moves a file's quota charge when it is renamed into another directory.
 fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
-    let old = quotas_in(tx, from)?;
-    let new = quotas_in(tx, to)?;
-    if old == new {
+    let old_quotas = quotas_in(tx, from)?;
+    let new_quotas = quotas_in(tx, to)?;
+    if old_quotas == new_quotas {
         return Ok(());
     }
 
@@ -365,28 +369,28 @@ fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
     if inode.kind == FileKind::Directory || inode.nlink > 1 {
         return Err(MetadataError::CrossesQuota(ino));
     }
-    charge_move(tx, ino, &inode, new, Limits::Enforce)
+    charge_move(tx, ino, &inode, new_quotas, Limits::Enforce)
 }
 
 /// Updates the ctime and parent of a renamed inode. If it has no recovery fallback of its own, it
-/// inherits `replaced`, the content of the file that it overwrote.
+/// gets `inherited_fallback`, which comes from the file that it overwrote.
 fn move_inode(
     tx: &mut Tx<'_>,
     ino: Ino,
     from: Ino,
     to: Ino,
     now: Timestamp,
-    replaced: Option<Cid>,
+    inherited_fallback: Option<Cid>,
 ) -> Result<()> {
     let mut inode = tx.inode(ino)?;
     flags_of(tx, ino, &inode)?.permit_change()?;
     inode.ctime = now;
-    inode.former = inode.former.or(replaced);
+    inode.former = inode.former.or(inherited_fallback);
     if from != to {
         if inode.kind == FileKind::Directory || inode.nlink <= 1 {
             inode.parent = to;
         } else {
-            // The recorded parent of a hard-linked inode changes only if it has lost its last link.
+            // The recorded parent of a hard-linked inode changes only if no link is left in it.
             count_link(tx, ino, to, 1)?;
             let links_in_old_parent = count_link(tx, ino, from, -1)?;
             if links_in_old_parent == 0 && inode.parent == from {

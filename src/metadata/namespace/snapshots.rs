@@ -18,8 +18,7 @@ use super::entries::{NewNode, dentry_key, directory_without, new_inode, order_ke
 use super::flags::flags_of;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::tree_copy::{
-    CopiedTree, CopyProgress, CopyRows, EntrySlot, InodeNumbering, Restoration, TreeCopier,
-    TreeCounts,
+    CopyProgress, CopyRows, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
 };
 use super::view::TreeView;
 use crate::metadata::catalog::references::release_content;
@@ -66,15 +65,16 @@ impl SnapshotNote {
     /// # Errors
     /// Fails with `TooNew` or `Damaged`.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
+        // The format is read first, because a newer note may have fields that are rejected here.
         #[derive(Deserialize)]
-        struct Head {
+        struct FormatOnly {
             format: u32,
         }
 
         let undecodable = |error: serde_json::Error| damaged(NOTE_XATTR, error.to_string());
-        let head: Head = serde_json::from_slice(bytes).map_err(undecodable)?;
-        if head.format > FORMAT {
-            return Err(MetadataError::TooNew { found: head.format, supported: FORMAT });
+        let FormatOnly { format } = serde_json::from_slice(bytes).map_err(undecodable)?;
+        if format > FORMAT {
+            return Err(MetadataError::TooNew { found: format, supported: FORMAT });
         }
         serde_json::from_slice(bytes).map_err(undecodable)
     }
@@ -91,7 +91,7 @@ fn is_hidden(name: &Name) -> bool {
 }
 
 /// Renames an entry of the snapshots directory, keeping its cookie.
-fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()> {
+fn rename_snapshot(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()> {
     let folder = Ino::SNAPSHOTS;
     let mut directory = tx.directory(folder)?;
     let dentry: DentryRecord = tx.get(&dentry_key(folder, from))?.ok_or(MetadataError::NotFound)?;
@@ -134,7 +134,8 @@ component! {
         tree: &Arc<Tree>,
         deltas: &Arc<DeltaRows>,
     ) {
-        changing: Mutex<()> = Mutex::default(),
+        /// Serializes the creation and removal of snapshots.
+        change_lock: Mutex<()> = Mutex::default(),
         db: Arc<Database> = Arc::clone(db),
         views: Arc<Views> = Arc::clone(views),
         tree: Arc<Tree> = Arc::clone(tree),
@@ -143,9 +144,9 @@ component! {
 }
 
 impl SnapshotTrees {
-    /// Excludes the creation and removal of snapshots.
+    /// Returns a guard that blocks the creation and removal of snapshots.
     pub fn lock(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock()
+        self.change_lock.lock()
     }
 
     /// Returns the name, root inode and note of every snapshot, oldest first.
@@ -199,7 +200,7 @@ impl SnapshotTrees {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
 
-        let _changing = self.lock();
+        let _change_lock = self.lock();
         self.clear_unfinished()?;
         if self.tree.lookup(Ino::SNAPSHOTS, name).is_ok() {
             return Err(MetadataError::Exists);
@@ -213,16 +214,16 @@ impl SnapshotTrees {
         let numbering = InodeNumbering::Snapshot(number);
         let copier = TreeCopier::new(self.copy_rows(), view, numbering, now, progress);
         let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
-        let created = copier.copy(top, slot).and_then(|CopiedTree { top: copied, counts }| {
-            let TreeCounts { files, directories, bytes } = counts;
+        let result = copier.copy(top, slot).and_then(|copied| {
+            let TreeCounts { files, directories, bytes } = copied.counts;
             let path = path.to_owned();
             let note =
                 SnapshotNote { format: FORMAT, created: now, path, files, directories, bytes };
-            self.publish(copied, &hidden, name, &note)?;
+            self.publish(copied.top, &hidden, name, &note)?;
             Ok(note)
         });
 
-        if created.is_err()
+        if result.is_err()
             && let Err(error) = self.clear_unfinished()
         {
             tracing::warn!(
@@ -231,7 +232,7 @@ impl SnapshotTrees {
             );
         }
 
-        created
+        result
     }
 
     /// Attaches the note to a completely copied snapshot, and gives it its visible name.
@@ -244,19 +245,19 @@ impl SnapshotTrees {
             tx.inner.put(&key, &json);
             tx.marked.push(key);
             tx.put_inode(top, &InodeRecord { has_xattrs: true, ..inode });
-            rename(tx, hidden, name, note.created)
+            rename_snapshot(tx, hidden, name, note.created)
         })
     }
 
     /// Removes a snapshot. Content that nothing else refers to can then be garbage-collected.
     pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<()> {
-        let _changing = self.lock();
+        let _change_lock = self.lock();
         self.clear_unfinished()?;
         if is_hidden(name) || !self.tree.has_snapshots()? {
             return Err(MetadataError::NotFound);
         }
         let hidden = hidden_name(name)?;
-        self.db.run(|tx| rename(tx, name, &hidden, now))?;
+        self.db.run(|tx| rename_snapshot(tx, name, &hidden, now))?;
         self.clear_unfinished()
     }
 
@@ -347,13 +348,13 @@ impl SnapshotTrees {
     /// Deletes incomplete snapshots left by a crash. Does nothing while a snapshot is being created
     /// or removed.
     pub fn finish_snapshots(&self) -> Result<()> {
-        let Some(_changing) = self.changing.try_lock() else { return Ok(()) };
+        let Some(_change_lock) = self.change_lock.try_lock() else { return Ok(()) };
         self.clear_unfinished()
     }
 
     /// Deletes partially created and partially removed snapshots.
     pub fn clear_unfinished(&self) -> Result<()> {
-        debug_assert!(self.changing.is_locked(), "a snapshot in progress could be deleted");
+        debug_assert!(self.change_lock.is_locked(), "a snapshot in progress could be deleted");
         if !self.tree.has_snapshots()? {
             return Ok(());
         }

@@ -48,7 +48,7 @@ pub(crate) struct Restoration {
     pub links: HashMap<Ino, Ino>,
     /// If present, the files whose content it cannot supply are left out.
     pub sources: Option<Arc<dyn Sources>>,
-    /// The policy rule that the top of the next copy gets in place of its own.
+    /// The replication policy that the top of the next copy gets in place of its own.
     pub top_rule: Option<String>,
     /// The number of files that were left out.
     pub lost_files: u64,
@@ -61,6 +61,7 @@ pub(crate) struct Restoration {
 }
 
 impl Restoration {
+    /// Maximum length of `first_lost`.
     const LISTED_FILES: usize = 100;
 
     /// Returns the state of a restore that copies only what `sources` can supply.
@@ -109,7 +110,7 @@ pub(crate) struct EntrySlot {
 }
 
 /// A directory entry and its inode, waiting to be written with the next page of the copy.
-struct Entry {
+struct PendingEntry {
     slot: EntrySlot,
     ino: Ino,
     /// The inode is hard-linked and may already have been copied under another name.
@@ -145,8 +146,8 @@ pub(crate) struct TreeCopier<'c, 'p> {
     numbering: InodeNumbering<'c>,
     now: Timestamp,
     /// The copies that are queued for the next transaction.
-    entries: Vec<Entry>,
-    stack: Vec<PendingDirectory>,
+    entries: Vec<PendingEntry>,
+    pending_directories: Vec<PendingDirectory>,
     counts: TreeCounts,
     progress: CopyProgress<'p>,
 }
@@ -159,15 +160,13 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         now: Timestamp,
         progress: CopyProgress<'p>,
     ) -> Self {
-        let entries = Vec::new();
-        let stack = Vec::new();
         Self {
             rows,
             source,
             numbering,
             now,
-            entries,
-            stack,
+            entries: Vec::new(),
+            pending_directories: Vec::new(),
             counts: TreeCounts::default(),
             progress,
         }
@@ -175,13 +174,13 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
     /// Copies `top` and everything below it to `slot`.
     pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<CopiedTree> {
-        let copied_top = self.add(top, self.source.inode(top)?, slot)?;
+        let copied_top = self.queue_inode(top, self.source.inode(top)?, slot)?;
         self.adjust_top(top)?;
-        while let Some(directory) = self.stack.pop() {
-            self.add_children(&directory)?;
+        while let Some(directory) = self.pending_directories.pop() {
+            self.queue_children(&directory)?;
         }
 
-        self.write()?;
+        self.write_page()?;
         Ok(CopiedTree { top: copied_top, counts: self.counts })
     }
 
@@ -203,7 +202,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     }
 
     /// Queues the copies of a directory's entries, except for files that a restore leaves out.
-    fn add_children(&mut self, directory: &PendingDirectory) -> Result<()> {
+    fn queue_children(&mut self, directory: &PendingDirectory) -> Result<()> {
         let mut after = None;
         loop {
             let page = self.source.dentries_after(directory.source, after.as_ref())?;
@@ -217,13 +216,13 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 {
                     continue;
                 }
-                self.add(ino, inode, EntrySlot { parent: directory.copy, name, cookie })?;
+                self.queue_inode(ino, inode, EntrySlot { parent: directory.copy, name, cookie })?;
             }
         }
     }
 
     /// Returns the inode number for the copy of `ino`. All links to one inode get the same number.
-    fn number_of(&mut self, ino: Ino, is_hard_linked: bool) -> Result<Ino> {
+    fn ino_for_copy(&mut self, ino: Ino, is_hard_linked: bool) -> Result<Ino> {
         match &mut self.numbering {
             InodeNumbering::Snapshot(number) => Ok(ino.in_snapshot(*number)),
             InodeNumbering::Live { restoration, .. } => {
@@ -240,12 +239,12 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     }
 
     /// Queues the copy of one inode for the next write, and returns its new number.
-    fn add(&mut self, ino: Ino, mut row: InodeRecord, slot: EntrySlot) -> Result<Ino> {
-        let is_directory = row.kind == FileKind::Directory;
-        let is_hard_linked = !is_directory && row.nlink > 1;
-        let copy = self.number_of(ino, is_hard_linked)?;
+    fn queue_inode(&mut self, ino: Ino, mut original: InodeRecord, slot: EntrySlot) -> Result<Ino> {
+        let is_directory = original.kind == FileKind::Directory;
+        let is_hard_linked = !is_directory && original.nlink > 1;
+        let copy = self.ino_for_copy(ino, is_hard_linked)?;
         let mut xattrs = Vec::new();
-        if row.has_xattrs {
+        if original.has_xattrs {
             xattrs = self.source.xattrs(ino)?;
             let origin = self.source.rows.get(&keys::under(keys::XATTR, ino, ORIGIN))?;
             xattrs.extend(origin.map(|value| (ORIGIN.to_vec(), value)));
@@ -253,11 +252,11 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
         // A directory has content only if it was imported from an archive, whose blocks it keeps.
         if is_directory
-            && let Some(root) = row.content
+            && let Some(root) = original.content
             && !self.rows.deltas.is_stored(&root)?
         {
             // The directory's imported blocks have expired, so it gets a new CID.
-            row.content = None;
+            original.content = None;
             xattrs.retain(|(name, _)| name != ORIGIN);
         }
 
@@ -265,38 +264,38 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             parent: slot.parent,
             nlink: if is_directory { EMPTY_DIRECTORY_LINKS } else { 1 },
             has_xattrs: !xattrs.is_empty(),
-            ..row
+            ..original
         };
         if is_directory {
             inode.entries = 0;
             inode.size = 0;
             inode.next_cookie = FIRST_COOKIE;
-            self.stack.push(PendingDirectory { source: ino, copy });
+            self.pending_directories.push(PendingDirectory { source: ino, copy });
         }
 
         if matches!(self.numbering, InodeNumbering::Live { .. }) {
             inode.ctime = self.now;
         }
 
-        self.entries.push(Entry { slot, ino: copy, is_hard_linked, inode, xattrs });
+        self.entries.push(PendingEntry { slot, ino: copy, is_hard_linked, inode, xattrs });
         if self.entries.len() == PAGE {
-            self.write()?;
+            self.write_page()?;
         }
         Ok(copy)
     }
 
     /// Writes the queued entries in one transaction, and reports the progress.
-    fn write(&mut self) -> Result<()> {
+    fn write_page(&mut self) -> Result<()> {
         let entries = std::mem::take(&mut self.entries);
         debug_assert!(entries.len() <= PAGE, "a page of copies is too large");
-        let below = match self.numbering {
+        let live_directory = match self.numbering {
             InodeNumbering::Snapshot(_) => None,
             InodeNumbering::Live { below, .. } => Some(below),
         };
 
         let source = self.source.rows.as_ref();
         let now = self.now;
-        let written = self.rows.db.run(|tx| put_all(tx, &entries, source, now, below))?;
+        let written = self.rows.db.run(|tx| put_page(tx, &entries, source, now, live_directory))?;
         self.counts.files += written.files;
         self.counts.directories += written.directories;
         self.counts.bytes += written.bytes;
@@ -304,27 +303,28 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     }
 }
 
-/// Writes one page of entries. `below` is the live directory that receives the copy, or `None` for
-/// a snapshot.
-fn put_all(
+/// Writes one page of entries. `live_directory` is the directory that receives a restored copy, or
+/// `None` for a snapshot.
+fn put_page(
     tx: &mut Tx<'_>,
-    entries: &[Entry],
+    entries: &[PendingEntry],
     source: &dyn Reader,
     now: Timestamp,
-    below: Option<Ino>,
+    live_directory: Option<Ino>,
 ) -> Result<TreeCounts> {
     let mut counts = TreeCounts::default();
-    let same_parent = |a: &Entry, b: &Entry| a.slot.parent == b.slot.parent;
+    let same_parent = |a: &PendingEntry, b: &PendingEntry| a.slot.parent == b.slot.parent;
     for siblings in entries.chunk_by(same_parent) {
         let parent = siblings[0].slot.parent;
         let mut directory = tx.directory(parent)?;
         for entry in siblings {
-            put_name(tx, &mut directory, entry);
+            put_entry(tx, &mut directory, entry);
 
-            let copied = if entry.is_hard_linked { tx.get(&keys::inode(entry.ino))? } else { None };
-            match copied {
-                Some(copied) => put_link(tx, entry, copied)?,
-                None => put_node(tx, entry, source, now, below, &mut counts)?,
+            let earlier_copy =
+                if entry.is_hard_linked { tx.get(&keys::inode(entry.ino))? } else { None };
+            match earlier_copy {
+                Some(inode) => put_link(tx, entry, inode)?,
+                None => put_new_inode(tx, entry, source, now, live_directory, &mut counts)?,
             }
         }
         tx.put_inode(parent, &directory);
@@ -334,7 +334,7 @@ fn put_all(
 }
 
 /// Writes the two rows of an entry and updates `directory`. The caller must store that record.
-fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
+fn put_entry(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &PendingEntry) {
     let EntrySlot { parent, name, cookie } = &entry.slot;
     let ino = entry.ino;
     let kind = entry.inode.kind;
@@ -349,7 +349,8 @@ fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
 }
 
 /// Adds a hard link to an inode that was already copied.
-fn put_link(tx: &mut Tx<'_>, entry: &Entry, copied: InodeRecord) -> Result<()> {
+fn put_link(tx: &mut Tx<'_>, entry: &PendingEntry, copied: InodeRecord) -> Result<()> {
+    // Links are counted per directory only for hard-linked inodes, so the first has no count yet.
     if copied.nlink == 1 {
         count_link(tx, entry.ino, copied.parent, 1)?;
     }
@@ -359,12 +360,12 @@ fn put_link(tx: &mut Tx<'_>, entry: &Entry, copied: InodeRecord) -> Result<()> {
 }
 
 /// Writes a new inode with its extended attributes, shares its content and adds it to `counts`.
-fn put_node(
+fn put_new_inode(
     tx: &mut Tx<'_>,
-    entry: &Entry,
+    entry: &PendingEntry,
     source: &dyn Reader,
     now: Timestamp,
-    below: Option<Ino>,
+    live_directory: Option<Ino>,
     counts: &mut TreeCounts,
 ) -> Result<()> {
     let inode = &entry.inode;
@@ -387,10 +388,10 @@ fn put_node(
         tx.marked.push(key);
     }
 
-    if let Some(below) = below {
+    if let Some(live_directory) = live_directory {
         tx.delta.inode(None, Some(inode));
-        // Quotas are not copied, so every inode has the chain of `below`.
-        charge_new(tx, below, inode)?;
+        // Quotas are not copied, so every inode is charged to those of `live_directory`.
+        charge_new(tx, live_directory, inode)?;
     }
     tx.put_inode(entry.ino, inode);
     Ok(())

@@ -2,6 +2,8 @@
 //!
 //! A [`TreeView`] wraps one reader of rows: a snapshot of the engine, or the rows as of a restore
 //! point. It lists directories in name order, so that two views can be walked side by side.
+//!
+//! A *content* is one version of a file's bytes, named by the CID of its *root* block.
 
 use std::ops::ControlFlow;
 
@@ -72,15 +74,7 @@ impl<'n> TreeView<'n> {
         let mut names = Vec::new();
         while ino != top && ino != Ino::ROOT && names.len() < MAX_DEPTH {
             let parent = self.inode(ino)?.parent;
-            let mut found = None;
-            self.each_entry(parent, &mut |name, child| {
-                if child != ino {
-                    return ControlFlow::Continue(());
-                }
-                found = Some(name.clone());
-                ControlFlow::Break(())
-            })?;
-            let Some(name) = found else { return Ok(None) };
+            let Some(name) = self.find_name(parent, ino)? else { return Ok(None) };
             names.push(name);
             ino = parent;
         }
@@ -89,8 +83,23 @@ impl<'n> TreeView<'n> {
         Ok((ino == top).then_some(names))
     }
 
+    /// Scans `directory` for the first name that refers to `ino`.
+    fn find_name(&self, directory: Ino, ino: Ino) -> Result<Option<Name>> {
+        let mut matching_name = None;
+        self.each_entry(directory, &mut |name, child| {
+            if child != ino {
+                return ControlFlow::Continue(());
+            }
+            matching_name = Some(name.clone());
+            ControlFlow::Break(())
+        })?;
+        Ok(matching_name)
+    }
+
+    /// Reads and decodes a row that must exist.
     fn row<T: Stored>(&self, key: &[u8]) -> Result<T> {
-        decode(key, &self.rows.get(key)?.ok_or_else(|| damaged(key, "the row is missing"))?)
+        let value = self.rows.get(key)?.ok_or_else(|| damaged(key, "the row is missing"))?;
+        decode(key, &value)
     }
 
     /// Returns an inode's record. A missing row is reported as damage, not as `NotFound`.
@@ -120,10 +129,12 @@ impl<'n> TreeView<'n> {
         Ok(true)
     }
 
+    /// Returns a content's record. A missing row is reported as damage.
     pub fn content(&self, root: &Cid) -> Result<ContentRecord> {
         self.row(&keys::of_cid(keys::CONTENT, root))
     }
 
+    /// Like [`TreeView::content`], for a content that need not exist.
     pub fn find_content(&self, root: &Cid) -> Result<Option<ContentRecord>> {
         let key = keys::of_cid(keys::CONTENT, root);
         self.rows.get(&key)?.map(|value| decode(&key, &value)).transpose()
@@ -164,8 +175,9 @@ impl<'n> TreeView<'n> {
         after: Option<&Name>,
     ) -> Result<Vec<(Name, DentryRecord)>> {
         let prefix = keys::number(keys::DENTRY, directory.0);
+        let last_name = after.map(Name::as_bytes).unwrap_or_default();
         // The trailing zero byte gives the smallest key after that of the name `after`.
-        let start = [prefix.as_slice(), after.map_or(&[][..], Name::as_bytes), &[0]].concat();
+        let start = [prefix.as_slice(), last_name, &[0]].concat();
         let rows = self.rows.page(&start, &keys::end_of(&prefix), PAGE)?;
         let mut entries = Vec::with_capacity(rows.len());
         for (key, value) in &rows {

@@ -118,7 +118,7 @@ impl XattrEditor {
         })
     }
 
-    /// Sets an ACL, or removes it if `list` is empty. `name` is [`acl::ACCESS`] or
+    /// Sets an ACL, or removes it if `new_acl` is empty. `name` is [`acl::ACCESS`] or
     /// [`acl::DEFAULT`].
     ///
     /// An access ACL also sets the permission bits, and is stored only if they cannot represent it.
@@ -127,27 +127,27 @@ impl XattrEditor {
         &self,
         ino: Ino,
         name: &[u8],
-        list: &Acl,
+        new_acl: &Acl,
         drop_setgid: bool,
         now: Timestamp,
     ) -> Result<()> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let is_access_acl = name == acl::ACCESS;
-            if is_access_acl && !list.is_empty() {
-                inode.mode = inode.mode & !PERMISSION_BITS | list.mode();
+            if is_access_acl && !new_acl.is_empty() {
+                inode.mode = inode.mode & !PERMISSION_BITS | new_acl.mode();
                 if drop_setgid {
                     inode.mode &= !SETGID;
                 }
             }
 
-            if list.is_empty() || (is_access_acl && list.is_minimal()) {
+            if new_acl.is_empty() || (is_access_acl && new_acl.is_minimal()) {
                 let key = keys::under(keys::XATTR, ino, name);
                 if tx.inner.get(&key)?.is_some() {
                     tx.remove(key);
                 }
             } else {
-                super::acl::put(tx, ino, name, list);
+                super::acl::put(tx, ino, name, new_acl);
             }
 
             inode.has_xattrs = has_any_xattr(tx, ino)?;

@@ -2,7 +2,8 @@
 //! [`Ino::RESTORE_POINTS`].
 //!
 //! Nothing is stored for this. Each point that is visited gets a *slot*, a range of inode numbers
-//! like a snapshot's, and reads in that range are translated to reads at the point.
+//! like a snapshot's, and reads in that range are translated to reads at the point. An entry's
+//! *cookie* is its position in a directory listing.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -35,7 +36,8 @@ struct BrowsingReader<'n> {
     rows: Box<dyn Reader + 'n>,
 }
 
-/// Returns the inode of a row that exists only by translation.
+/// Returns the inode number in `key` if the row belongs to a browsed point, or to a directory that
+/// lists points. Such a row is not stored, but computed when it is read.
 fn browsed_ino(key: &[u8]) -> Option<Ino> {
     let is_tree = matches!(key.first(), Some(&(keys::INODE | keys::DENTRY | keys::XATTR)));
     let ino = Ino(keys::number_in(key)?);
@@ -61,12 +63,13 @@ fn name_in(folder: Ino, point: &RestorePoint) -> String {
 /// Returns the points that `folder` lists. If several have the same name, only the first is listed.
 /// An incomplete point is not listed, but can still be entered by its name.
 fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint> {
-    let mut seconds = HashSet::new();
-    points
-        .all
-        .iter()
-        .filter(move |point| folder == Ino::RESTORE_POINTS || seconds.insert(point.created.seconds))
-        .filter(|point| !point.is_incomplete)
+    let mut seen_seconds = HashSet::new();
+    points.all.iter().filter(move |point| {
+        // Only names by time can collide, because they have a resolution of one second.
+        let has_unique_name =
+            folder == Ino::RESTORE_POINTS || seen_seconds.insert(point.created.seconds);
+        has_unique_name && !point.is_incomplete
+    })
 }
 
 /// A restore point as it appears in one slot.
@@ -114,14 +117,15 @@ impl Reader for BrowsingReader<'_> {
             let name = keys::rest_of(key).unwrap_or_default();
             return Ok(match key[0] {
                 keys::INODE => Some(encode(&self.views.folder_of_points(ino)?)),
-                keys::DENTRY => self.views.entry_of_point(ino, name).as_ref().map(encode),
+                keys::DENTRY => self.views.entry_by_name(ino, name).as_ref().map(encode),
                 _ => None,
             });
         }
 
         let Some(point) = self.point_of(ino) else { return Ok(None) };
-        let live = with_ino(key, ino.in_snapshot(LIVE_TREE));
-        point.rows.get(&live)?.map(|value| point.translate(&live, &value)).transpose()
+        let live_key = with_ino(key, ino.in_snapshot(LIVE_TREE));
+        let Some(value) = point.rows.get(&live_key)? else { return Ok(None) };
+        point.translate(&live_key, &value).map(Some)
     }
 
     /// Scans a range of rows. A range of browsed rows must extend to the last row of its inode.
@@ -139,9 +143,9 @@ impl Reader for BrowsingReader<'_> {
             return if ino.lists_points() { Ok(()) } else { Err(MetadataError::NotFound) };
         };
 
-        let live = ino.in_snapshot(LIVE_TREE);
-        let end = keys::end_of(&keys::number(start[0], live.0));
-        point.rows.try_scan(&with_ino(start, live), &end, |key, value| {
+        let live_ino = ino.in_snapshot(LIVE_TREE);
+        let end = keys::end_of(&keys::number(start[0], live_ino.0));
+        point.rows.try_scan(&with_ino(start, live_ino), &end, |key, value| {
             Ok(visit(&with_ino(key, ino), &point.translate(key, value)?))
         })
     }
@@ -166,7 +170,10 @@ impl Views {
         let rows = self.db.snapshot()?;
         // Checked afterwards: a point that still exists had all of its versions in the snapshot.
         let points = self.db.restore_points();
-        if points.get(number).or(points.newest()).is_none_or(|point| point.number != number) {
+        let is_listed = points.get(number).is_some();
+        // The newest point can be read even if it is unlisted or unfinished.
+        let is_newest = points.newest().is_some_and(|point| point.number == number);
+        if !is_listed && !is_newest {
             return Err(MetadataError::NotFound);
         }
         Ok(TreeView::new(PointReader { rows, number }))
@@ -216,13 +223,14 @@ impl Views {
     }
 
     /// Returns the entry of the point `number` in `folder`, and assigns a slot if it has none.
-    fn entry_at(&self, folder: Ino, number: u64, points: &Points) -> DentryRecord {
+    fn entry_by_number(&self, folder: Ino, number: u64, points: &Points) -> DentryRecord {
         let slot = self.browsing.lock().slot_of(ShownPoint { folder, number }, points);
         let ino = Ino::ROOT.in_point(slot);
         DentryRecord { ino, kind: FileKind::Directory, cookie: FIRST_COOKIE + number }
     }
 
-    fn entry_of_point(&self, folder: Ino, name: &[u8]) -> Option<DentryRecord> {
+    /// Looks up `name` in a directory that lists restore points.
+    fn entry_by_name(&self, folder: Ino, name: &[u8]) -> Option<DentryRecord> {
         if folder == Ino::RESTORE_POINTS && name == BY_TIME_FOLDER {
             return Some(DentryRecord {
                 ino: Ino::POINTS_BY_TIME,
@@ -233,20 +241,22 @@ impl Views {
 
         let points = self.db.restore_points();
         let point = points.all.iter().find(|point| name_in(folder, point).as_bytes() == name)?;
-        Some(self.entry_at(folder, point.number, &points))
+        Some(self.entry_by_number(folder, point.number, &points))
     }
 
+    /// Returns up to `limit` of the points in `folder` whose cookies are greater than `after`.
     fn page_of_points(&self, folder: Ino, after: u64, limit: usize) -> DirectoryPage {
         let points = self.db.restore_points();
-        let later = points_in(folder, &points).filter(|point| FIRST_COOKIE + point.number > after);
+        let remaining_points =
+            points_in(folder, &points).filter(|point| FIRST_COOKIE + point.number > after);
         let mut page = DirectoryPage { entries: Vec::new(), last: true };
-        for point in later {
+        for point in remaining_points {
             let Ok(name) = Name::new(name_in(folder, point)) else { continue };
             if page.entries.len() == limit {
                 page.last = false;
                 break;
             }
-            page.entries.push((name, self.entry_at(folder, point.number, &points)));
+            page.entries.push((name, self.entry_by_number(folder, point.number, &points)));
         }
         page
     }
@@ -298,11 +308,11 @@ impl Views {
         Ok(page)
     }
 
-    /// Calls `at_cut`, and then returns the committed tree. No transaction commits in between, so
-    /// whatever `at_cut` captures belongs to the same moment as the view.
-    pub fn at_cut(&self, at_cut: impl FnOnce()) -> Result<TreeView<'_>> {
+    /// Returns the committed tree at a *cut*, a moment at which no transaction commits. `capture`
+    /// is called at the same cut, so whatever it records is consistent with the view.
+    pub fn at_cut(&self, capture: impl FnOnce()) -> Result<TreeView<'_>> {
         let _commit_lock = self.db.lock();
-        at_cut();
+        capture();
         self.now()
     }
 }

@@ -30,6 +30,7 @@ pub(super) struct ShownPoint {
 #[derive(Clone)]
 pub(super) struct Cursor {
     pub directory: Ino,
+    /// The entry's position in the listing.
     pub cookie: u64,
     pub name: Name,
 }
@@ -51,8 +52,8 @@ impl Browsing {
         }
 
         // The two directories start half the slots apart, so that their points rarely collide.
-        let first = if shown.folder == Ino::POINTS_BY_TIME { Ino::POINT_SLOTS / 2 } else { 0 };
-        let mut slot = (first + shown.number) % Ino::POINT_SLOTS;
+        let first_slot = if shown.folder == Ino::POINTS_BY_TIME { Ino::POINT_SLOTS / 2 } else { 0 };
+        let mut slot = (first_slot + shown.number) % Ino::POINT_SLOTS;
         // Probe linearly for a slot that has this point or is free.
         while *self.slots.entry(slot).or_insert(shown) != shown {
             slot = (slot + 1) % Ino::POINT_SLOTS;
@@ -60,6 +61,7 @@ impl Browsing {
         slot
     }
 
+    /// Returns the point that was assigned `slot`. It may have been removed since.
     pub(super) fn point_in(&self, slot: u64) -> Option<ShownPoint> {
         self.slots.get(&slot).copied()
     }
@@ -70,6 +72,7 @@ impl Browsing {
         self.cursors.iter().filter(is_before).max_by_key(|cursor| cursor.cookie).cloned()
     }
 
+    /// Remembers the name at a position, and evicts the oldest cursor if there are too many.
     pub(super) fn add_cursor(&mut self, directory: Ino, cookie: u64, name: Name) {
         self.cursors.truncate(MAX_CURSORS - 1);
         self.cursors.push_front(Cursor { directory, cookie, name });

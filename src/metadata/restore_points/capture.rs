@@ -2,8 +2,9 @@
 //! restore point.
 //!
 //! Such a value is a *version*, and is numbered with the newest point. Each point *sees* the first
-//! version of a row that has its own number or a higher one. If a *pinned* point sees the version
-//! of a file, that version holds a reference to the file's content, which is therefore kept.
+//! version of a row that has its own number or a higher one. A point is *pinned* if the user holds
+//! it or a schedule created it. If such a point sees the version of a file, that version holds a
+//! reference to the file's content, which is therefore kept.
 
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
 use crate::metadata::catalog::references::{
@@ -21,15 +22,18 @@ use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 /// that changes such a row also writes its version, whose key this transaction has read.
 pub(crate) fn capture_versions(tx: &mut Tx<'_>, points: &Points) -> Result<(), MetadataError> {
     let Some(newest) = points.newest() else { return Ok(()) };
-    let is_old = |key: &&Vec<u8>| versioned_ino(key).is_some_and(|ino| ino < newest.first_new_ino);
-    let mut rows: Vec<Vec<u8>> = tx.marked.iter().filter(is_old).cloned().collect();
-    rows.sort_unstable();
-    rows.dedup();
 
-    for row in &rows {
+    // Inodes that were created after the newest point are in no point, so they need no versions.
+    let predates_point =
+        |key: &&Vec<u8>| versioned_ino(key).is_some_and(|ino| ino < newest.first_new_ino);
+    let mut changed_rows: Vec<Vec<u8>> = tx.marked.iter().filter(predates_point).cloned().collect();
+    changed_rows.sort_unstable();
+    changed_rows.dedup();
+
+    for row in &changed_rows {
         let key = VersionKey { row, number: points.last_number };
-        let encoded = key.encode();
-        if tx.inner.get(&encoded)?.is_some() {
+        let encoded_key = key.encode();
+        if tx.inner.get(&encoded_key)?.is_some() {
             continue;
         }
 
@@ -48,8 +52,8 @@ pub(crate) fn capture_versions(tx: &mut Tx<'_>, points: &Points) -> Result<(), M
             version.has_reference = retain_content(tx, &root, requeue_at)?;
         }
 
-        tx.inner.put(&encoded, &version.encode());
-        tx.marked.push(encoded);
+        tx.inner.put(&encoded_key, &version.encode());
+        tx.marked.push(encoded_key);
         tx.inner.delete(keys::UNCHANGED_SINCE);
     }
 
@@ -66,10 +70,12 @@ pub(super) fn is_pinned(
         return Ok(false);
     };
     // The point sees `key` only if the row has no earlier version from the point's number on.
-    let RestorePoint { number, .. } = *pinned;
-    Ok(tx.inner.first(&VersionKey { number, ..key }.encode(), &key.encode())?.is_none())
+    let start = VersionKey { number: pinned.number, ..key };
+    let earlier_version = tx.inner.first(&start.encode(), &key.encode())?;
+    Ok(earlier_version.is_none())
 }
 
+/// Writes a version, and marks it for the next checkpoint.
 fn put_version(tx: &mut Tx<'_>, key: VersionKey<'_>, version: Version<'_>) {
     tx.inner.put(&key.encode(), &version.encode());
     tx.marked.push(key.encode());
@@ -86,32 +92,32 @@ pub(super) fn replace_version(
     debug_assert!(point.number > 0, "point numbers start at 1");
     let row = &keys::inode(commit.ino);
     let key = VersionKey { row, number: point.number };
-    let stored = tx.inner.get(&key.encode())?;
-    let current = tx.inner.get(row)?;
-    let mut old = match &stored {
+    let stored_version = tx.inner.get(&key.encode())?;
+    let current_row = tx.inner.get(row)?;
+    let mut old_version = match &stored_version {
         Some(value) => Version::decode(row, value)?,
-        None => Version { row: current.as_deref(), has_reference: false },
+        None => Version { row: current_row.as_deref(), has_reference: false },
     };
-    let inode: InodeRecord =
-        decode(row, old.row.ok_or_else(|| damaged(row, "the row is missing"))?)?;
+    let old_row = old_version.row.ok_or_else(|| damaged(row, "the row is missing"))?;
+    let inode: InodeRecord = decode(row, old_row)?;
 
-    let earlier = VersionKey { row, number: point.number - 1 };
+    let earlier_key = VersionKey { row, number: point.number - 1 };
     // Earlier points that saw the replaced version need it under the previous number.
-    let is_seen = points.that_see(earlier, 0).next().is_some();
-    let is_kept = is_seen && tx.inner.get(&earlier.encode())?.is_none();
+    let is_seen_earlier = points.that_see(earlier_key, 0).next().is_some();
+    let is_kept = is_seen_earlier && tx.inner.get(&earlier_key.encode())?.is_none();
     // The old version needs its reference exactly if it is kept, and a pinned point sees it.
     if let Some(root) = &inode.content {
-        let needs_reference = is_kept && is_pinned(tx, points, earlier)?;
-        if needs_reference && !old.has_reference {
-            old.has_reference = retain_content(tx, root, Some(point.created))?;
-        } else if old.has_reference && !needs_reference {
+        let needs_reference = is_kept && is_pinned(tx, points, earlier_key)?;
+        if needs_reference && !old_version.has_reference {
+            old_version.has_reference = retain_content(tx, root, Some(point.created))?;
+        } else if old_version.has_reference && !needs_reference {
             release_content(tx, root, point.created.seconds)?;
-            old.has_reference = false;
+            old_version.has_reference = false;
         }
     }
 
     if is_kept {
-        put_version(tx, earlier, old);
+        put_version(tx, earlier_key, old_version);
     }
 
     // An unpinned point holds the reference only until the next sweep, so that content which

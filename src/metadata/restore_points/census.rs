@@ -60,21 +60,26 @@ impl PointCensus {
         &self,
         is_counted: &dyn Fn(&InodeRecord, &RestorePoint) -> bool,
     ) -> Result<FileCounts> {
-        let mut lost = FileCounts::new();
+        let mut counts = FileCounts::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
             if !is_linked_file(&version.inode) {
                 return Ok(());
             }
-            let present = self.db.row::<InodeRecord>(&keys::inode(version.ino))?;
-            if present.is_some_and(|inode| inode.nlink > 0 && inode.content == Some(version.root)) {
+            let current_inode = self.db.row::<InodeRecord>(&keys::inode(version.ino))?;
+            let is_unchanged = current_inode
+                .is_some_and(|inode| inode.nlink > 0 && inode.content == Some(version.root));
+            if is_unchanged {
                 return Ok(());
             }
 
-            let points = version.seen_by.iter().filter(|point| is_counted(&version.inode, point));
-            points.for_each(|point| count_file(&mut lost, point));
+            for point in version.seen_by {
+                if is_counted(&version.inode, point) {
+                    count_file(&mut counts, point);
+                }
+            }
             Ok(())
         })?;
-        Ok(lost)
+        Ok(counts)
     }
 
     /// Counts the files of each point that `sources` cannot supply. `visit` is called for each such
@@ -84,14 +89,17 @@ impl PointCensus {
         sources: &dyn Sources,
         visit: &mut dyn FnMut(&InodeRecord) -> Result<()>,
     ) -> Result<FileCounts> {
-        let is_unreadable = |root: &Cid| {
-            self.deltas.availability(root, sources).map(|found| found != Availability::Readable)
+        let is_unreadable = |root: &Cid| -> Result<bool> {
+            let availability = self.deltas.availability(root, sources)?;
+            Ok(availability != Availability::Readable)
         };
 
-        let mut unreadable = FileCounts::new();
+        let mut counts = FileCounts::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
             if is_linked_file(&version.inode) && is_unreadable(&version.root)? {
-                version.seen_by.iter().for_each(|point| count_file(&mut unreadable, point));
+                for point in version.seen_by {
+                    count_file(&mut counts, point);
+                }
             }
             Ok(())
         })?;
@@ -107,16 +115,18 @@ impl PointCensus {
             {
                 visit(&inode)?;
 
-                let present = VersionKey { row, number: u64::MAX };
-                // The points after the file's last version see its present row.
-                for point in points.that_see(present, last_version_number(rows.as_ref(), row)?) {
-                    count_file(&mut unreadable, point);
+                // The points after the file's last version see its present row, which therefore
+                // acts like a version with the highest number.
+                let present_key = VersionKey { row, number: u64::MAX };
+                let last_version = last_version_number(rows.as_ref(), row)?;
+                for point in points.that_see(present_key, last_version) {
+                    count_file(&mut counts, point);
                 }
             }
 
             Ok(ControlFlow::Continue(()))
         })?;
 
-        Ok(unreadable)
+        Ok(counts)
     }
 }

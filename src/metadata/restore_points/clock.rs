@@ -1,5 +1,5 @@
 //! The clock by which restore points age. It runs only while the volume is open, so neither a
-//! machine that is switched off nor a wrong date uses up the time to go back.
+//! machine that is switched off nor a wrong date makes points expire early.
 
 use std::time::Instant;
 
@@ -18,6 +18,7 @@ impl Default for MountedClock {
 }
 
 impl MountedClock {
+    /// Returns a running clock that reads `base_s` seconds now.
     pub fn starting_at(base_s: u64) -> Self {
         Self { base_s, since: Instant::now() }
     }

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::records::{RestorePoint, each_inode_version};
+use super::records::each_inode_version;
 use super::sources::{Availability, Sources};
-use super::sweep::{Predecessor, Versions};
+use super::sweep::{Predecessor, SeenBy, Versions, classify_version};
 use crate::metadata::catalog::contents::Catalog;
 use crate::metadata::catalog::references::{
     ContentCommit, Reference, release_content, retain_content, take_content,
@@ -71,11 +71,14 @@ fn delta_key(root: &Cid) -> Vec<u8> {
 /// Returns all deltas, by the root that each rebuilds.
 pub(crate) fn load_deltas(reader: &dyn Reader) -> Result<HashMap<Cid, VersionDelta>> {
     let mut rows = Vec::new();
-    reader.each(DELTAS, |key, value| {
-        let root = Cid::try_from(&key[DELTAS.len()..]).map_err(|e| damaged(key, e.to_string()));
-        rows.push(root.and_then(|root| Ok((root, decode(key, value)?))));
-    })?;
+    reader.each(DELTAS, |key, value| rows.push(decode_delta(key, value)))?;
     rows.into_iter().collect()
+}
+
+/// Decodes one row into the root that it rebuilds and its delta.
+fn decode_delta(key: &[u8], value: &[u8]) -> Result<(Cid, VersionDelta)> {
+    let root = Cid::try_from(&key[DELTAS.len()..]).map_err(|e| damaged(key, e.to_string()))?;
+    Ok((root, decode(key, value)?))
 }
 
 /// The deltas that restore points depend on.
@@ -98,6 +101,7 @@ fn add_chain(roots: &mut HashSet<Cid>, root: Option<Cid>, deltas: &HashMap<Cid, 
     }
 }
 
+/// Deletes a delta's row, and releases the references that it holds.
 fn remove_delta(tx: &mut Tx<'_>, root: &Cid, delta: &VersionDelta, now: Timestamp) -> Result<()> {
     for content in delta.references() {
         release_content(tx, &content, now.seconds)?;
@@ -227,9 +231,9 @@ impl DeltaRows {
         is_local: &dyn Fn(&Cid) -> Result<bool>,
     ) -> Result<bool> {
         let _sweeping = self.versions.exclude_sweeps();
-        let before = self.db.restore_points();
+        let points_at_start = self.db.restore_points();
         let deltas = self.version_deltas()?;
-        if deltas.is_empty() || before.unfinished.is_some() {
+        if deltas.is_empty() || points_at_start.unfinished.is_some() {
             return Ok(deltas.is_empty());
         }
 
@@ -240,17 +244,17 @@ impl DeltaRows {
                 is_kept &= self.is_on_backend(&content)? || is_local(&content)?;
             }
 
-            let wants_base = match delta.own_base() {
+            let needs_base_reference = match delta.own_base() {
                 Some(base) => needed.by_pinned.contains(root) || !self.is_on_backend(&base)?,
                 None => false,
             };
-            if is_kept && wants_base == delta.has_base_reference {
+            if is_kept && needs_base_reference == delta.has_base_reference {
                 continue;
             }
 
             self.db.run(|tx| {
                 // A point that has begun meanwhile may rely on this row.
-                if self.db.restore_points().last_number != before.last_number {
+                if self.db.restore_points().last_number != points_at_start.last_number {
                     return Ok(());
                 }
                 if is_kept {
@@ -261,9 +265,10 @@ impl DeltaRows {
             })?;
         }
 
-        Ok(self.db.restore_points().last_number == before.last_number)
+        Ok(self.db.restore_points().last_number == points_at_start.last_number)
     }
 
+    /// Returns whether a backend holds a good replica of `root`.
     fn is_on_backend(&self, root: &Cid) -> Result<bool> {
         Ok(self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()))
     }
@@ -275,14 +280,15 @@ impl DeltaRows {
         let mut needed = NeededDeltas::default();
         let rows = self.db.snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
-            let seen_by = points.that_see(key, predecessor.advance(key));
-            // This is `None` if no point sees the version, and true if any pinned point does.
-            if let Some(is_pinned) = seen_by.map(RestorePoint::is_pinned).max() {
-                let root = version.content(key.row);
-                add_chain(&mut needed.by_any, root, deltas);
-                if is_pinned {
-                    add_chain(&mut needed.by_pinned, root, deltas);
-                }
+            let seen_by = classify_version(&points, key, predecessor.advance(key));
+            if seen_by == SeenBy::None {
+                return Ok(());
+            }
+
+            let root = version.content(key.row);
+            add_chain(&mut needed.by_any, root, deltas);
+            if seen_by == SeenBy::Pinned {
+                add_chain(&mut needed.by_pinned, root, deltas);
             }
             Ok(())
         })?;

@@ -29,6 +29,7 @@ const MAX_POINTS: usize = 20_000;
 /// Files per transaction.
 const PAGE: usize = 256;
 
+/// Writes a point's row, and marks it for the next checkpoint.
 pub(super) fn put_point(tx: &mut Tx<'_>, point: &RestorePoint) -> Result<()> {
     let json = serde_json::to_vec(point).map_err(|e| MetadataError::Storage(e.to_string()))?;
     let key = point_key(point.number);
@@ -68,7 +69,7 @@ fn listed_point(points: &mut Points, number: u64) -> Result<&mut RestorePoint> {
 }
 
 component! {
-    /// The restore points.
+    /// Changes the set of restore points and their flags.
     pub(crate) struct RestorePoints(db: &Arc<Database>, versions: &Arc<Versions>) {
         db: Arc<Database> = Arc::clone(db),
         versions: Arc<Versions> = Arc::clone(versions),
@@ -93,9 +94,9 @@ impl RestorePoints {
     /// Returns the [`RestorePoint::state`] of the newest point, if the tree has not changed since.
     pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let points = self.db.restore_points();
-        let since = self.db.row::<u64>(keys::UNCHANGED_SINCE)?;
+        let unchanged_since = self.db.row::<u64>(keys::UNCHANGED_SINCE)?;
         match points.all.last() {
-            Some(newest) if since == Some(newest.number) => Ok(Some(newest.state)),
+            Some(newest) if unchanged_since == Some(newest.number) => Ok(Some(newest.state)),
             _ => Ok(None),
         }
     }
@@ -113,7 +114,7 @@ impl RestorePoints {
             return Ok(0);
         }
 
-        let removed = self.db.edit_points(|tx, points, _| {
+        let removed_count = self.db.edit_points(|tx, points, _| {
             let is_removed =
                 |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
             let removed: Vec<RestorePoint> = points.all.extract_if(.., is_removed).collect();
@@ -126,11 +127,12 @@ impl RestorePoints {
             Ok(count)
         })?;
         self.versions.request_sweep();
-        Ok(removed)
+        Ok(removed_count)
     }
 
     /// Keeps a point from expiring for `seconds` of mounted time, and returns it. `lost_files` is
-    /// present if the reason is a mass change.
+    /// present if the reason is a mass change, and is the number of files that it overwrote or
+    /// deleted. Mounted time passes only while the volume is open.
     pub fn keep(&self, number: u64, seconds: u64, lost_files: Option<u64>) -> Result<RestorePoint> {
         self.db.edit_points(|tx, points, _| {
             let until_s = points.clock.seconds().saturating_add(seconds);
@@ -157,10 +159,10 @@ impl RestorePoints {
 
     /// Sets [`RestorePoint::is_incomplete`] on the listed points that have any of these contents.
     /// Returns the names of those that were complete until now.
-    pub fn mark_incomplete(&self, lost: &HashSet<Cid>) -> Result<Vec<String>> {
+    pub fn mark_incomplete(&self, lost_roots: &HashSet<Cid>) -> Result<Vec<String>> {
         let mut numbers = BTreeSet::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
-            if lost.contains(&version.root) {
+            if lost_roots.contains(&version.root) {
                 let listed = version.seen_by.iter().filter(|point| !point.is_unlisted);
                 numbers.extend(listed.map(|point| point.number));
             }
@@ -188,7 +190,9 @@ impl RestorePoints {
     /// resumes from the last stored value, so points are kept longer and never shorter.
     pub fn save_mounted_time(&self) -> Result<()> {
         let points = self.db.restore_points();
-        if points.all.iter().all(|point| point.is_pinned() && point.kept_until_s == 0) {
+        let needs_clock =
+            points.all.iter().any(|point| !point.is_pinned() || point.kept_until_s > 0);
+        if !needs_clock {
             return Ok(());
         }
 
@@ -217,13 +221,13 @@ impl RestorePoints {
         Ok(())
     }
 
-    /// Fixes the moment of a new point, and calls `at_cut` while no transaction commits. It
-    /// replaces any other unfinished point.
+    /// Fixes the moment of a new point, and calls `capture` at that moment, while no transaction
+    /// commits. The point replaces any other unfinished one.
     pub fn begin(
         &self,
         kind: PointKind<'_>,
         now: Timestamp,
-        mut at_cut: impl FnMut(),
+        mut capture: impl FnMut(),
     ) -> Result<RestorePoint> {
         self.db.edit_points(|tx, points, stats| {
             if points.all.len() >= MAX_POINTS {
@@ -232,7 +236,7 @@ impl RestorePoints {
                 ));
             }
 
-            at_cut();
+            capture();
             let number = points.last_number + 1;
             let point = RestorePoint {
                 number,
@@ -279,9 +283,12 @@ impl RestorePoints {
         }
 
         self.db.edit_points(|tx, points, _| {
-            let unfinished =
-                points.unfinished.take_if(|unfinished| unfinished.number == point.number);
-            point.is_incomplete = unfinished.ok_or(MetadataError::NotFound)?.is_incomplete;
+            // The point may have been abandoned, replaced or marked incomplete since it began.
+            let unfinished = points
+                .unfinished
+                .take_if(|unfinished| unfinished.number == point.number)
+                .ok_or(MetadataError::NotFound)?;
+            point.is_incomplete = unfinished.is_incomplete;
 
             if let Some(previous) = points.all.last_mut()
                 && previous.end.is_none()

@@ -1,4 +1,7 @@
-//! The one list of the contents that are still needed, although no file may refer to them.
+//! Lists the contents that are still needed, although no file may refer to them.
+//!
+//! A *content* is one version of a file's bytes. After the file has changed, a restore point, a
+//! recovery or the journal may still depend on it; [`Need`] lists the reasons.
 //!
 //! Whatever deletes or moves data reads this list: both garbage collectors, the expiry of content
 //! rows, draining, replacing and removing a backend, and the simulation of a loss.
@@ -111,10 +114,11 @@ impl NeededContents {
         rows.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
             let inode: InodeRecord = decode(key, value)?;
             if let Some(successor) = inode.content
-                && let Some(former) = inode.former
+                && let Some(newest_fallback) = inode.former
             {
                 let ino = Ino(keys::number_in(key).unwrap_or_default());
-                for root in [former].iter().chain(&fallbacks_in(rows.as_ref(), ino)?) {
+                let older_fallbacks = fallbacks_in(rows.as_ref(), ino)?;
+                for root in std::iter::once(&newest_fallback).chain(&older_fallbacks) {
                     visit(root, &[Need::Fallback { successor: &successor }])?;
                 }
             }

@@ -24,6 +24,7 @@ type EarlierRow = (Vec<u8>, Option<Vec<u8>>);
 /// Derived rows, such as the order of a directory, and content records are the current ones.
 pub(crate) struct PointReader<R> {
     pub rows: R,
+    /// The number of the restore point.
     pub number: u64,
 }
 
@@ -31,12 +32,13 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
     /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
     fn earlier_rows(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>> {
         let mut page = Vec::<EarlierRow>::new();
-        let from = [VERSIONS, start].concat();
-        let to = [VERSIONS, end].concat();
-        self.rows.try_scan::<MetadataError>(&from, &to, |encoded, value| {
+        let versions_start = [VERSIONS, start].concat();
+        let versions_end = [VERSIONS, end].concat();
+        self.rows.try_scan::<MetadataError>(&versions_start, &versions_end, |encoded, value| {
             let key = VersionKey::decode(encoded)?;
-            let has_row = page.last().is_some_and(|(row, _)| row == key.row);
-            if key.number >= self.number && key.row >= start && !has_row {
+            let is_in_page = page.last().is_some_and(|(row, _)| row == key.row);
+            // Versions sort by number, so the first match for a row is the one that the point sees.
+            if key.number >= self.number && key.row >= start && !is_in_page {
                 let row = Version::decode(encoded, value)?.row;
                 page.push((key.row.to_vec(), row.map(<[u8]>::to_vec)));
             }
@@ -68,8 +70,11 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
             while let Some((row, value)) = earlier.next_if(|(row, _)| row.as_slice() < key) {
                 emit(row, value.as_deref())?;
             }
-            let changed = earlier.next_if(|(row, _)| row == key);
-            emit(key, changed.map_or(Some(current), |(_, value)| value.as_deref()))?;
+            let value_at_point = match earlier.next_if(|(row, _)| row == key) {
+                Some((_, earlier_value)) => earlier_value.as_deref(),
+                None => Some(current),
+            };
+            emit(key, value_at_point)?;
             is_stopped = false;
             ControlFlow::Continue(())
         })?;

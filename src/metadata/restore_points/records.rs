@@ -12,6 +12,9 @@
 //! - It is *pinned* if the user holds it or a schedule created it. A pinned point has references
 //!   to its contents, like a snapshot.
 //!
+//! A backend's *whole point* is the last point of which it has all data, and its *goal* is the
+//! point that it is catching up to.
+//!
 //! Points and versions are stored as extended attributes of inode 0, which no file uses, so that
 //! checkpoints include them without a new table.
 
@@ -189,24 +192,25 @@ pub(crate) struct Points {
 }
 
 impl Points {
+    /// Reads the stored points, and resumes the clock by which they age.
     pub fn load(reader: &dyn Reader) -> Result<Self> {
-        let last = reader.get(LAST_NUMBER)?.map(|value| decode(LAST_NUMBER, &value)).transpose()?;
+        let last_number = read_number(reader, LAST_NUMBER)?.unwrap_or(0);
         let mut listed = read_points(reader)?;
         let newest_mounted_s = listed.last().map(|point| point.mounted_s);
         let unlisted = listed.extract_if(.., |point| point.is_unlisted).collect();
         fill_missing_ends(&mut listed);
 
         // A recovered volume has no saved clock, so its clock resumes at the newest point.
-        let key = keys::MOUNTED_SECONDS;
-        let saved: Option<u64> = reader.get(key)?.map(|value| decode(key, &value)).transpose()?;
-        let mounted_s = saved.max(newest_mounted_s).unwrap_or(0);
+        let saved_mounted_s = read_number(reader, keys::MOUNTED_SECONDS)?;
+        let mounted_s = saved_mounted_s.max(newest_mounted_s).unwrap_or(0);
         let clock = MountedClock::starting_at(mounted_s);
-        Ok(Self { all: listed, unlisted, last_number: last.unwrap_or(0), unfinished: None, clock })
+        Ok(Self { all: listed, unlisted, last_number, unfinished: None, clock })
     }
 
     /// Returns the listed point with this number.
     pub fn get(&self, number: u64) -> Option<&RestorePoint> {
-        self.all.get(self.all.binary_search_by_key(&number, |point| point.number).ok()?)
+        let position = self.all.binary_search_by_key(&number, |point| point.number).ok()?;
+        self.all.get(position)
     }
 
     /// Returns the listed and the unlisted points, in no order.
@@ -225,10 +229,14 @@ impl Points {
 
     /// Returns the points that a backend had all data of, oldest first.
     pub fn whole_on(&self, backend: &BackendId) -> Vec<(&RestorePoint, &WholeMark)> {
-        let marked = self.finished().filter_map(|point| Some((point, point.whole_mark(backend)?)));
-        let mut marked: Vec<_> = marked.collect();
-        marked.sort_unstable_by_key(|(point, _)| point.number);
-        marked
+        let mut whole_points = Vec::new();
+        for point in self.finished() {
+            if let Some(mark) = point.whole_mark(backend) {
+                whole_points.push((point, mark));
+            }
+        }
+        whole_points.sort_unstable_by_key(|(point, _)| point.number);
+        whole_points
     }
 
     /// Returns the point that a backend is catching up to, if any.
@@ -259,12 +267,17 @@ impl Points {
         let is_between =
             move |point: &&RestorePoint| (previous + 1..=number).contains(&point.number);
 
-        let later = &self.all[self.all.partition_point(|point| point.number <= previous)..];
+        let first_listed = self.all.partition_point(|point| point.number <= previous);
         let unlisted = self.unlisted.iter().filter(is_between);
-        let listed = later.iter().take_while(is_between);
+        let listed = self.all[first_listed..].iter().take_while(is_between);
         let unfinished = self.unfinished.iter().filter(is_between);
         unlisted.chain(listed).chain(unfinished).filter(move |point| ino < point.first_new_ino)
     }
+}
+
+/// Reads a row that holds a single number.
+fn read_number(reader: &dyn Reader, key: &[u8]) -> Result<Option<u64>> {
+    reader.get(key)?.map(|value| decode(key, &value)).transpose()
 }
 
 /// Reads the listed and the unlisted points, oldest first.
@@ -298,7 +311,9 @@ pub(crate) fn versioned_ino(key: &[u8]) -> Option<u64> {
 /// The key of a version. Versions sort by row, and then by number.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VersionKey<'k> {
+    /// The key of the row that changed.
     pub row: &'k [u8],
+    /// The number of the newest point that had been created before the change.
     pub number: u64,
 }
 

@@ -26,7 +26,7 @@ use crate::types::{Cid, Ino, Name, Timestamp};
 /// Versions examined per transaction.
 const PAGE: usize = 512;
 /// Versions of directory entries that are held in memory at a time.
-const FORMER_ENTRIES: usize = 1024;
+const FORMER_ENTRIES_PAGE: usize = 1024;
 
 /// Remembers the last key of a scan of versions. The points that see a version depend on the number
 /// of the row's previous version.
@@ -49,24 +49,29 @@ impl Predecessor {
 /// The kind of restore point that sees a version. It decides whether the version is deleted, kept,
 /// or kept with a reference to its content.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum SeenBy {
+pub(super) enum SeenBy {
     None,
     Unpinned,
     Pinned,
 }
 
-fn classify(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
-    match points.that_see(key, previous).map(RestorePoint::is_pinned).max() {
-        None => SeenBy::None,
-        Some(false) => SeenBy::Unpinned,
-        Some(true) => SeenBy::Pinned,
+/// Returns the kind of point that sees the version `key`; a pinned point takes precedence.
+/// `previous` is the number of the same row's previous version, or 0 if it has none.
+pub(super) fn classify_version(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
+    let mut seen_by = SeenBy::None;
+    for point in points.that_see(key, previous) {
+        if point.is_pinned() {
+            return SeenBy::Pinned;
+        }
+        seen_by = SeenBy::Unpinned;
     }
+    seen_by
 }
 
 /// A version that must be deleted, or must take or release a reference.
 struct OutdatedVersion<'k> {
     key: &'k [u8],
-    seen: SeenBy,
+    seen_by: SeenBy,
 }
 
 /// Returns the versions in `page` that do not match the points that see them.
@@ -79,34 +84,33 @@ fn find_outdated<'k>(
     for (encoded, value) in page {
         let key = VersionKey::decode(encoded)?;
         let version = Version::decode(encoded, value)?;
-        let seen = classify(points, key, predecessor.advance(key));
-        let needs_reference = seen == SeenBy::Pinned && version.content(key.row).is_some();
+        let seen_by = classify_version(points, key, predecessor.advance(key));
+        let needs_reference = seen_by == SeenBy::Pinned && version.content(key.row).is_some();
+        let is_outdated = seen_by == SeenBy::None || version.has_reference != needs_reference;
         // A higher number belongs to a point that was created during the sweep.
-        if key.number <= points.last_number
-            && (seen == SeenBy::None || version.has_reference != needs_reference)
-        {
-            outdated.push(OutdatedVersion { key: encoded, seen });
+        if is_outdated && key.number <= points.last_number {
+            outdated.push(OutdatedVersion { key: encoded, seen_by });
         }
     }
     Ok(outdated)
 }
 
 /// Deletes a version, or makes its reference match the points that see it.
-fn reconcile_version(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<()> {
+fn reconcile_version(tx: &mut Tx<'_>, key: &[u8], seen_by: SeenBy, now: Timestamp) -> Result<()> {
     let Some(value) = tx.inner.get(key)? else { return Ok(()) };
     let mut version = Version::decode(key, &value)?;
-    match (version.content(VersionKey::decode(key)?.row), version.has_reference) {
-        (Some(root), false) if seen == SeenBy::Pinned => {
+    let row = VersionKey::decode(key)?.row;
+    if let Some(root) = version.content(row) {
+        let needs_reference = seen_by == SeenBy::Pinned;
+        if needs_reference && !version.has_reference {
             version.has_reference = retain_content(tx, &root, Some(now))?;
-        }
-        (Some(root), true) if seen != SeenBy::Pinned => {
+        } else if !needs_reference && version.has_reference {
             release_content(tx, &root, now.seconds)?;
             version.has_reference = false;
         }
-        _ => {}
     }
 
-    if seen == SeenBy::None {
+    if seen_by == SeenBy::None {
         tx.remove(key.to_vec());
     } else if version.encode() != value {
         tx.inner.put(key, &version.encode());
@@ -116,10 +120,11 @@ fn reconcile_version(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) 
 }
 
 component! {
-    /// The earlier values of rows.
+    /// Sweeps and visits the versions of rows.
     pub(crate) struct Versions(db: &Arc<Database>) {
         /// Held while versions or deltas are swept.
         sweeping: Mutex<()> = Mutex::default(),
+        /// Whether the versions may no longer match the points.
         is_sweep_due: AtomicBool = AtomicBool::default(),
         db: Arc<Database> = Arc::clone(db),
     }
@@ -143,15 +148,15 @@ impl Versions {
         if !self.is_sweep_due.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
-        let swept = self.sweep_pages(now, is_cancelled);
+        let reached_end = self.sweep_pages(now, is_cancelled);
         // A sweep that failed or was cancelled stays due.
-        if !matches!(swept, Ok(true)) {
+        if !matches!(reached_end, Ok(true)) {
             self.is_sweep_due.store(true, Ordering::Release);
         }
-        swept.map(drop)
+        reached_end.map(drop)
     }
 
-    /// Returns whether the sweep reached the end.
+    /// Reconciles the versions, one page per transaction. Returns false if it was cancelled.
     fn sweep_pages(&self, now: Timestamp, is_cancelled: &dyn Fn() -> bool) -> Result<bool> {
         debug_assert!(self.sweeping.is_locked(), "sweeps are not serialized");
         let points = self.db.restore_points();
@@ -164,7 +169,7 @@ impl Versions {
             if !outdated.is_empty() {
                 self.db.run(|tx| {
                     for version in &outdated {
-                        reconcile_version(tx, version.key, version.seen, now)?;
+                        reconcile_version(tx, version.key, version.seen_by, now)?;
                     }
                     Ok(())
                 })?;
@@ -236,11 +241,11 @@ impl Versions {
         let mut start = [VERSIONS, table.as_slice()].concat();
         let end = keys::end_of(&start);
         loop {
-            let page = rows.page(&start, &end, FORMER_ENTRIES)?;
+            let page = rows.page(&start, &end, FORMER_ENTRIES_PAGE)?;
             for (key, value) in &page {
                 let VersionKey { row, number } = VersionKey::decode(key)?;
-                let earlier = points.all.partition_point(|point| point.number <= number);
-                let Some(point) = points.all[..earlier].last() else { continue };
+                let earlier_count = points.all.partition_point(|point| point.number <= number);
+                let Some(point) = points.all[..earlier_count].last() else { continue };
                 if Version::decode(key, value)?.row.is_none() {
                     continue;
                 }

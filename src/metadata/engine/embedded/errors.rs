@@ -1,4 +1,8 @@
-//! Converts fjall and I/O errors to [`MetadataError`].
+//! Converts the errors of fjall, the embedded key-value store, and of I/O to [`MetadataError`].
+//!
+//! The conversion separates damaged files, which need a repair, from external causes such as a full
+//! disk or a denied permission. After a failed write the engine is *poisoned*: it refuses further
+//! writes until it is opened again.
 
 use std::io;
 use std::path::Path;
@@ -21,17 +25,17 @@ pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
         return MetadataError::NoSpace;
     }
 
-    let text = match error {
+    let message = match error {
         fjall::Error::Locked => "the metadata is in use by another process".into(),
         fjall::Error::Poisoned => return poisoned_error("a write or sync failed earlier"),
         fjall::Error::Io(io) => io.to_string(),
-        fjall::Error::InvalidVersion(found) => {
-            format!("unsupported file format ({found:?}); use a newer cairn")
+        fjall::Error::InvalidVersion(version) => {
+            format!("unsupported file format ({version:?}); use a newer cairn")
         }
         fjall::Error::JournalRecovery(reason) => format!("the journal is damaged ({reason})"),
         other => other.to_string(),
     };
-    MetadataError::Storage(text)
+    MetadataError::Storage(message)
 }
 
 /// Returns whether a read has failed because a table is damaged.
@@ -66,6 +70,7 @@ fn indicates_damaged_files(error: &io::Error) -> bool {
     matches!(error.kind(), NotFound | AlreadyExists | UnexpectedEof | InvalidData)
 }
 
+/// Converts an I/O error in the same way as [`storage_error`].
 pub(super) fn io_error(error: io::Error) -> MetadataError {
     storage_error(&error.into())
 }

@@ -2,7 +2,8 @@
 //!
 //! Each function adds to the transaction's `Charges`, which the commit checks against the limits.
 //! An inode's *chain* is the list of the quotas at and above its directory. A file's *staged
-//! growth* is the change in size from writes that are not committed yet.
+//! growth* is the change in size from writes that are not committed yet. An *orphan* is an inode
+//! without a link, which stays charged until it is *reaped* (deleted).
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ fn chain_or_stale(tx: &mut Tx<'_>, chain: Option<QuotaChain>, directory: Ino) ->
         return chain;
     }
     tx.charges.stale = Some(directory);
-    Arc::clone(&tx.db.quotas().none)
+    Arc::clone(&tx.db.quotas().empty_chain)
 }
 
 /// Returns the quotas that apply inside a directory.
@@ -79,9 +80,9 @@ pub(crate) fn charge_move(
     chain: QuotaChain,
     limits: Limits,
 ) -> Result<()> {
-    let old = quotas_of(tx, ino, stored)?;
-    if old != chain {
-        tx.charges.refund(&old, Amount::of(stored));
+    let old_chain = quotas_of(tx, ino, stored)?;
+    if old_chain != chain {
+        tx.charges.refund(&old_chain, Amount::of(stored));
         tx.charges.charge(&chain, Amount::of(stored));
         tx.charges.forced |= limits == Limits::Ignore;
         tx.charges.moved.push(MovedCharge { ino, chain });

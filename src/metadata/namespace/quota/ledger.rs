@@ -84,6 +84,7 @@ impl Quota {
                 || exceeds(self.limits.inodes, self.used.inodes, inodes))
     }
 
+    /// Reports this quota, which is set on `ino`. The bytes include staged growth.
     pub(super) fn usage(&self, ino: Ino) -> QuotaUsage {
         QuotaUsage {
             ino,
@@ -110,7 +111,7 @@ pub(crate) struct QuotaTable {
     pub quotas: HashMap<Ino, Quota>,
     pub(super) staged: HashMap<Ino, StagedGrowth>,
     /// Incremented whenever an inode's chain changes.
-    pub(super) moves: u64,
+    pub(super) chain_changes: u64,
 }
 
 /// The chain of a directory, which is valid only in the generation in which it was looked up.
@@ -128,9 +129,9 @@ pub(crate) struct Quotas {
     pub(super) generation: AtomicU64,
     chains: Cache<Ino, CachedChain>,
     /// The empty chain, shared to avoid an allocation.
-    pub(super) none: QuotaChain,
+    pub(super) empty_chain: QuotaChain,
     /// Serializes setting, counting and removing quotas.
-    pub changing: Mutex<()>,
+    pub change_lock: Mutex<()>,
 }
 
 impl Default for Quotas {
@@ -139,8 +140,8 @@ impl Default for Quotas {
             table: Mutex::default(),
             generation: AtomicU64::new(0),
             chains: Cache::new(CACHED_CHAINS),
-            none: Arc::from([]),
-            changing: Mutex::default(),
+            empty_chain: Arc::from([]),
+            change_lock: Mutex::default(),
         }
     }
 }
@@ -157,16 +158,16 @@ impl Quotas {
     /// Invalidates all cached chains. The caller must hold the commit lock and the table lock.
     pub fn invalidate_chains(&self, table: &mut QuotaTable) {
         debug_assert!(self.table.is_locked(), "the caller does not hold the table lock");
-        table.moves += 1;
+        table.chain_changes += 1;
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.chains.clear();
     }
 
     /// Returns the quotas at and above a directory, or `None` if it was deleted.
-    pub(super) fn chain(&self, reader: Getter<'_>, directory: Ino) -> Result<Option<QuotaChain>> {
+    pub(super) fn chain(&self, get: Getter<'_>, directory: Ino) -> Result<Option<QuotaChain>> {
         let generation = self.generation();
         if generation == 0 {
-            return Ok(Some(Arc::clone(&self.none)));
+            return Ok(Some(Arc::clone(&self.empty_chain)));
         }
         if let Some(cached) = self.chains.get(&directory)
             && cached.generation == generation
@@ -175,7 +176,7 @@ impl Quotas {
         }
 
         let is_quota = |ino: Ino| self.table.lock().quotas.contains_key(&ino);
-        let chain = find_quota_chain(reader, directory, &is_quota)?;
+        let chain = find_quota_chain(get, directory, &is_quota)?;
         if let Some(chain) = &chain {
             self.chains.insert(directory, CachedChain { generation, chain: Arc::clone(chain) });
         }
@@ -186,18 +187,20 @@ impl Quotas {
     /// deleted.
     pub fn chain_of(
         &self,
-        reader: Getter<'_>,
+        get: Getter<'_>,
         ino: Ino,
         inode: &InodeRecord,
     ) -> Result<Option<QuotaChain>> {
         if ino == Ino::ROOT || self.generation() == 0 {
-            return Ok(Some(Arc::clone(&self.none)));
+            return Ok(Some(Arc::clone(&self.empty_chain)));
         }
         if inode.nlink > 0 {
-            return self.chain(reader, inode.parent);
+            return self.chain(get, inode.parent);
         }
+
+        // An unlinked inode has no directory, so its orphan row lists its quotas.
         let key = keys::number(keys::ORPHAN, ino.0);
-        let row = reader(&key)?.unwrap_or_else(|| orphan_row(&[]));
+        let row = get(&key)?.unwrap_or_else(|| orphan_row(&[]));
         Ok(Some(orphan_quotas(&key, &row)?.into()))
     }
 }
@@ -248,6 +251,7 @@ pub(super) struct MovedCharge {
 /// One transaction's changes to quota usage.
 #[derive(Default)]
 pub(crate) struct Charges {
+    /// The change in usage, by the directory of the quota.
     amounts: BTreeMap<Ino, Amount>,
     /// The change cannot be refused, so limits are not checked.
     pub(super) forced: bool,
@@ -288,7 +292,7 @@ pub(crate) struct PendingCharges<'q> {
     pub(super) quotas: &'q Quotas,
     pub(super) table: MutexGuard<'q, QuotaTable>,
     /// The new state of each affected quota.
-    pub(super) after: BTreeMap<Ino, Quota>,
+    pub(super) updated_quotas: BTreeMap<Ino, Quota>,
 }
 
 impl Quotas {
@@ -305,17 +309,18 @@ impl Quotas {
         }
 
         let table = self.table.lock();
-        let staged = table.staged_changes(charges);
-        let touched: BTreeSet<&Ino> = charges.amounts.keys().chain(staged.keys()).collect();
-        let mut after = BTreeMap::new();
-        for ino in touched {
+        let staged_changes = table.staged_changes(charges);
+        let affected_quotas: BTreeSet<&Ino> =
+            charges.amounts.keys().chain(staged_changes.keys()).collect();
+        let mut updated_quotas = BTreeMap::new();
+        for ino in affected_quotas {
             let Some(quota) = table.quotas.get(ino) else { continue };
             if charges.removed_quotas.contains(ino) {
                 continue;
             }
 
             let amount = charges.amounts.get(ino).copied().unwrap_or_default();
-            let staged_change = staged.get(ino).copied().unwrap_or_default();
+            let staged_change = staged_changes.get(ino).copied().unwrap_or_default();
             if !charges.forced && quota.would_exceed(amount.bytes + staged_change, amount.inodes) {
                 return Err(MetadataError::QuotaExceeded(*ino));
             }
@@ -326,10 +331,10 @@ impl Quotas {
             if amount != Amount::default() {
                 put(&keys::number(keys::USAGE, ino.0), &updated.row());
             }
-            after.insert(*ino, updated);
+            updated_quotas.insert(*ino, updated);
         }
 
-        Ok(Some(PendingCharges { quotas: self, table, after }))
+        Ok(Some(PendingCharges { quotas: self, table, updated_quotas }))
     }
 
     /// Returns whether a transaction that began in `generation` saw outdated quotas. Call this
@@ -342,14 +347,14 @@ impl Quotas {
 impl PendingCharges<'_> {
     /// Applies the charges after the transaction has committed.
     pub fn apply(mut self, charges: &Charges) {
-        self.table.quotas.extend(self.after);
+        self.table.quotas.extend(self.updated_quotas);
 
         for ino in &charges.unstaged {
             self.table.staged.remove(ino);
         }
 
         for MovedCharge { ino, chain } in &charges.moved {
-            self.table.moves += 1;
+            self.table.chain_changes += 1;
             if let Some(entry) = self.table.staged.get_mut(ino) {
                 entry.chain = Arc::clone(chain);
             }
@@ -367,7 +372,7 @@ impl QuotaTable {
     /// Returns by how many bytes `charges` changes the staged growth of each quota.
     fn staged_changes(&self, charges: &Charges) -> BTreeMap<Ino, i64> {
         let mut changes: BTreeMap<Ino, i64> = BTreeMap::new();
-        let mut shift = |chain: &[Ino], growth: i64| {
+        let mut add_growth = |chain: &[Ino], growth: i64| {
             for ino in chain {
                 *changes.entry(*ino).or_default() += growth;
             }
@@ -375,13 +380,13 @@ impl QuotaTable {
 
         for ino in &charges.unstaged {
             if let Some(entry) = self.staged.get(ino) {
-                shift(&entry.chain, -entry.growth);
+                add_growth(&entry.chain, -entry.growth);
             }
         }
         for MovedCharge { ino, chain } in &charges.moved {
             if let Some(entry) = self.staged.get(ino) {
-                shift(&entry.chain, -entry.growth);
-                shift(chain, entry.growth);
+                add_growth(&entry.chain, -entry.growth);
+                add_growth(chain, entry.growth);
             }
         }
         changes
@@ -401,15 +406,15 @@ impl QuotaTable {
 
     /// Charges the growth already staged below `ino` to its new quota. Changes nothing on error.
     pub fn adopt_staged(&mut self, ino: Ino, is_below: &dyn Fn(Ino) -> Result<bool>) -> Result<()> {
-        let mut below = Vec::new();
+        let mut files_below = Vec::new();
         for (file, entry) in &self.staged {
             if !entry.chain.contains(&ino) && is_below(*file)? {
-                below.push(*file);
+                files_below.push(*file);
             }
         }
 
         let mut growth = 0;
-        for file in below {
+        for file in files_below {
             if let Some(entry) = self.staged.get_mut(&file) {
                 // The order of the chain does not matter here.
                 entry.chain = entry.chain.iter().copied().chain([ino]).collect();
@@ -441,11 +446,12 @@ impl QuotaTable {
             chain.iter().copied().filter(|directory| self.quotas.contains_key(directory)).collect()
         };
 
-        let is_full = |directory: &&Ino| {
-            self.quotas.get(directory).is_some_and(|quota| quota.would_exceed(added, 0))
-        };
-        if !forced && let Some(full) = chain.iter().find(is_full) {
-            return Err(MetadataError::QuotaExceeded(*full));
+        if !forced {
+            for directory in chain.iter() {
+                if self.quotas.get(directory).is_some_and(|quota| quota.would_exceed(added, 0)) {
+                    return Err(MetadataError::QuotaExceeded(*directory));
+                }
+            }
         }
 
         for directory in chain.iter() {

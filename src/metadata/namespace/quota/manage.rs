@@ -141,22 +141,19 @@ impl QuotaManager {
     pub fn open_quotas(&self) -> Result<()> {
         let rows = self.db.snapshot()?.below(&[keys::USAGE])?;
         let mut needs_recount = false;
-        let mut loaded: HashMap<Ino, Quota> = HashMap::new();
+        let mut quotas_by_ino: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
             let Some(ino) = keys::number_in(key).map(Ino) else { continue };
             let limits_key = limits_key(ino);
-            let limits = self
-                .db
-                .engine()
-                .get(&limits_key)?
-                .and_then(|text| parse_limits(&limits_key, &text));
+            let limits_text = self.db.engine().get(&limits_key)?;
+            let limits = limits_text.and_then(|text| parse_limits(&limits_key, &text));
             match (limits, decode::<UsageRecord>(key, value)) {
                 (Some(limits), Ok(usage)) if usage.counted => {
                     let used = Amount {
                         bytes: usage.bytes.cast_signed(),
                         inodes: usage.inodes.cast_signed(),
                     };
-                    loaded.insert(ino, Quota { limits, used, staged: 0, counted: true });
+                    quotas_by_ino.insert(ino, Quota { limits, used, staged: 0, counted: true });
                 }
                 _ => needs_recount = true,
             }
@@ -166,9 +163,9 @@ impl QuotaManager {
             return self.recount_quotas();
         }
 
-        if !loaded.is_empty() {
+        if !quotas_by_ino.is_empty() {
             let mut table = self.db.quotas().table();
-            table.quotas = loaded;
+            table.quotas = quotas_by_ino;
             self.db.quotas().invalidate_chains(&mut table);
         }
         Ok(())
@@ -177,7 +174,7 @@ impl QuotaManager {
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
     pub fn recount_quotas(&self) -> Result<()> {
-        let _changing = self.db.quotas().changing.lock();
+        let _change_lock = self.db.quotas().change_lock.lock();
         self.db.engine().admit()?;
         let _commit_lock = self.db.lock();
         let snapshot = self.db.snapshot()?;
@@ -186,16 +183,16 @@ impl QuotaManager {
         let mut transaction = self.db.engine().begin()?;
         reader.each(&[keys::USAGE], |key, _| transaction.delete(key))?;
 
-        let mut loaded = HashMap::new();
+        let mut quotas_by_ino = HashMap::new();
         for (ino, quota) in quotas {
             transaction.put(&usage_key(ino), &quota.row());
-            loaded.insert(ino, quota);
+            quotas_by_ino.insert(ino, quota);
         }
 
         transaction.commit()?.require()?;
         let mut table = self.db.quotas().table();
         let had_quotas = !table.quotas.is_empty();
-        table.quotas = loaded;
+        table.quotas = quotas_by_ino;
         if had_quotas || !table.quotas.is_empty() {
             self.db.quotas().invalidate_chains(&mut table);
         }
@@ -214,7 +211,7 @@ impl QuotaManager {
         now: Timestamp,
         stage: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        let _changing = self.db.quotas().changing.lock();
+        let _change_lock = self.db.quotas().change_lock.lock();
         self.db.engine().admit()?;
         let snapshot = {
             // Hold the commit lock, so that nothing changes between creating the quota and taking
@@ -227,8 +224,11 @@ impl QuotaManager {
             if existing.is_none() && quota_count >= MAX_QUOTAS {
                 return Err(MetadataError::TooManyQuotas(MAX_QUOTAS));
             }
-            if let Some(counted) = existing.filter(|existing| existing.counted) {
-                let quota = Quota { limits, ..counted };
+            if let Some(existing) = existing
+                && existing.counted
+            {
+                // The usage is already known, so only the limits change.
+                let quota = Quota { limits, ..existing };
                 return self.put_quota(&mut commit_state, ino, Some(quota), now);
             }
 
@@ -239,14 +239,14 @@ impl QuotaManager {
                 .and_then(|()| self.db.snapshot())
         };
 
-        let counted = snapshot.and_then(|snapshot| {
+        let result = snapshot.and_then(|snapshot| {
             stage()?;
             self.count_quota(ino, snapshot.as_ref())
         });
-        if counted.is_err() {
+        if result.is_err() {
             self.roll_back_uncounted(ino, now);
         }
-        counted
+        result
     }
 
     /// Removes a quota whose count has failed. A failure to do so is only logged.
@@ -261,7 +261,7 @@ impl QuotaManager {
 
     /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
     fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<()> {
-        let counted =
+        let initial_usage =
             count(reader, &|directory| directory == ino)?.remove(&ino).unwrap_or_default();
         self.db.engine().admit()?;
         let _commit_lock = self.db.lock();
@@ -269,7 +269,7 @@ impl QuotaManager {
         // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
         let mut updated = *quota;
-        updated.used.add(counted);
+        updated.used.add(initial_usage);
         updated.counted = true;
 
         let mut transaction = self.db.engine().begin()?;
@@ -281,7 +281,7 @@ impl QuotaManager {
 
     /// Removes a directory's quota. Fails with `NoAttribute` if it has none.
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<()> {
-        let _changing = self.db.quotas().changing.lock();
+        let _change_lock = self.db.quotas().change_lock.lock();
         self.db.engine().admit()?;
         let mut commit_state = self.db.lock();
         if !self.db.quotas().table().quotas.contains_key(&ino) {
@@ -298,7 +298,7 @@ impl QuotaManager {
         quota: Option<Quota>,
         now: Timestamp,
     ) -> Result<()> {
-        debug_assert!(self.db.quotas().changing.is_locked(), "quota changes are not serialized");
+        debug_assert!(self.db.quotas().change_lock.is_locked(), "quota changes are not serialized");
         self.db.run_locked(commit_state, self.db.begin()?, |tx| {
             let mut inode = tx.directory(ino)?;
             let key = limits_key(ino);
@@ -372,17 +372,17 @@ pub(crate) struct UsageComparison {
 
 /// Counts usage and reads the stored rows from one snapshot, for `check`.
 pub(crate) fn compare(reader: &dyn Reader) -> Result<BTreeMap<Ino, UsageComparison>> {
-    let mut compared = BTreeMap::new();
+    let mut comparisons = BTreeMap::new();
     reader.each(&[keys::USAGE], |key, value| {
         if let Some(ino) = keys::number_in(key) {
             let stored = decode(key, value).ok();
-            compared.insert(Ino(ino), UsageComparison { expected: None, stored });
+            comparisons.insert(Ino(ino), UsageComparison { expected: None, stored });
         }
     })?;
 
     let limits_by_ino = all_limits(reader)?;
     if limits_by_ino.is_empty() {
-        return Ok(compared);
+        return Ok(comparisons);
     }
 
     let counts = count(reader, &|ino| limits_by_ino.contains_key(&ino))?;
@@ -391,7 +391,7 @@ pub(crate) fn compare(reader: &dyn Reader) -> Result<BTreeMap<Ino, UsageComparis
         let bytes = used.bytes.cast_unsigned();
         let inodes = used.inodes.cast_unsigned();
         let expected = UsageRecord { bytes, inodes, counted: true };
-        compared.entry(*ino).or_default().expected = Some(expected);
+        comparisons.entry(*ino).or_default().expected = Some(expected);
     }
-    Ok(compared)
+    Ok(comparisons)
 }

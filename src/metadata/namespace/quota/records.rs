@@ -1,4 +1,8 @@
 //! Quota limits and usage, and their stored forms.
+//!
+//! A directory's limits are stored as text in an extended attribute, for example
+//! `bytes=1024,inodes=10`, and its usage as a [`UsageRecord`]. An unlinked inode has no directory
+//! from which to derive its quotas, so an [`OrphanRecord`] lists them.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,10 +27,14 @@ pub struct QuotaLimits {
 
 impl fmt::Display for QuotaLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts = [("bytes", self.bytes), ("inodes", self.inodes)];
-        let texts =
-            parts.iter().filter_map(|(name, limit)| limit.map(|limit| format!("{name}={limit}")));
-        f.write_str(&texts.collect::<Vec<_>>().join(","))
+        let mut parts = Vec::new();
+        if let Some(bytes) = self.bytes {
+            parts.push(format!("bytes={bytes}"));
+        }
+        if let Some(inodes) = self.inodes {
+            parts.push(format!("inodes={inodes}"));
+        }
+        f.write_str(&parts.join(","))
     }
 }
 
@@ -57,7 +65,7 @@ pub struct QuotaUsage {
     pub ino: Ino,
     /// The configured limits.
     pub limits: QuotaLimits,
-    /// Bytes used, including staged growth.
+    /// Bytes used, including writes that are not committed yet.
     pub bytes: u64,
     /// Inodes used.
     pub inodes: u64,

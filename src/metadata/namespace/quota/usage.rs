@@ -38,15 +38,15 @@ impl QuotaMeter {
 
         loop {
             // A file that already has staged growth has its chain in the table. For any other file,
-            // the chain is looked up without the lock, and the count of moves validates it.
-            let moves_before = {
+            // the chain is looked up without the lock, and the change counter validates it.
+            let chain_changes_before = {
                 let mut table = self.db.quotas().table();
                 if let Some(entry) = table.staged.get(&ino) {
                     let chain = Arc::clone(&entry.chain);
                     let increase = growth - entry.growth;
                     return table.stage(ino, chain, increase, growth, forced);
                 }
-                table.moves
+                table.chain_changes
             };
 
             if growth == 0 {
@@ -55,7 +55,7 @@ impl QuotaMeter {
 
             let inode = match self.tree.inode(ino) {
                 Err(MetadataError::NotFound) if forced => return Ok(()),
-                other => other?,
+                result => result?,
             };
             let chain = self.db.quotas().chain_of(&|key| self.db.engine().get(key), ino, &inode)?;
             let Some(chain) = chain else {
@@ -66,7 +66,7 @@ impl QuotaMeter {
 
             let mut table = self.db.quotas().table();
             // If any inode has moved, the chain may be outdated, so retry.
-            if table.moves == moves_before {
+            if table.chain_changes == chain_changes_before {
                 return table.stage(ino, chain, growth, growth, forced);
             }
         }
@@ -98,13 +98,17 @@ impl QuotaMeter {
             _ => self.db.quotas().chain_of(get, ino, &inode)?,
         };
         let table = self.db.quotas().table();
-        let usage =
-            |directory: &Ino| table.quotas.get(directory).map(|quota| quota.usage(*directory));
-        Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
+        let mut usages = Vec::new();
+        for directory in chain.as_deref().unwrap_or_default() {
+            if let Some(quota) = table.quotas.get(directory) {
+                usages.push(quota.usage(*directory));
+            }
+        }
+        Ok(usages)
     }
 
-    /// Like [`Self::quotas_at`], for a read-only follower. It does not track usage, so this counts
-    /// it from the tree.
+    /// Like [`Self::quotas_at`], for a follower: a read-only mount of a volume that is written
+    /// elsewhere. A follower does not track usage, so this counts it from the tree.
     pub fn count_quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         let quotas = self.count_all()?;
         let get: Getter<'_> = &|key| self.db.engine().get(key);
@@ -117,12 +121,12 @@ impl QuotaMeter {
 
     /// Like [`Self::quotas_below`], for a follower.
     pub fn count_quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
-        self.keep_below(
-            ino,
-            self.count_all()?.iter().map(|(directory, quota)| quota.usage(*directory)).collect(),
-        )
+        let quotas = self.count_all()?;
+        let usages = quotas.iter().map(|(directory, quota)| quota.usage(*directory)).collect();
+        self.filter_below(ino, usages)
     }
 
+    /// Counts the usage of every quota from a snapshot of the tree.
     fn count_all(&self) -> Result<BTreeMap<Ino, Quota>> {
         count_quotas(self.db.snapshot()?.as_ref())
     }
@@ -138,19 +142,20 @@ impl QuotaMeter {
             .map(|(directory, quota)| quota.usage(*directory))
             .collect();
         quotas.sort_by_key(|quota| quota.ino);
-        self.keep_below(ino, quotas)
+        self.filter_below(ino, quotas)
     }
 
     /// Returns those of `quotas` whose directory is `ino` or a descendant of it.
-    fn keep_below(&self, ino: Ino, quotas: Vec<QuotaUsage>) -> Result<Vec<QuotaUsage>> {
-        let mut below = Vec::new();
+    fn filter_below(&self, ino: Ino, quotas: Vec<QuotaUsage>) -> Result<Vec<QuotaUsage>> {
+        let mut matching = Vec::new();
         for quota in quotas {
             let get: Getter<'_> = &|key| self.db.engine().get(key);
-            let path = find_quota_chain(get, quota.ino, &|directory| directory == ino)?;
-            if path.is_some_and(|path| !path.is_empty()) {
-                below.push(quota);
+            // Only `ino` can match, so the chain is empty unless the path to the root includes it.
+            let chain = find_quota_chain(get, quota.ino, &|directory| directory == ino)?;
+            if chain.is_some_and(|chain| !chain.is_empty()) {
+                matching.push(quota);
             }
         }
-        Ok(below)
+        Ok(matching)
     }
 }

@@ -1,4 +1,7 @@
-//! The body of the `metadata_log` fuzz target, which needs the private log.
+//! The body of the `metadata_log` fuzz target, which checks the recovery of the write-ahead log.
+//!
+//! It builds log files from valid records and garbage, and checks that a replay which succeeds
+//! returns every commit before the first damage. It lives here because the log's types are private.
 
 use std::path::Path;
 
@@ -7,7 +10,8 @@ use crate::metadata::engine::embedded::errors::io_error;
 use crate::metadata::engine::row_buffer::rows_in;
 use crate::metadata::error::MetadataError;
 
-/// The low bits of a step's first byte select its kind. The kind that has no name here is garbage.
+/// The number of kinds of step. The low bits of a step's first byte select its kind, and kind 1
+/// appends garbage.
 const STEP_KINDS: u8 = 4;
 const VALID_RECORD: u8 = 0;
 const NEW_FILE: u8 = 2;
@@ -24,29 +28,31 @@ const VERBATIM_REST: u8 = 3;
 /// # Panics
 /// Panics if an intact commit is lost, or if a second replay differs from the first.
 pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
-    let mut start = 0;
+    let mut file_start = 0;
     let mut file = Vec::new();
-    let mut intact = Vec::new();
+    let mut intact_commits = Vec::new();
     let mut is_damaged = false;
     while let [step, len, rest @ ..] = input {
         let kind = step % STEP_KINDS;
         let len =
             if kind == VERBATIM_REST { rest.len() } else { rest.len().min(usize::from(*len)) };
         let bytes = &rest[..len];
-        let position = start + file.len() as u64;
+        let position = file_start + file.len() as u64;
         input = &rest[len..];
         match kind {
             VALID_RECORD => {
+                // The high bits of the step choose how much of the log was not synced yet.
                 let unsynced_bytes = u64::from(step / STEP_KINDS) * 8;
                 file.extend(valid_record(bytes, position, unsynced_bytes));
                 if !is_damaged {
-                    intact.push(bytes.to_vec());
+                    intact_commits.push(bytes.to_vec());
                 }
             }
             // The new file starts after a gap of `len` bytes.
             NEW_FILE if !file.is_empty() => {
-                std::fs::write(path_of(dir, start), std::mem::take(&mut file)).map_err(io_error)?;
-                start = position + len as u64;
+                std::fs::write(path_of(dir, file_start), std::mem::take(&mut file))
+                    .map_err(io_error)?;
+                file_start = position + len as u64;
                 is_damaged |= len > 0;
             }
             _ => {
@@ -56,12 +62,12 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
         }
     }
 
-    std::fs::write(path_of(dir, start), file).map_err(io_error)?;
+    std::fs::write(path_of(dir, file_start), file).map_err(io_error)?;
     let (log, mut commits) = match replay(dir) {
         Err(MetadataError::Unopenable(_)) if is_damaged => return Ok(()),
-        opened => opened?,
+        result => result?,
     };
-    assert!(commits.starts_with(&intact), "an intact commit was lost");
+    assert!(commits.starts_with(&intact_commits), "an intact commit was lost");
 
     // Closing appends an empty commit.
     log.close()?;
