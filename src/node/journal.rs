@@ -29,11 +29,12 @@ const MAX_NAME_BYTES: usize = 200;
 
 /// Describes the store's journal for `GET /v1/node`, or returns `None` if the store has none.
 pub(super) fn support(node: &Node) -> Option<JournalSupport> {
+    // Votes need exclusive creation: storing a file must fail if its name exists.
     let exclusive = node.journal().ok()?.mode() != JournalMode::Overwrite;
     Some(JournalSupport { exclusive, votes: exclusive })
 }
 
-/// Rejects a segment name that could lead out of the journal's folder.
+/// Rejects a segment name that could lead out of the journal's folder, or that names a vote file.
 fn check_name(name: &str) -> Result<(), BackendError> {
     let is_valid = name.len() <= MAX_NAME_BYTES
         && !name.starts_with(votes::PREFIX)
@@ -52,6 +53,7 @@ pub(super) async fn list(State(node): State<SharedNode>) -> HttpResult {
 
 #[derive(Deserialize)]
 pub(super) struct ReadParams {
+    /// The segment's length in bytes, as the listing reported it.
     length: u64,
 }
 
@@ -66,9 +68,8 @@ pub(super) async fn read(
     // takes its presence to mean that it is durable.
     drop(node.segment_writes.write().await);
     let data = node.journal()?.read_segment(&name, params.length.min(MAX_SEGMENT_BYTES)).await?;
-    Ok(data
-        .ok_or_else(|| BackendError::new(ErrorKind::NotFound, "no such segment"))?
-        .into_response())
+    let data = data.ok_or_else(|| BackendError::new(ErrorKind::NotFound, "no such segment"))?;
+    Ok(data.into_response())
 }
 
 /// `PUT /v1/journal/NAME`: durably creates a segment. Responds with `false` if it exists.
@@ -81,7 +82,7 @@ pub(super) async fn create(
 ) -> HttpResult {
     require_role(role, Role::Write)?;
     check_name(&name)?;
-    let data = node.body(body).await?;
+    let data = node.read_body(body).await?;
     let is_new = votes::unless_fenced(Arc::clone(&node), &headers, async move {
         let _writing = node.segment_writes.read().await;
         node.journal()?.create_segment(&name, data).await
@@ -98,7 +99,7 @@ pub(super) async fn trim(
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
-    let body = node.body(body).await?;
+    let body = node.read_body(body).await?;
     let names: Vec<String> =
         String::from_utf8_lossy(&body).lines().take(ASKED_MAX + 1).map(str::to_owned).collect();
     if names.len() > ASKED_MAX {

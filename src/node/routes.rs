@@ -42,7 +42,7 @@ fn invalid(message: String) -> HttpError {
 /// `GET /health`: probes the store for monitoring. Needs no token.
 pub(super) async fn health(State(node): State<SharedNode>) -> HttpResult {
     node.backend.probe().await?;
-    Ok(text("ok\n".to_owned()))
+    Ok(text_response("ok\n".to_owned()))
 }
 
 /// Responds with 404 for an unknown path.
@@ -81,7 +81,7 @@ pub(super) async fn put_blocks(
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Write)?;
-    let car = node.body(body).await?;
+    let car = node.read_body(body).await?;
     // Hashing the blocks would stall other requests on this thread.
     let parsed = tokio::task::spawn_blocking(move || parse_blocks(&car)).await;
     let blocks =
@@ -106,10 +106,10 @@ fn parse_cids(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
 
 /// `POST /v1/has`: reports the presence of each CID, one per line.
 pub(super) async fn has(State(node): State<SharedNode>, body: Body) -> HttpResult {
-    let cids = parse_cids(&node.body(body).await?)?;
-    let found = node.backend.presence(&cids).await?;
-    let lines = found.into_iter().map(|presence| presence_text(presence) + "\n");
-    Ok(text(lines.collect()))
+    let cids = parse_cids(&node.read_body(body).await?)?;
+    let presences = node.backend.presence(&cids).await?;
+    let lines = presences.into_iter().map(|presence| presence_text(presence) + "\n");
+    Ok(text_response(lines.collect()))
 }
 
 /// `POST /v1/delete`: deletes the listed blocks.
@@ -120,7 +120,7 @@ pub(super) async fn delete(
     body: Body,
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
-    let cids = parse_cids(&node.body(body).await?)?;
+    let cids = parse_cids(&node.read_body(body).await?)?;
     let distinct: HashSet<&Cid> = cids.iter().collect();
     let cids: Vec<Cid> = distinct.into_iter().copied().collect();
     votes::unless_fenced(Arc::clone(&node), &headers, async move {
@@ -133,6 +133,7 @@ pub(super) async fn delete(
 /// Pagination of a block listing.
 #[derive(Deserialize)]
 pub(super) struct ListParams {
+    /// The `next` value of the previous page.
     from: Option<String>,
     limit: Option<usize>,
 }
@@ -175,7 +176,7 @@ pub(super) async fn put_name(
 ) -> HttpResult {
     require_role(role, Role::Write)?;
     check::name(&name)?;
-    let cids = parse_cids(&node.body(body).await?)?;
+    let cids = parse_cids(&node.read_body(body).await?)?;
     let [cid] = cids[..] else {
         return Err(invalid("the request body must contain exactly one CID".to_owned()));
     };
@@ -250,6 +251,6 @@ pub(super) fn router(node: SharedNode) -> Router {
 }
 
 /// Builds a plain text response.
-pub(super) fn text(body: String) -> Response {
+fn text_response(body: String) -> Response {
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response()
 }

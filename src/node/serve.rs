@@ -1,6 +1,6 @@
 //! Runs the HTTP servers: listening, TLS, reloading of secrets and graceful shutdown.
 //!
-//! A storage node and a gateway share one listener, and differ in their routes and in how they
+//! A storage node and a gateway share the listener code, and differ in their routes and how they
 //! stop. A node runs until a signal, and reloads its secrets on SIGHUP. A gateway runs as long as
 //! its caller wants, and watches its certificate files for a renewal.
 
@@ -68,7 +68,7 @@ impl Serve {
     ///
     /// # Errors
     /// Returns `Invalid`, naming the missing option.
-    fn check(&self, exposure: &str) -> Result<(), BackendError> {
+    fn check_exposure(&self, exposure: &str) -> Result<(), BackendError> {
         if self.listen.ip().is_loopback() || self.insecure {
             return Ok(());
         }
@@ -112,12 +112,12 @@ pub fn serve(
     options: &Serve,
     ready: impl FnOnce(SocketAddr),
 ) -> Result<(), BackendError> {
-    options.check("write and delete")?;
+    options.check_exposure("write and delete")?;
     let node = Node::new(backend)?;
     let auth = Authenticator::for_store(node.store, options.read_tokens()?, options.insecure);
     let app = auth.protect(router(node));
     let shutdown = |tls| handle_signals(Arc::clone(&auth), options.clone(), tls);
-    runtime()?.block_on(listen(options, app, ready, shutdown))
+    build_runtime()?.block_on(bind_and_serve(options, app, ready, shutdown))
 }
 
 /// Returns the routes of a store, for a server that admits only trusted clients.
@@ -150,7 +150,7 @@ pub(crate) fn serve_gateway_with(
     ready: impl FnOnce(SocketAddr),
     keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
-    options.check("read all data")?;
+    options.check_exposure("read all data")?;
     let app = Authenticator::for_gateway(options.read_tokens()?, policy)
         .protect(gateway::routes::router(gateway));
     serve_routes(app, options, ready, keep_running)
@@ -181,7 +181,7 @@ pub fn serve_routes(
         }
         Ok(())
     };
-    runtime()?.block_on(listen(options, app, ready, shutdown))
+    build_runtime()?.block_on(bind_and_serve(options, app, ready, shutdown))
 }
 
 /// Returns a function that wraps an I/O error, and puts `context` before its text.
@@ -189,7 +189,7 @@ fn with_context(context: String) -> impl FnOnce(io::Error) -> BackendError {
     move |error| BackendError::new(ErrorKind::Other, format!("{context}: {error}")).caused_by(error)
 }
 
-fn runtime() -> Result<Runtime, BackendError> {
+fn build_runtime() -> Result<Runtime, BackendError> {
     // The provider is process-wide; an error means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -214,7 +214,7 @@ async fn load_tls(options: &Serve) -> Result<Option<RustlsConfig>, BackendError>
 }
 
 /// Binds the listener and serves `app` until the future from `shutdown` completes.
-async fn listen<E: Future<Output = io::Result<()>>>(
+async fn bind_and_serve<E: Future<Output = io::Result<()>>>(
     options: &Serve,
     app: Router,
     ready: impl FnOnce(SocketAddr),

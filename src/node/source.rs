@@ -1,4 +1,7 @@
 //! The block source of a gateway, and its access policy.
+//!
+//! The `/ipfs` routes read every block through a [`Source`], so the same handlers serve a volume
+//! and a storage node's store. A [`CidPolicy`] can give other users a restricted source instead.
 
 use std::any::Any;
 use std::ops::Range;
@@ -10,7 +13,7 @@ use axum::body::Bytes;
 use crate::backends::{Backend, BackendError, ErrorKind, Presence};
 use crate::types::{Cid, cid};
 
-/// Provides blocks by CID. It is never called with an identity CID.
+/// Provides blocks by CID. It is never called with an identity CID, which contains its own data.
 #[async_trait]
 pub trait Source: Send + Sync + 'static {
     /// Returns a whole block, verified against its CID.

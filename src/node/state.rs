@@ -1,4 +1,7 @@
 //! The state of a storage node: its store and the limits on request bodies.
+//!
+//! A node's *store* is the one backend that it serves. The store's *journal* holds segments of its
+//! clients' write-ahead logs, and the votes of a cluster's leader elections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +22,7 @@ const MAX_CONCURRENT_BODIES: usize = 8;
 /// Maximum number of small request bodies received concurrently. They have a separate limit, so
 /// that the stalled uploads of a frozen leader cannot delay the election of the next one.
 const MAX_SMALL_BODIES: usize = 64;
+/// The largest declared length at which a request body counts as small.
 const SMALL_BODY_BYTES: u64 = 1 << 20;
 /// Time limit for receiving a request body.
 const BODY_DEADLINE: Duration = Duration::from_mins(2);
@@ -64,14 +68,16 @@ impl Node {
         }))
     }
 
+    /// Returns the store's journal. Fails with `Unsupported` if it has none, or an encrypted one.
     pub(super) fn journal(&self) -> Result<&dyn JournalStore, BackendError> {
         // The node cannot apply its own store's encryption to a client's segments.
-        let plain = self.backend.journal().filter(|journal| journal.cipher().is_none());
-        plain.ok_or_else(|| BackendError::new(ErrorKind::Unsupported, "the store has no journal"))
+        let unencrypted = self.backend.journal().filter(|journal| journal.cipher().is_none());
+        unencrypted
+            .ok_or_else(|| BackendError::new(ErrorKind::Unsupported, "the store has no journal"))
     }
 
     /// Reads a whole request body, subject to the concurrency, size and time limits.
-    pub(super) async fn body(&self, body: Body) -> Result<Bytes, HttpError> {
+    pub(super) async fn read_body(&self, body: Body) -> Result<Bytes, HttpError> {
         let is_small = body.size_hint().upper().is_some_and(|len| len <= SMALL_BODY_BYTES);
         let permits = if is_small { &self.small_body_permits } else { &self.body_permits };
         let _permit = permits.acquire().await.map_err(|closed| {

@@ -40,7 +40,7 @@ pub(super) struct Votes {
     /// waits for the changes of the previous term.
     admission: RwLock<()>,
     /// Held while the files are read or written.
-    files: Mutex<()>,
+    file_access: Mutex<()>,
     cache: parking_lot::Mutex<HashMap<VolumeId, Vote>>,
 }
 
@@ -112,12 +112,12 @@ async fn load(store: &dyn JournalStore, volume: VolumeId) -> Result<StoredVotes,
     match numbers.first() {
         None | Some(0) => Ok(StoredVotes { vote: Vote::default(), numbers }),
         Some(number) => {
-            let text = format!(
+            let message = format!(
                 "journal/{} is damaged, so this store cannot vote; serve an empty directory in its \
                  place, which the leader fills",
                 file_name(volume, *number)
             );
-            Err(BackendError::new(ErrorKind::Unavailable, text))
+            Err(BackendError::new(ErrorKind::Unavailable, message))
         }
     }
 }
@@ -130,14 +130,15 @@ pub(crate) async fn stored_vote(
     Ok(load(store, volume).await?.vote)
 }
 
-fn fenced(vote: &Vote) -> HttpError {
-    let text = format!("another leader has taken over this store, in epoch {}", vote.epoch());
-    HttpError::new(StatusCode::CONFLICT, ErrorKind::Invalid, text)
+/// Returns the HTTP 409 with which a former leader's request is refused.
+fn fenced_error(vote: &Vote) -> HttpError {
+    let message = format!("another leader has taken over this store, in epoch {}", vote.epoch());
+    HttpError::new(StatusCode::CONFLICT, ErrorKind::Invalid, message)
 }
 
 impl Votes {
     /// Caches `vote` and returns it.
-    fn remember(&self, volume: VolumeId, vote: Vote) -> Vote {
+    fn cache_vote(&self, volume: VolumeId, vote: Vote) -> Vote {
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED_VOTES {
             cache.clear();
@@ -146,12 +147,13 @@ impl Votes {
         vote
     }
 
+    /// Returns a volume's vote from the cache, or else from its files.
     async fn get(&self, store: &dyn JournalStore, volume: VolumeId) -> Result<Vote, BackendError> {
         if let Some(vote) = self.cache.lock().get(&volume) {
             return Ok(vote.clone());
         }
-        let _files = self.files.lock().await;
-        Ok(self.remember(volume, load(store, volume).await?.vote))
+        let _file_access = self.file_access.lock().await;
+        Ok(self.cache_vote(volume, load(store, volume).await?.vote))
     }
 
     /// Durably accepts `term`, and `set` if it is given, and returns the resulting vote. Fails with
@@ -164,17 +166,19 @@ impl Votes {
     ) -> Result<Vote, HttpError> {
         let volume = term.volume;
         let current = self.get(store, volume).await?;
+        let proposed = current.advanced(term, set).ok_or_else(|| fenced_error(&current))?;
         // A request that changes nothing needs no write.
-        if current.advanced(term, set).ok_or_else(|| fenced(&current))? == current {
+        if proposed == current {
             return Ok(current);
         }
 
         // A new term waits for the changes that were admitted under the previous one.
         let _exclusive =
             if current.term == Some(*term) { None } else { Some(self.admission.write().await) };
-        let _files = self.files.lock().await;
+        let _file_access = self.file_access.lock().await;
+        // Another request may have changed the vote in the meantime, so read and check it again.
         let StoredVotes { vote: stored, mut numbers } = load(store, volume).await?;
-        let vote = stored.advanced(term, set).ok_or_else(|| fenced(&stored))?;
+        let vote = stored.advanced(term, set).ok_or_else(|| fenced_error(&stored))?;
 
         // Before the first real vote, write the empty state as file 0, replacing any torn copy. If
         // the first vote is then torn, it has an intact predecessor like every later one.
@@ -184,11 +188,12 @@ impl Votes {
             numbers = vec![0];
         }
 
-        let next_number = numbers.first().map_or(0, |last| last + 1);
+        let next_number = numbers.first().map_or(0, |newest| newest + 1);
         create_file(store, volume, next_number, &vote).await?;
-        let vote = self.remember(volume, vote);
-        let earlier: Vec<_> = numbers.into_iter().map(|number| file_name(volume, number)).collect();
-        store.delete_segments(&earlier).await?;
+        let vote = self.cache_vote(volume, vote);
+        let obsolete_files: Vec<_> =
+            numbers.into_iter().map(|number| file_name(volume, number)).collect();
+        store.delete_segments(&obsolete_files).await?;
         Ok(vote)
     }
 }
@@ -200,7 +205,7 @@ fn request_term(headers: &HeaderMap) -> Result<Option<Term>, BackendError> {
 }
 
 /// Runs `work` in a task of its own, which keeps its locks if the client disconnects.
-async fn detached<T: Send + 'static>(
+async fn run_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, HttpError>> + Send + 'static,
 ) -> Result<T, HttpError> {
     tokio::spawn(work)
@@ -219,7 +224,7 @@ pub(super) async fn unless_fenced<T: Send + 'static>(
     change: impl Future<Output = Result<T, BackendError>> + Send + 'static,
 ) -> Result<T, HttpError> {
     let term = request_term(headers)?;
-    detached(async move {
+    run_detached(async move {
         let Some(term) = term else { return Ok(change.await?) };
         let in_sync_set = None;
         node.votes.advance(node.journal()?, &term, in_sync_set).await?;
@@ -227,12 +232,12 @@ pub(super) async fn unless_fenced<T: Send + 'static>(
         // lock that keeps out the next one.
         let _admitted = node.votes.admission.read().await;
         let vote = node.votes.get(node.journal()?, term.volume).await?;
-        if vote.admits(&term) { Ok(change.await?) } else { Err(fenced(&vote)) }
+        if vote.admits(&term) { Ok(change.await?) } else { Err(fenced_error(&vote)) }
     })
     .await
 }
 
-/// `GET /v1/votes/VOLUME`: returns the volume's state, usually from memory.
+/// `GET /v1/votes/VOLUME`: returns the volume's vote, usually from memory.
 pub(super) async fn read(
     State(node): State<SharedNode>,
     Path(volume): Path<VolumeId>,
@@ -251,9 +256,9 @@ pub(super) async fn advance(
     require_role(role, Role::Admin)?;
     let term = request_term(&headers)?
         .ok_or_else(|| BackendError::invalid(format!("the header {TERM_HEADER} is missing")))?;
-    let body = node.body(body).await?;
+    let body = node.read_body(body).await?;
     let set: Option<InSyncSet> = serde_json::from_slice(&body[..body.len().min(MAX_SET_BYTES)])
         .map_err(|error| BackendError::invalid(format!("invalid in-sync set: {error}")))?;
     let work = async move { node.votes.advance(node.journal()?, &term, set.as_ref()).await };
-    Ok(Json(detached(work).await?).into_response())
+    Ok(Json(run_detached(work).await?).into_response())
 }

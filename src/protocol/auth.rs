@@ -1,4 +1,8 @@
 //! Roles, file access and API tokens.
+//!
+//! A *token* is a named secret with which an HTTP client authenticates. Its [`Role`] limits the
+//! operations that the client may request, and an [`Access`] limits the files that it may use. The
+//! token requests are marked `read_only` because they write nothing to the volume's backends.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

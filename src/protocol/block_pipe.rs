@@ -1,7 +1,8 @@
 //! Lets the daemon load blocks from its client during a request, through a pair of pipes.
 //!
-//! A request is a binary CID. A response is one byte for its kind, and then the block or the reason
-//! why the client lacks it. Each has its length before it, as a little-endian `u32`.
+//! A *frame* is a length, as a little-endian `u32`, followed by that many bytes. A request is a
+//! frame with a binary CID. A response is one byte for its kind, and then a frame with the block or
+//! with the reason why the client lacks it.
 
 use std::io::{self, ErrorKind, Read, Write};
 
@@ -15,13 +16,15 @@ const KIND_BLOCK: u8 = 0;
 const KIND_UNAVAILABLE: u8 = 1;
 
 /// A block, or why it is damaged or missing.
-pub(crate) type Supplied = Result<Bytes, String>;
+pub(crate) type BlockResult = Result<Bytes, String>;
 
+/// Writes `kind`, the length of `data`, and `data`. `kind` is empty for a request.
 fn write_frame(out: &mut impl Write, kind: &[u8], data: &[u8]) -> io::Result<()> {
     out.write_all(&[kind, &(data.len() as u32).to_le_bytes()].concat())?;
     out.write_all(data)
 }
 
+/// Reads a length and that many bytes. For a response, the caller has read the kind byte already.
 fn read_frame(input: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut len = [0; 4];
     input.read_exact(&mut len)?;
@@ -41,7 +44,7 @@ pub(crate) fn request_block(
     requests: &mut impl Write,
     responses: &mut impl Read,
     id: &Cid,
-) -> io::Result<Supplied> {
+) -> io::Result<BlockResult> {
     write_frame(requests, &[], &cid::bytes(id))?;
     let mut kind = [0];
     responses.read_exact(&mut kind)?;
@@ -58,21 +61,21 @@ pub(crate) fn request_block(
 pub(crate) fn serve_blocks<E: From<io::Error>>(
     mut requests: impl Read,
     mut responses: impl Write,
-    load: &mut dyn FnMut(&Cid) -> Result<Supplied, E>,
+    load: &mut dyn FnMut(&Cid) -> Result<BlockResult, E>,
 ) -> Result<(), E> {
     loop {
         let id = match read_frame(&mut requests) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
             frame => Cid::try_from(frame?).map_err(io::Error::other)?,
         };
-        let written = match load(&id)? {
+        let write_result = match load(&id)? {
             Ok(block) => write_frame(&mut responses, &[KIND_BLOCK], &block),
             Err(reason) => write_frame(&mut responses, &[KIND_UNAVAILABLE], reason.as_bytes()),
         };
-        match written {
+        match write_result {
             // The daemon has stopped reading. Its response to the command will say why.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
-            written => written?,
+            write_result => write_result?,
         }
     }
 }

@@ -65,6 +65,7 @@ pub struct Written {
     pub is_new: bool,
 }
 
+/// Returns the error of the default [`Handler::upload`] and [`Handler::remove`].
 fn changes_unsupported(path: &[u8], _: &Expected) -> Error {
     usage(format!("{}: this handler does not support changing files", printable_path(path)))
 }

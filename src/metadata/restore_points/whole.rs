@@ -1,5 +1,9 @@
 //! Stores the whole point and the goal of each backend.
 //!
+//! A *restore point* is an earlier state of the tree. A *content* is the data of one version of a
+//! file, and is identified by its root CID. A copy of a content is *trusted* if it was checked at
+//! or after its backend's `trusted_since` time.
+//!
 //! A backend receives metadata at once and data later, so the newest state on it may have gaps. Its
 //! *whole point* is the last restore point of which it has all data, and is recorded as a
 //! [`WholeMark`] on that point. Its *goal* is the point that it is catching up to.
@@ -36,11 +40,15 @@ component! {
 
 impl WholeRows {
     /// Applies `change` to every point, in one transaction. Its second argument is the sequence of
-    /// the newest checkpoint that was started. Fails with `NotFound` if the point `required` has
-    /// been removed.
-    fn edit(&self, required: Option<u64>, change: impl Fn(&mut RestorePoint, u64)) -> Result<()> {
+    /// the newest checkpoint that was started. Unlisted points that no backend needs afterwards are
+    /// deleted, except the newest. Fails with `NotFound` if `required_point` has been removed.
+    fn edit(
+        &self,
+        required_point: Option<u64>,
+        change: impl Fn(&mut RestorePoint, u64),
+    ) -> Result<()> {
         self.db.edit_points(|tx, points, _| {
-            if let Some(number) = required
+            if let Some(number) = required_point
                 && !points.finished().any(|point| point.number == number)
             {
                 return Err(MetadataError::NotFound);
@@ -64,17 +72,17 @@ impl WholeRows {
     }
 
     /// Records that a backend has all data of the point `number`, which ends its goal. Of its
-    /// earlier marks, only those of the points `kept` stay.
+    /// earlier marks, only those on `retained_points` stay.
     pub fn mark(
         &self,
         backend: &BackendId,
         number: u64,
         trusted_since: Timestamp,
-        kept: &[u64],
+        retained_points: &[u64],
     ) -> Result<()> {
         self.edit(Some(number), |point, after_checkpoint| {
             point.goal_of.retain(|id| id != backend);
-            if point.number == number || !kept.contains(&point.number) {
+            if point.number == number || !retained_points.contains(&point.number) {
                 point.whole_on.retain(|mark| mark.backend != *backend);
             }
             if point.number == number {
@@ -93,7 +101,7 @@ impl WholeRows {
         })
     }
 
-    /// Sets or ends a backend's goal.
+    /// Makes the point `number` a backend's goal. With `None`, the backend has no goal.
     pub fn set_goal(&self, backend: &BackendId, number: Option<u64>) -> Result<()> {
         self.edit(number, |point, _| {
             point.goal_of.retain(|id| id != backend);
@@ -122,38 +130,41 @@ impl WholeRows {
     }
 
     /// Returns every referenced content of which a backend has no trusted copy. Returns `None` if
-    /// there are more than `limit`, or if one of them is not queued. It reads only the queue.
+    /// there are more than `limit`, or if one of them is not in the replication queue. Only that
+    /// queue is scanned, so the cost does not grow with the size of the volume.
     pub fn lacking_contents(&self, backend: &BackendId, limit: u64) -> Result<Option<Vec<Cid>>> {
         // Commits are locked out, so that the counters and the snapshot describe the same moment.
-        let commits = self.db.lock();
-        let count = commits.coverage().pins(|holders| !holders.has_trusted(backend));
-        let queued = commits.stats().queued;
-        let rows = self.db.snapshot()?;
-        drop(commits);
+        let commit_lock = self.db.lock();
+        let lacking_count = commit_lock.coverage().pins(|holders| !holders.has_trusted(backend));
+        let queue_len = commit_lock.stats().queued;
+        let snapshot = self.db.snapshot()?;
+        drop(commit_lock);
 
-        if count == 0 {
+        if lacking_count == 0 {
             return Ok(Some(Vec::new()));
         }
         // With more lacking contents than queue rows, some of them cannot be queued.
-        if count > limit.min(queued) {
+        if lacking_count > limit.min(queue_len) {
             return Ok(None);
         }
 
-        let since = trusted_since(rows.as_ref())?;
+        let trust_times = trusted_since(snapshot.as_ref())?;
         let mut lacking = Vec::new();
-        rows.try_scan::<MetadataError>(&[keys::QUEUE], &[keys::QUEUE + 1], |key, _| {
+        snapshot.try_scan::<MetadataError>(&[keys::QUEUE], &[keys::QUEUE + 1], |key, _| {
             let root = Cid::try_from(keys::without_table(key))
                 .map_err(|error| damaged(key, error.to_string()))?;
             let key = keys::of_cid(keys::CONTENT, &root);
-            if let Some(value) = rows.get(&key)? {
+            if let Some(value) = snapshot.get(&key)? {
                 let record: ContentRecord = decode(&key, &value)?;
-                if record.refs > 0 && !Holders::of(&record, &since).has_trusted(backend) {
+                if record.refs > 0 && !Holders::of(&record, &trust_times).has_trusted(backend) {
                     lacking.push(root);
                 }
             }
-            Ok(continue_if((lacking.len() as u64) < count))
+            Ok(continue_if((lacking.len() as u64) < lacking_count))
         })?;
-        Ok((lacking.len() as u64 == count).then_some(lacking))
+
+        let is_complete = lacking.len() as u64 == lacking_count;
+        Ok(is_complete.then_some(lacking))
     }
 
     /// Visits the contents that a backend needs for the files that have changed since the point

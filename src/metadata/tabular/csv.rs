@@ -9,11 +9,11 @@ use jiff::civil::DateTime;
 
 use super::{ColumnType, Field, TableWriter, value_text};
 
-/// What a spreadsheet takes for the start of a formula, also in its full-width forms.
+/// The characters that start a formula in a spreadsheet, and their full-width forms.
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// The prefix that marks a cell as text. Text that already starts with it gets a second one, so a
 /// program restores any text by removing one.
-const GUARD: char = '\'';
+const TEXT_PREFIX: char = '\'';
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -33,12 +33,12 @@ impl<W: Write> CsvWriter<W> {
     /// Writes text in quotes, which distinguish an empty string from null.
     fn write_text(&mut self, text: &str) -> io::Result<()> {
         let is_blank = |c: char| c.is_whitespace() || c.is_control();
-        let needs_guard = text.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)
-            || text.starts_with([GUARD, '\t', '\r']);
+        let needs_prefix = text.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)
+            || text.starts_with([TEXT_PREFIX, '\t', '\r']);
 
         self.out.write_all(b"\"")?;
-        if needs_guard {
-            write!(self.out, "{GUARD}")?;
+        if needs_prefix {
+            write!(self.out, "{TEXT_PREFIX}")?;
         }
         for (index, part) in text.split('"').enumerate() {
             if index > 0 {

@@ -25,7 +25,7 @@ use crate::runtime::Worker;
 /// Rows are encoded in batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;
 /// Memory limit of the open row group.
-const GROUP_BYTES: usize = 16 << 20;
+const ROW_GROUP_BYTES: usize = 16 << 20;
 /// The nullability of a column, as Arrow's `Field::new` takes it.
 const NULLABLE: bool = true;
 const REQUIRED: bool = false;
@@ -93,8 +93,8 @@ impl Column {
         Some(())
     }
 
-    /// Returns the values so far, and starts over.
-    fn take(&mut self) -> ArrayRef {
+    /// Returns the appended values as an array, and leaves the column empty.
+    fn take_array(&mut self) -> ArrayRef {
         match self {
             Self::Integer(column) => ArrayBuilder::finish(column),
             Self::Real(column) => ArrayBuilder::finish(column),
@@ -106,6 +106,7 @@ impl Column {
     }
 }
 
+/// Estimates the memory that a value takes in a batch: one word, plus its variable-length data.
 fn approximate_size(field: &Field<'_>) -> usize {
     let variable_bytes = match field {
         Field::Text(text) => text.len(),
@@ -134,7 +135,7 @@ impl Encoder {
         let thread = Worker::new("cairn-parquet").spawn(move || -> io::Result<_> {
             for batch in batches {
                 writer.write(&batch)?;
-                if writer.memory_size() >= GROUP_BYTES {
+                if writer.memory_size() >= ROW_GROUP_BYTES {
                     writer.flush()?;
                 }
             }
@@ -143,6 +144,8 @@ impl Encoder {
         Ok(Self { running: Some(EncoderThread { sender, thread }) })
     }
 
+    /// Queues a batch, and blocks while the previous one is still queued. If the thread has
+    /// failed, returns its error.
     fn write(&mut self, batch: RecordBatch) -> io::Result<()> {
         if let Some(EncoderThread { sender, .. }) = &self.running
             && sender.send(batch).is_ok()
@@ -179,6 +182,7 @@ pub(super) struct ParquetWriter {
     encoder: Encoder,
     schema: SchemaRef,
     columns: Vec<Column>,
+    /// The approximate size of the values in `columns`.
     batch_bytes: usize,
 }
 
@@ -187,7 +191,7 @@ impl ParquetWriter {
         let mut columns: Vec<_> = definitions.iter().map(|(_, kind)| Column::new(*kind)).collect();
         // Each column's Arrow type is read from the empty array that its builder produces.
         let fields = definitions.iter().zip(&mut columns).map(|((name, _), column)| {
-            arrow_schema::Field::new(*name, column.take().data_type().clone(), NULLABLE)
+            arrow_schema::Field::new(*name, column.take_array().data_type().clone(), NULLABLE)
         });
         let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
 
@@ -199,7 +203,7 @@ impl ParquetWriter {
 
     fn write_batch(&mut self) -> io::Result<()> {
         self.batch_bytes = 0;
-        let arrays = self.columns.iter_mut().map(Column::take).collect();
+        let arrays = self.columns.iter_mut().map(Column::take_array).collect();
         let batch = RecordBatch::try_new(Arc::clone(&self.schema), arrays);
         self.encoder.write(batch.map_err(io::Error::other)?)
     }

@@ -1,6 +1,7 @@
 //! Bearer token parsing and token digests, shared by the node, the gateway and the API.
 //!
-//! A server keeps only the digest of each secret. Roles and error responses are its own.
+//! A server keeps only the digest of each secret. Each server defines its own roles and error
+//! responses.
 
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;

@@ -1,4 +1,8 @@
 //! The auth middleware of a storage node and a gateway.
+//!
+//! It maps the bearer token of a request to a [`Role`], and attaches that role to the request for
+//! the handler to check. The *owner* is a local client that runs as the server's own user or as
+//! root. By default, a storage node without tokens serves only the owner.
 
 use std::sync::Arc;
 
@@ -61,6 +65,7 @@ impl Authenticator {
         })
     }
 
+    /// Returns the caller's role, or `None` if a token is required and is missing or unknown.
     fn role_of(&self, headers: &HeaderMap) -> Option<Role> {
         let tokens = self.tokens.read();
         let Some(tokens) = tokens.as_ref() else { return Some(self.anonymous_role) };
@@ -69,12 +74,12 @@ impl Authenticator {
 
     /// Wraps `router` in the auth middleware and adds the 404 fallback.
     pub fn protect(self: &Arc<Self>, router: Router) -> Router {
-        router.fallback(routes::not_found).layer(from_fn_with_state(Arc::clone(self), guard))
+        router.fallback(routes::not_found).layer(from_fn_with_state(Arc::clone(self), authenticate))
     }
 }
 
 /// Authenticates a request, attaches its role, and adds the store ID to the response.
-async fn guard(
+async fn authenticate(
     State(auth): State<Arc<Authenticator>>,
     mut request: Request,
     next: Next,
@@ -107,9 +112,10 @@ async fn guard(
         response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE_PRIVATE);
     }
 
-    let store = auth.store.map(|store| HeaderValue::from_str(&store.to_string()));
-    if let Some(Ok(store)) = store {
-        response.headers_mut().insert(STORE, store);
+    if let Some(store) = auth.store
+        && let Ok(store_id) = HeaderValue::from_str(&store.to_string())
+    {
+        response.headers_mut().insert(STORE, store_id);
     }
     response
 }

@@ -20,6 +20,7 @@ use tower::Layer as _;
 /// Headers that identify the peer as a proxy acting for another client.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
 
+// Constants from the Linux headers, under their C names.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
 const IPPROTO_TCP: u8 = 6;
@@ -27,15 +28,16 @@ const TCP_LISTEN: u8 = 10;
 /// Combined size of `nlmsghdr` and `inet_diag_req_v2`.
 const REQUEST_LEN: u32 = 72;
 /// Field offsets in a response, which is an `nlmsghdr` followed by an `inet_diag_msg` or an error.
-const TYPE_AT: usize = 4;
-const ERROR_AT: usize = 16;
-const STATE_AT: usize = 17;
-const UID_AT: usize = 80;
-const INODE_AT: usize = 84;
+const TYPE_OFFSET: usize = 4;
+const ERROR_OFFSET: usize = 16;
+const STATE_OFFSET: usize = 17;
+const UID_OFFSET: usize = 80;
+const INODE_OFFSET: usize = 84;
 
 /// The identity of a connection's client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer {
+    /// Whether the client runs on this machine, as the server's own user or as root.
     is_owner: bool,
 }
 
@@ -55,12 +57,14 @@ impl<S> Accept<TcpStream, S> for PeerAcceptor {
     type Future = Ready<io::Result<(TcpStream, Self::Service)>>;
 
     fn accept(&self, stream: TcpStream, service: S) -> Self::Future {
-        let peer = stream.set_nodelay(true).and_then(|()| identify(&stream));
+        let peer = stream.set_nodelay(true).and_then(|()| identify_peer(&stream));
         ready(peer.map(|peer| (stream, Extension(peer).layer(service))))
     }
 }
 
-fn identify(stream: &TcpStream) -> io::Result<Peer> {
+/// Identifies the client of a connection. If the lookup fails, the client counts as another user,
+/// and only the first such failure is logged.
+fn identify_peer(stream: &TcpStream) -> io::Result<Peer> {
     static REPORTED: Once = Once::new();
     let uid = socket_owner(stream.peer_addr()?, stream.local_addr()?).unwrap_or_else(|error| {
         REPORTED.call_once(|| {
@@ -74,15 +78,16 @@ fn identify(stream: &TcpStream) -> io::Result<Peer> {
 
 /// Returns the uid that owns the open local socket connected from `source` to `destination`.
 fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Option<u32>> {
-    let from = source.ip().to_canonical();
-    let to = destination.ip().to_canonical();
-    if !from.is_loopback() && from != to {
+    let source_ip = source.ip().to_canonical();
+    let destination_ip = destination.ip().to_canonical();
+    let is_local = source_ip.is_loopback() || source_ip == destination_ip;
+    if !is_local {
         return Ok(None);
     }
 
     let request = encode_request(
-        SocketAddr::new(from, source.port()),
-        SocketAddr::new(to, destination.port()),
+        SocketAddr::new(source_ip, source.port()),
+        SocketAddr::new(destination_ip, destination.port()),
     );
     let kind = SocketType::DGRAM;
     let protocol = Some(netlink::SOCK_DIAG);
@@ -121,17 +126,18 @@ fn encode_request(source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
 
 /// Returns the uid in a `sock_diag` response, or `None` if the socket is no longer open.
 fn parse_owner(response: &[u8]) -> io::Result<Option<u32>> {
-    let word = |offset: usize| std::array::from_fn(|index| response[offset + index]);
-    if response[TYPE_AT..TYPE_AT + 2] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+    let word_at = |offset: usize| std::array::from_fn(|index| response[offset + index]);
+    if response[TYPE_OFFSET..TYPE_OFFSET + 2] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
         // A response of any other type is an error message with a negated errno.
-        let error = io::Error::from_raw_os_error(-i32::from_ne_bytes(word(ERROR_AT)));
+        let error = io::Error::from_raw_os_error(-i32::from_ne_bytes(word_at(ERROR_OFFSET)));
         let is_gone = Errno::from_io_error(&error) == Some(Errno::NOENT);
         return if is_gone { Ok(None) } else { Err(error) };
     }
     // A socket that its process has closed has no inode, and may be reported as root's. Without
     // an exact match the kernel reports a listener on the source port.
-    let is_open = u32::from_ne_bytes(word(INODE_AT)) != 0 && response[STATE_AT] != TCP_LISTEN;
-    Ok(is_open.then(|| u32::from_ne_bytes(word(UID_AT))))
+    let is_open =
+        u32::from_ne_bytes(word_at(INODE_OFFSET)) != 0 && response[STATE_OFFSET] != TCP_LISTEN;
+    Ok(is_open.then(|| u32::from_ne_bytes(word_at(UID_OFFSET))))
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Streams a DAG as a CAR in depth-first order, with or without duplicate blocks.
 //!
+//! A *CAR* (content-addressable archive) is a header that names the root CID, followed by one
+//! *section* for each block: its length, its CID and its data.
+//!
 //! A task walks the DAG and passes each section to the response through a bounded channel, so a
 //! slow client slows down the walk. The status has been sent by then, and an error can only abort
 //! the response.
@@ -12,7 +15,7 @@ use axum::body::Bytes;
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use super::dag::{Resolved, block, check_pending};
+use super::dag::{Resolved, check_pending, load_block};
 use super::request::Scope;
 use super::unixfs::body_of;
 use crate::backends::{BackendError, ErrorKind};
@@ -26,7 +29,7 @@ use crate::types::{Cid, WideCid, cid};
 const BUFFERED_CHUNKS: usize = 4;
 /// Enough for the length prefix and a usual CID, so that a section's buffer need not grow.
 const SECTION_HEAD_BYTES: usize = 80;
-/// Maximum number of CIDs tracked for deduplication in one CAR.
+/// Maximum number of CIDs tracked for deduplication in one CAR. Later blocks may be repeated.
 const MAX_TRACKED_CIDS: usize = 1 << 20;
 
 /// The blocks of a DAG that a CAR contains.
@@ -48,29 +51,29 @@ struct PendingLink {
 /// Returns a response that streams a CAR: the blocks along `path`, then those that `selection`
 /// chooses from the DAG at its end. `root` is the CID of that DAG. It becomes the root of the CAR,
 /// so that a receiver can pin it.
-pub(super) fn car(
+pub(super) fn respond(
     source: &Arc<dyn Source>,
     root: WideCid,
     path: Resolved,
     selection: Selection,
 ) -> Response {
-    let (send, receive) = mpsc::channel::<Result<Bytes, BackendError>>(BUFFERED_CHUNKS);
+    let (sender, receiver) = mpsc::channel::<Result<Bytes, BackendError>>(BUFFERED_CHUNKS);
     let source = Arc::clone(source);
 
     tokio::spawn(async move {
         // Keeps garbage collection from removing blocks during the walk.
         let _hold = source.hold();
-        if let Err(error) = write_car(&*source, root, path, selection, &send).await {
+        if let Err(error) = write_car(&*source, root, path, selection, &sender).await {
             tracing::debug!(%error, %root, "cannot stream the CAR; aborting the response");
             // The client may have disconnected.
-            drop(send.send(Err(error)).await);
+            drop(sender.send(Err(error)).await);
         }
     });
 
-    body_of(receive).into_response()
+    body_of(receiver).into_response()
 }
 
-fn failed(error: impl std::fmt::Display) -> BackendError {
+fn car_error(error: impl std::fmt::Display) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("cannot write the CAR: {error}"))
 }
 
@@ -103,7 +106,7 @@ fn selected_links(
         return Ok(Vec::new());
     }
 
-    let mut links = children(id, data).map_err(failed)?;
+    let mut links = children(id, data).map_err(car_error)?;
     match parse_node(id, data) {
         Ok(Node::File { data, .. }) => {
             if let Some(bytes) = &selection.bytes
@@ -125,57 +128,62 @@ fn selected_links(
     Ok(links.into_iter().map(|child| PendingLink { child, offset: None }).collect())
 }
 
-/// Walks the DAG and passes the CAR to `send` in chunks. Fails if the client disconnects.
+/// Walks the DAG and passes the CAR to `sender` in chunks. Fails if the client disconnects.
 async fn write_car(
     source: &dyn Source,
     root: WideCid,
     path: Resolved,
     selection: Selection,
-    send: &mpsc::Sender<Result<Bytes, BackendError>>,
+    sender: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
     let dups = selection.dups;
     let disconnected = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut out = Vec::new();
-    let mut sent = HashSet::new();
-    let mut stream = CarStream::start(&mut out, &[root]).map_err(failed)?;
+    let mut sent_cids = HashSet::new();
+
+    // The header, and the blocks with which the client can verify the path.
+    let mut stream = CarStream::start(&mut out, &[root]).map_err(car_error)?;
     for (id, data) in &path.parents {
-        if inline_block(id).is_none() && sent.insert(*id) {
-            stream.write(&mut out, id, data).map_err(failed)?;
+        if inline_block(id).is_none() && sent_cids.insert(*id) {
+            stream.write(&mut out, id, data).map_err(car_error)?;
         }
     }
-    send.send(Ok(out.into())).await.map_err(|_| disconnected())?;
+    sender.send(Ok(out.into())).await.map_err(|_| disconnected())?;
 
     let offset = selection.bytes.is_some().then_some(0);
     let mut stack = vec![PendingLink { child: Child::from(root), offset }];
+    // Resolving the path has already loaded the first block of the walk.
     let mut root_data = Some(path.data);
 
     // Nodes that were sent without all of their children.
     let mut partly_sent_nodes = HashSet::new();
     while let Some(PendingLink { child, offset }) = stack.pop() {
         let Child { cid: id, inline, .. } = child;
-        if send.is_closed() {
+        if sender.is_closed() {
             return Err(disconnected());
         }
         check_pending(stack.len())?;
-        let was_sent = inline.is_some() || (!dups && sent.contains(&id));
+
+        // An inline block is part of its CID, so it needs no section of its own.
+        let is_delivered = inline.is_some() || (!dups && sent_cids.contains(&id));
 
         // A node that recurs at another file offset may need different children.
         let needs_descent =
             id.codec() != cid::RAW && (inline.is_some() || partly_sent_nodes.remove(&id));
-        if was_sent && !needs_descent {
+        if is_delivered && !needs_descent {
             continue;
         }
 
         let data = match root_data.take().or(inline) {
             Some(data) => data,
-            None => block(source, &id).await?,
+            None => load_block(source, &id).await?,
         };
-        if !was_sent {
+        if !is_delivered {
             let mut out = Vec::with_capacity(data.len() + SECTION_HEAD_BYTES);
-            stream.write(&mut out, &id, &data).map_err(failed)?;
-            send.send(Ok(out.into())).await.map_err(|_| disconnected())?;
-            if !dups && sent.len() < MAX_TRACKED_CIDS {
-                sent.insert(id);
+            stream.write(&mut out, &id, &data).map_err(car_error)?;
+            sender.send(Ok(out.into())).await.map_err(|_| disconnected())?;
+            if !dups && sent_cids.len() < MAX_TRACKED_CIDS {
+                sent_cids.insert(id);
             }
         }
 

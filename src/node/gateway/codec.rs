@@ -32,25 +32,25 @@ pub(super) fn respond(
 
     let native_encoding =
         ENCODINGS.into_iter().find(|encoding| encoding.codecs.first() == Some(&id.codec()));
-    let Some(encoding) =
-        requested.or(native_encoding).filter(|encoding| encoding.codecs.contains(&id.codec()))
-    else {
+    let encoding = requested.or(native_encoding);
+    let Some(encoding) = encoding.filter(|encoding| encoding.codecs.contains(&id.codec())) else {
         let message =
             format!("block {id} is not in that encoding; request ?format=raw or ?format=car");
         return Err(HttpError::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message));
     };
-    let tag = format!("\"{id}.{}\"", encoding.name);
-    if is_not_modified(headers, &tag, None) {
-        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+
+    let etag = format!("\"{id}.{}\"", encoding.name);
+    if is_not_modified(headers, &etag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, etag)]).into_response());
     }
 
-    let mut response = ranged_response(headers, data.len() as u64, &tag, |range| {
+    let mut response = ranged_response(headers, data.len() as u64, &etag, |range| {
         Body::from(data.slice(range.start as usize..range.end as usize))
     });
     if response.status().is_success() {
         let extension = encoding.name.trim_start_matches("dag-");
         let file_name = format!("{id}.{extension}");
-        set_block_headers(&mut response, &file_name, encoding.media_type, &tag)?;
+        set_block_headers(&mut response, &file_name, encoding.media_type, &etag)?;
         let is_attachment = extension != "json";
         response.headers_mut().insert(CONTENT_DISPOSITION, disposition(is_attachment, &file_name)?);
     }

@@ -1,4 +1,8 @@
 //! Reads DAG nodes and resolves a path through directories, HAMT shards and IPLD links.
+//!
+//! A *DAG* is a graph of blocks that link to each other by CID. A large directory is stored as a
+//! hash array mapped trie (*HAMT*), whose nodes are called *shards*: the hash of a name selects the
+//! shard to read at each level.
 
 use axum::body::Bytes;
 
@@ -10,7 +14,7 @@ use crate::types::{Cid, WideCid, cid};
 
 /// Returns the block `id`: from the CID itself if that contains the data, and otherwise from
 /// `source`.
-pub(super) async fn block(source: &dyn Source, id: &Cid) -> Result<Bytes, BackendError> {
+pub(super) async fn load_block(source: &dyn Source, id: &Cid) -> Result<Bytes, BackendError> {
     match inline_block(id) {
         Some(inline) => Ok(inline),
         None => source.whole(id).await,
@@ -18,7 +22,7 @@ pub(super) async fn block(source: &dyn Source, id: &Cid) -> Result<Bytes, Backen
 }
 
 /// Parses a block as a DAG node. Fails with `Unsupported` if it is not one.
-pub(super) fn node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
+pub(super) fn decode_node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
     parse_node(id, data).map_err(|error| {
         BackendError::new(
             ErrorKind::Unsupported,
@@ -62,22 +66,26 @@ pub(super) async fn resolve(
     let cid = root.narrow();
     let data = match root.inline_block() {
         Some(inline) => Bytes::copy_from_slice(inline),
-        None => block(source, &cid).await?,
+        None => load_block(source, &cid).await?,
     };
 
     let mut path = Resolved { cid, data, parents: Vec::new(), roots: vec![cid] };
     while let Some(name) = names.first() {
         path.parents.push((path.cid, path.data.clone()));
         let end = if path.cid.codec() == cid::DAG_PB {
-            let found = entry(source, path.cid, path.data.clone(), name, &mut path.parents).await?;
-            found.map_or(PathEnd::Missing, |found| PathEnd::Link { target: found, consumed: 1 })
+            let target =
+                find_entry(source, path.cid, path.data.clone(), name, &mut path.parents).await?;
+            match target {
+                Some(target) => PathEnd::Link { target, consumed: 1 },
+                None => PathEnd::Missing,
+            }
         } else {
             ipld::follow(&path.cid, &path.data, names)
         };
 
         match end {
             PathEnd::Link { target, consumed } => {
-                path.data = block(source, &target).await?;
+                path.data = load_block(source, &target).await?;
                 path.cid = target;
                 path.roots.push(target);
                 names = &names[consumed..];
@@ -99,7 +107,7 @@ fn not_found(name: &str) -> BackendError {
 
 /// Looks up `name` in a directory and returns its CID. If it is found, the HAMT shards traversed
 /// are appended to `traversed_shards`.
-pub(super) async fn entry(
+pub(super) async fn find_entry(
     source: &dyn Source,
     mut id: Cid,
     mut data: Bytes,
@@ -108,23 +116,24 @@ pub(super) async fn entry(
 ) -> Result<Option<Cid>, BackendError> {
     let initial_len = traversed_shards.len();
     for level in 0.. {
-        let (entries, shard) = match node(&id, &data)? {
+        let (entries, next_shard) = match decode_node(&id, &data)? {
             Node::Directory { entries, .. } => (entries, None),
             Node::Shard { entries, shards, buckets, fanout, .. } => {
                 // The depth is bounded by the number of bits in the name's hash.
                 let bucket = bucket_of(name, fanout, level);
                 let index = buckets.iter().position(|candidate| Some(*candidate) == bucket);
-                (entries, index.and_then(|index| shards.get(index)).map(|shard| shard.cid))
+                let shard = index.and_then(|index| shards.get(index));
+                (entries, shard.map(|shard| shard.cid))
             }
             _ => (Vec::new(), None),
         };
-        if let Some(found) = entries.into_iter().find(|entry| entry.name == name) {
-            return Ok(Some(found.link.cid));
+        if let Some(entry) = entries.into_iter().find(|entry| entry.name == name) {
+            return Ok(Some(entry.link.cid));
         }
 
-        let Some(shard) = shard else { break };
-        id = shard;
-        data = block(source, &id).await?;
+        let Some(next_shard) = next_shard else { break };
+        id = next_shard;
+        data = load_block(source, &id).await?;
         traversed_shards.push((id, data.clone()));
     }
 

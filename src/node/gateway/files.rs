@@ -1,8 +1,8 @@
 //! Serves the live file tree at `GET /files/PATH`.
 //!
 //! Unlike `/ipfs`, these URLs name mutable content, so clients are told to revalidate each
-//! response. The calls of a [`Tree`] block, and all but its fast path run on the blocking thread
-//! pool.
+//! response. The methods of a [`Tree`] do blocking I/O, so they run on the blocking thread pool.
+//! The exception is the fast path, [`Tree::quick`].
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -20,7 +20,7 @@ use super::listing;
 use super::listing::{Line, Page};
 use super::range::is_not_modified;
 use super::request::{
-    OfferedFormats, ResponseFormat, invalid, path_after, response_format, scope, wants_dups,
+    OfferedFormats, ResponseFormat, invalid, parse_scope, path_after, response_format, wants_dups,
 };
 use super::response::{ranged_response, redirect, set_file_headers};
 use super::state::{Gateway, SharedGateway};
@@ -63,7 +63,7 @@ struct Lookup {
 /// Resolves a path. With `reads_small_file`, also returns the content of a file that fits in one
 /// chunk. Handing the work to the blocking pool costs more than the lookup and the read together,
 /// so they run on this thread if a permit is free and [`Tree::quick`] can do them.
-async fn find(
+async fn look_up(
     tree: &Arc<dyn Tree>,
     path: &[u8],
     reads_small_file: bool,
@@ -94,8 +94,8 @@ async fn find(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
-    let joined = tokio::task::spawn_blocking(work).await;
-    joined.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
+    let result = tokio::task::spawn_blocking(work).await;
+    result.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
 }
 
 /// Serves `GET` and `HEAD /files/PATH`: a file, a directory listing, or with `?format=` its DAG.
@@ -118,7 +118,7 @@ pub(super) async fn get(
 
     let needs_whole_file = format == ResponseFormat::Plain
         && RANGE_AND_CONDITION_HEADERS.iter().all(|name| !headers.contains_key(name));
-    let Lookup { found, content } = find(&tree, &path, needs_whole_file).await?;
+    let Lookup { found, content } = look_up(&tree, &path, needs_whole_file).await?;
     if format != ResponseFormat::Plain {
         return respond_with_dag(&gateway, tree, found, format, &query, &headers).await;
     }
@@ -153,8 +153,9 @@ async fn respond_with_dag(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
 ) -> HttpResult {
+    // Keeps the blocks of the file's current version from being removed after its CID is taken.
     let hold = gateway.source.hold();
-    let scope = scope(query)?;
+    let scope = parse_scope(query)?;
     let root = run_blocking(move || tree.cid(&found)).await?;
     let dups = wants_dups(query, headers);
     let result =
@@ -167,7 +168,7 @@ async fn respond_with_dag(
     Ok(response)
 }
 
-/// Responds with the bytes of a file. `content` holds them if [`find`] has read them already.
+/// Responds with the bytes of a file. `content` holds them if [`look_up`] has read them already.
 async fn respond_with_file(
     tree: Arc<dyn Tree>,
     path: &[u8],
@@ -175,9 +176,9 @@ async fn respond_with_file(
     content: Option<Bytes>,
     headers: &HeaderMap,
 ) -> HttpResult {
-    let tag = found.tag();
-    if is_not_modified(headers, &tag, Some(found.modified)) {
-        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    let etag = found.tag();
+    if is_not_modified(headers, &etag, Some(found.modified)) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, etag)]).into_response());
     }
 
     let len = found.size;
@@ -186,15 +187,15 @@ async fn respond_with_file(
     // The file may have changed between the lookup and the read.
     let content = content.filter(|data| data.len() as u64 == len);
     let mut response = if let Some(data) = content {
-        ranged_response(headers, len, &tag, |_| data.into())
+        ranged_response(headers, len, &etag, |_| data.into())
     } else {
-        let opened = run_blocking(move || tree.open(&found)).await?;
-        ranged_response(headers, len, &tag, |range| body_of(stream_range(opened, range)))
+        let file = run_blocking(move || tree.open(&found)).await?;
+        ranged_response(headers, len, &etag, |range| body_of(stream_range(file, range)))
     };
 
     if response.status().is_success() {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        set_file_headers(&mut response, name, &tag, Some(modified));
+        set_file_headers(&mut response, name, &etag, Some(modified));
         // Clients must revalidate on every use.
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
@@ -265,7 +266,8 @@ fn stream_range(
     receiver
 }
 
-/// Responds with one page of a directory's entries, starting after the cookie `after`.
+/// Responds with one page of a directory's entries, starting after the cookie `after`. A cookie is
+/// an opaque position in the directory, as in `readdir`.
 async fn respond_with_listing(
     tree: Arc<dyn Tree>,
     path: Vec<u8>,
@@ -273,11 +275,11 @@ async fn respond_with_listing(
     is_json: bool,
 ) -> HttpResult {
     let directory = path.clone();
-    let listed = run_blocking(move || tree.list(&directory, after, PAGE_SIZE)).await?;
-    let is_full = listed.len() >= PAGE_SIZE;
-    let next = if is_full { listed.last().map(|last| last.cookie) } else { None };
+    let entries = run_blocking(move || tree.list(&directory, after, PAGE_SIZE)).await?;
+    let is_full = entries.len() >= PAGE_SIZE;
+    let next = if is_full { entries.last().map(|last| last.cookie) } else { None };
 
-    let lines = listed.into_iter().filter_map(|entry| {
+    let lines = entries.into_iter().filter_map(|entry| {
         let found = entry.found?;
         let modified = humantime::format_rfc3339_seconds(found.modified).to_string();
         Some(Line {

@@ -40,7 +40,7 @@ pub(super) struct Page<'p> {
 }
 
 /// Escapes text for HTML and replaces control characters.
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -90,7 +90,7 @@ fn json_entry(line: &Line) -> serde_json::Value {
 fn html_row(line: &Line) -> String {
     let name = match &line.cid {
         Some(cid) if line.name.is_empty() => cid.clone(),
-        _ => escaped(&String::from_utf8_lossy(&line.name)),
+        _ => escape_html(&String::from_utf8_lossy(&line.name)),
     };
     let slash = if line.is_directory { "/" } else { "" };
     let size = line.size.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
@@ -101,7 +101,7 @@ fn html_row(line: &Line) -> String {
 
 /// Renders a page as HTML, for browsers.
 pub(super) fn html(page: &Page<'_>) -> Response {
-    let title = escaped(page.path);
+    let title = escape_html(page.path);
     let mut out = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width\"><title>{title}</title>\
@@ -113,7 +113,7 @@ pub(super) fn html(page: &Page<'_>) -> Response {
     );
 
     if let Some(cid) = &page.cid {
-        out.extend(["<p><code>", &escaped(cid), "</code></p>"]);
+        out.extend(["<p><code>", &escape_html(cid), "</code></p>"]);
     }
 
     out.push_str(
@@ -134,7 +134,7 @@ pub(super) fn html(page: &Page<'_>) -> Response {
     }
 
     if let Some(next) = &page.next {
-        out.extend(["<p><a href=\"?", &escaped(next), "\">More</a></p>"]);
+        out.extend(["<p><a href=\"?", &escape_html(next), "\">More</a></p>"]);
     }
 
     out.push_str("</html>");
@@ -143,10 +143,10 @@ pub(super) fn html(page: &Page<'_>) -> Response {
 
 /// Returns a response with an HTML document that may not load or run anything.
 fn html_response(out: String) -> Response {
-    let kind = HeaderValue::from_static("text/html; charset=utf-8");
+    let content_type = HeaderValue::from_static("text/html; charset=utf-8");
     let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");
     let mut response =
-        ([(CONTENT_TYPE, kind), (CONTENT_SECURITY_POLICY, policy)], out).into_response();
+        ([(CONTENT_TYPE, content_type), (CONTENT_SECURITY_POLICY, policy)], out).into_response();
     let no_sniffing = HeaderValue::from_static("nosniff");
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, no_sniffing);
     response
@@ -165,7 +165,7 @@ mod tests {
             modified: None,
             cid: None,
         };
-        assert_eq!(escaped("<a href='&\">\u{7}"), "&lt;a href=&#39;&amp;&quot;&gt;\u{fffd}");
+        assert_eq!(escape_html("<a href='&\">\u{7}"), "&lt;a href=&#39;&amp;&quot;&gt;\u{fffd}");
         assert_eq!(href(&line(b"javascript:a b")), "./javascript%3Aa%20b");
         assert_eq!(href(&line(b"\xff?#%")), "./%FF%3F%23%25");
     }

@@ -45,6 +45,7 @@ pub(super) struct EntityBytes {
 }
 
 impl EntityBytes {
+    /// Parses `FROM:TO`, where `TO` may be `*`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (from, to) = text.split_once(':')?;
         let to = if to == "*" { None } else { Some(to.parse().ok()?) };
@@ -94,12 +95,14 @@ pub(super) struct Encoding {
     pub codecs: &'static [u64],
 }
 
+/// The JSON and CBOR formats, in the order in which they are matched against `Accept`.
 pub(super) const ENCODINGS: [Encoding; 4] = [
     Encoding { name: "dag-json", media_type: "application/vnd.ipld.dag-json", codecs: &[DAG_JSON] },
     Encoding { name: "dag-cbor", media_type: "application/vnd.ipld.dag-cbor", codecs: &[DAG_CBOR] },
     Encoding { name: "json", media_type: "application/json", codecs: &[JSON, DAG_JSON] },
     Encoding { name: "cbor", media_type: "application/cbor", codecs: &[CBOR, DAG_CBOR] },
 ];
+/// The media type of a tar archive.
 pub(super) const TAR: &str = "application/x-tar";
 
 impl ResponseFormat {
@@ -120,28 +123,31 @@ impl ResponseFormat {
 pub(super) enum OfferedFormats {
     /// Only raw blocks and CARs, which the client can verify.
     Trustless,
-    /// Deserialized content too, which a request that names no format gets.
+    /// Also deserialized files and directories, which are the default if a request names no format.
     All,
 }
 
-/// Like [`response_format`], with the formats that only `/ipfs` has.
+/// Like [`response_format`], with the formats that only `/ipfs` has: tar, JSON and CBOR.
 pub(super) fn response_format_by_cid(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
     offered: OfferedFormats,
 ) -> Result<ResponseFormat, HttpError> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let is_trustless = accept.contains(RAW) || accept.contains(CAR);
+    let accepts_trustless = accept.contains(RAW) || accept.contains(CAR);
     let codecs = ENCODINGS.map(|encoding| (ResponseFormat::Codec(encoding), encoding.media_type));
-    let mut formats = codecs.into_iter().chain([(ResponseFormat::Tar, TAR)]);
-    let found = formats.find(|(format, media_type)| match query.get("format") {
-        Some(name) => format.name() == Some(name),
-        None => !is_trustless && accept.contains(media_type),
-    });
-    match found {
-        Some((format, _)) if offered == OfferedFormats::All => Ok(format),
-        _ => response_format(query, headers, offered),
+
+    for (format, media_type) in codecs.into_iter().chain([(ResponseFormat::Tar, TAR)]) {
+        let is_requested = match query.get("format") {
+            Some(name) => format.name() == Some(name.as_str()),
+            // In `Accept`, a raw block or a CAR takes precedence over these formats.
+            None => !accepts_trustless && accept.contains(media_type),
+        };
+        if is_requested && offered == OfferedFormats::All {
+            return Ok(format);
+        }
     }
+    response_format(query, headers, offered)
 }
 
 pub(super) fn invalid(message: impl Into<String>) -> HttpError {
@@ -170,7 +176,7 @@ pub(super) fn response_format(
 }
 
 /// Parses the DAG scope. `entity-bytes=` implies `dag-scope=entity`.
-pub(super) fn scope(query: &HashMap<String, String>) -> Result<DagScope, HttpError> {
+pub(super) fn parse_scope(query: &HashMap<String, String>) -> Result<DagScope, HttpError> {
     if let Some(text) = query.get("entity-bytes") {
         let range = EntityBytes::parse(text).ok_or_else(|| {
             invalid("entity-bytes must be FROM:TO, where both are numbers or TO is *")
@@ -198,8 +204,8 @@ pub(super) fn wants_dups(query: &HashMap<String, String>, headers: &HeaderMap) -
     query.get("car-dups").map_or(accepts_dups, |value| value == "y")
 }
 
-/// Returns the percent-decoded request path after the prefix `folder`.
-pub(super) fn path_after(uri: &Uri, folder: &str) -> Vec<u8> {
-    let path = uri.path().strip_prefix(folder).unwrap_or_default();
+/// Returns the percent-decoded request path after `prefix`.
+pub(super) fn path_after(uri: &Uri, prefix: &str) -> Vec<u8> {
+    let path = uri.path().strip_prefix(prefix).unwrap_or_default();
     percent_decode_str(path).collect()
 }

@@ -1,7 +1,7 @@
 //! Builds gateway responses: content and cache headers, ranges and redirects.
 //!
 //! The gateway serves content that users have supplied. Every file therefore gets a media type that
-//! browsers must not second-guess, and a policy that keeps its scripts from running.
+//! browsers must not override by sniffing, and a policy that keeps its scripts from running.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -34,8 +34,8 @@ const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
 
 /// Returns a permanent redirect to `path`.
 pub(super) fn redirect(path: &str) -> Response {
-    let to = HeaderValue::from_str(path).unwrap_or(HeaderValue::from_static("/"));
-    (StatusCode::MOVED_PERMANENTLY, [(LOCATION, to)]).into_response()
+    let location = HeaderValue::from_str(path).unwrap_or(HeaderValue::from_static("/"));
+    (StatusCode::MOVED_PERMANENTLY, [(LOCATION, location)]).into_response()
 }
 
 pub(super) fn header_value(text: &str) -> Result<HeaderValue, HttpError> {
@@ -63,11 +63,11 @@ pub(crate) fn disposition_text(is_attachment: bool, file_name: &str) -> String {
 pub(super) fn set_block_headers(
     response: &mut Response,
     file_name: &str,
-    kind: &'static str,
+    media_type: &'static str,
     etag: &str,
 ) -> Result<(), HttpError> {
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     headers.insert(ETAG, header_value(etag)?);
     headers.insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -108,7 +108,7 @@ pub(super) fn ranged_response(
 ) -> Response {
     let requested = match requested_range(headers, len, etag) {
         Ok(requested) => requested,
-        Err(refused) => return refused,
+        Err(unsatisfiable) => return unsatisfiable,
     };
     let status = if requested.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let range = requested.unwrap_or(0..len);

@@ -18,7 +18,8 @@ use axum::{Extension, Router};
 
 use super::dag::{Resolved, resolve};
 use super::request::{
-    OfferedFormats, ResponseFormat, invalid, path_after, response_format_by_cid, scope, wants_dups,
+    OfferedFormats, ResponseFormat, invalid, parse_scope, path_after, response_format_by_cid,
+    wants_dups,
 };
 use super::response::{disposition, header_value, redirect};
 use super::state::{Gateway, SharedGateway};
@@ -33,7 +34,7 @@ use crate::types::{Cid, WideCid, path_in_url};
 
 /// Returns the gateway's router. `/files` is served only if the gateway has a file tree.
 pub(crate) fn router(gateway: Gateway) -> Router {
-    let router = Router::new().route("/ipfs/{*path}", get(by_cid));
+    let router = Router::new().route("/ipfs/{*path}", get(get_by_cid));
     let router = if gateway.tree.is_some() {
         router
             .route("/", get(|| async { redirect("/files/") }))
@@ -47,7 +48,7 @@ pub(crate) fn router(gateway: Gateway) -> Router {
 }
 
 /// Serves `GET` and `HEAD /ipfs/CID[/PATH]`.
-async fn by_cid(
+async fn get_by_cid(
     State(gateway): State<SharedGateway>,
     Extension(role): Extension<Role>,
     policy: Option<Extension<Arc<dyn CidPolicy>>>,
@@ -68,14 +69,16 @@ async fn by_cid(
         if gateway.tree.is_some() { OfferedFormats::All } else { OfferedFormats::Trustless };
     let format = response_format_by_cid(&query, &headers, offered)?;
     let filename = query.get("filename").map(String::as_str).filter(|name| !name.is_empty());
-    let respond = async {
+
+    // These steps form one future, so that each of their errors reaches `apply_only_if_cached`.
+    let responding = async {
         let source = match policy {
             Some(Extension(policy)) => policy.admit(root.narrow()).await?,
             None => Arc::clone(&gateway.source),
         };
         if matches!(format, ResponseFormat::Raw | ResponseFormat::Car) {
             let dups = wants_dups(&query, &headers);
-            let scope = scope(&query)?;
+            let scope = parse_scope(&query)?;
             return trustless::respond(&source, root, &names, format, scope, dups, &headers).await;
         }
 
@@ -84,7 +87,7 @@ async fn by_cid(
     };
 
     let PathResponse { mut response, roots } =
-        respond.await.map_err(|error| unless_cached(error, &headers))?;
+        responding.await.map_err(|error| apply_only_if_cached(error, &headers))?;
     let is_success = response.status().is_success();
     if is_success {
         let default_name = names.last().copied().unwrap_or(root_text);
@@ -92,7 +95,6 @@ async fn by_cid(
     }
 
     let response_headers = response.headers_mut();
-
     let path = format!("/ipfs/{}", path_in_url(path.as_bytes()));
     // If `Accept` selected the format, name the URL that selects it explicitly. Caches that ignore
     // `Vary` could otherwise confuse the formats.
@@ -164,7 +166,7 @@ fn set_disposition(
 
 /// Turns 404 into 412 for `Cache-Control: only-if-cached`. The gateway never searches the IPFS
 /// network, so all that it can serve counts as cached.
-fn unless_cached(error: HttpError, headers: &HeaderMap) -> HttpError {
+fn apply_only_if_cached(error: HttpError, headers: &HeaderMap) -> HttpError {
     let directives = headers.get(CACHE_CONTROL).and_then(|value| value.to_str().ok());
     if error.status == StatusCode::NOT_FOUND
         && directives.is_some_and(|text| text.contains("only-if-cached"))

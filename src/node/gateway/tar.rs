@@ -1,5 +1,7 @@
 //! Streams a `UnixFS` file or directory as a tar archive.
 //!
+//! `UnixFS` is the format in which IPFS stores files and directories as blocks.
+//!
 //! A task walks the tree depth first, and sends each node's header and content through a bounded
 //! channel. The DAG is untrusted, so names that could leave the archive's root are refused, and the
 //! memory of the pending entries is limited.
@@ -16,11 +18,11 @@ use axum::response::IntoResponse;
 use tar::{Builder, EntryType, Header};
 use tokio::sync::mpsc;
 
-use super::dag::{Resolved, block, check_pending, node};
+use super::dag::{Resolved, check_pending, decode_node, load_block};
 use super::range::is_not_modified;
 use super::request::TAR;
 use super::response::set_block_headers;
-use super::unixfs::{BUFFERED_CHUNKS, body_of, read};
+use super::unixfs::{BUFFERED_CHUNKS, body_of, send_range};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::{Node, unescape_name};
 use crate::node::error::HttpResult;
@@ -31,12 +33,12 @@ use crate::types::{Cid, Name};
 const RECORD_BYTES: u64 = 512;
 /// The maximum length of a directory's path. Linux cannot extract a longer one.
 const MAX_PATH_BYTES: usize = 4095;
-/// This many bytes of waiting paths count as one link toward the limit of [`check_pending`].
+/// This many bytes of pending paths count as one link toward the limit of [`check_pending`].
 const PATH_BYTES_PER_LINK: usize = 100;
 
 /// A node that the traversal has yet to visit, with its path in the archive. A HAMT shard below a
 /// directory has the path of that directory, and gets no tar header.
-struct Pending {
+struct PendingNode {
     cid: Cid,
     path: PathBuf,
     is_shard: bool,
@@ -47,7 +49,7 @@ fn unsupported(error: impl std::fmt::Display) -> BackendError {
 }
 
 /// Returns the entries and shards of a node. Refuses names that could leave the archive's root.
-fn children(node: &Node, path: &Path) -> Result<Vec<Pending>, BackendError> {
+fn children(node: &Node, path: &Path) -> Result<Vec<PendingNode>, BackendError> {
     let (entries, shards) = match node {
         Node::Directory { entries, .. } => (&entries[..], &[][..]),
         Node::Shard { entries, shards, .. } => (&entries[..], &shards[..]),
@@ -57,19 +59,19 @@ fn children(node: &Node, path: &Path) -> Result<Vec<Pending>, BackendError> {
         return Err(unsupported("a path is too long"));
     }
 
-    let mut found = Vec::new();
+    let mut pending = Vec::new();
     for entry in entries {
         let name = Name::new(unescape_name(&entry.name)).map_err(unsupported)?;
         let path = path.join(OsStr::from_bytes(name.as_bytes()));
-        found.push(Pending { cid: entry.link.cid, path, is_shard: false });
+        pending.push(PendingNode { cid: entry.link.cid, path, is_shard: false });
     }
 
-    found.extend(shards.iter().map(|link| Pending {
+    pending.extend(shards.iter().map(|link| PendingNode {
         cid: link.cid,
         path: path.into(),
         is_shard: true,
     }));
-    Ok(found)
+    Ok(pending)
 }
 
 /// Returns the length of the data that follows a node's header.
@@ -104,43 +106,47 @@ fn encode_header(node: &Node, path: &Path) -> std::io::Result<Bytes> {
         }
         _ => records.append_data(&mut header, path, std::io::empty()),
     }?;
+
+    // Take the bytes without finishing the builder, which would append the end-of-archive records.
     Ok(std::mem::take(records.get_mut()).into())
 }
 
-/// Walks the tree at `root` depth-first, and passes the archive to `send` in chunks.
-async fn write(
+/// Walks the tree at `root` depth-first, and passes the archive to `sender` in chunks.
+async fn write_archive(
     source: &dyn Source,
     root: Cid,
-    send: &mpsc::Sender<Result<Bytes, BackendError>>,
+    sender: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
     let disconnected = |_| BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let zeros = |len: u64| Ok(Bytes::from(vec![0; len as usize]));
-    let mut stack = vec![Pending { cid: root, path: root.to_string().into(), is_shard: false }];
-    let mut path_bytes = 0;
-    while let Some(Pending { cid, path, is_shard }) = stack.pop() {
-        let found = node(&cid, &block(source, &cid).await?)?;
-        let child_nodes = children(&found, &path)?;
-        path_bytes += child_nodes.iter().map(|child| child.path.as_os_str().len()).sum::<usize>();
-        path_bytes = path_bytes.saturating_sub(path.as_os_str().len());
+    let mut stack = vec![PendingNode { cid: root, path: root.to_string().into(), is_shard: false }];
+    let mut pending_path_bytes = 0;
+    while let Some(PendingNode { cid, path, is_shard }) = stack.pop() {
+        let node = decode_node(&cid, &load_block(source, &cid).await?)?;
+        let child_nodes = children(&node, &path)?;
+        pending_path_bytes +=
+            child_nodes.iter().map(|child| child.path.as_os_str().len()).sum::<usize>();
+        pending_path_bytes = pending_path_bytes.saturating_sub(path.as_os_str().len());
         stack.extend(child_nodes.into_iter().rev());
-        check_pending(stack.len() + path_bytes / PATH_BYTES_PER_LINK)?;
+        check_pending(stack.len() + pending_path_bytes / PATH_BYTES_PER_LINK)?;
+
         if is_shard {
             // A shard produces no output. Sending an empty chunk detects a disconnected client.
-            send.send(zeros(0)).await.map_err(disconnected)?;
+            sender.send(zeros(0)).await.map_err(disconnected)?;
             continue;
         }
 
-        let header = encode_header(&found, &path).map_err(unsupported)?;
-        let len = content_len(&found);
-        send.send(Ok(header)).await.map_err(disconnected)?;
-        read(source, found, 0..len, send).await?;
+        let header = encode_header(&node, &path).map_err(unsupported)?;
+        let len = content_len(&node);
+        sender.send(Ok(header)).await.map_err(disconnected)?;
+        send_range(source, node, 0..len, sender).await?;
         // `-len` modulo the record size is the distance to the next record boundary.
         let padding = len.wrapping_neg() % RECORD_BYTES;
-        send.send(zeros(padding)).await.map_err(disconnected)?;
+        sender.send(zeros(padding)).await.map_err(disconnected)?;
     }
 
     // Two empty records end a tar archive.
-    send.send(zeros(2 * RECORD_BYTES)).await.map_err(disconnected)
+    sender.send(zeros(2 * RECORD_BYTES)).await.map_err(disconnected)
 }
 
 /// Responds with a tar archive of the node at the end of `path`. The top entry is named after its
@@ -152,25 +158,25 @@ pub(super) fn respond(
 ) -> HttpResult {
     let id = path.cid;
     let source = Arc::clone(source);
-    let tag = format!("W/\"{id}.x-tar\"");
-    if is_not_modified(headers, &tag, None) {
-        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    let etag = format!("W/\"{id}.x-tar\"");
+    if is_not_modified(headers, &etag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, etag)]).into_response());
     }
 
     // Check the top node now, while an error can still be sent as a status. Errors further down can
     // only abort the response.
-    children(&node(&id, &path.data)?, "".as_ref())?;
-    let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
+    children(&decode_node(&id, &path.data)?, "".as_ref())?;
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let _hold = source.hold();
-        if let Err(error) = write(&*source, id, &send).await {
+        if let Err(error) = write_archive(&*source, id, &sender).await {
             tracing::debug!(%error, %id, "cannot stream the tar archive; aborting the response");
             // The client may have disconnected.
-            drop(send.send(Err(error)).await);
+            drop(sender.send(Err(error)).await);
         }
     });
 
-    let mut response = body_of(receive).into_response();
-    set_block_headers(&mut response, &format!("{id}.tar"), TAR, &tag)?;
+    let mut response = body_of(receiver).into_response();
+    set_block_headers(&mut response, &format!("{id}.tar"), TAR, &etag)?;
     Ok(response)
 }

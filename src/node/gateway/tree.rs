@@ -1,4 +1,7 @@
 //! The file tree that a gateway serves by path.
+//!
+//! The gateway does not open a volume itself. Its caller implements [`Tree`], which resolves a path
+//! to a [`Found`], lists directories, and opens files for reading.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -25,8 +28,8 @@ impl Found {
     /// Returns the `ETag`, derived from the inode number, modification time and size.
     #[must_use]
     pub fn tag(&self) -> String {
-        let since = self.modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        format!("\"{:x}-{:x}-{:x}\"", self.inode, since.as_nanos(), self.size)
+        let since_epoch = self.modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        format!("\"{:x}-{:x}-{:x}\"", self.inode, since_epoch.as_nanos(), self.size)
     }
 }
 

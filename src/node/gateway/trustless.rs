@@ -12,8 +12,8 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::car::{Selection, car};
-use super::dag::{block, resolve};
+use super::car::{self, Selection};
+use super::dag::{load_block, resolve};
 use super::range::{if_range_matches, is_not_modified};
 use super::request::{DagScope, EntityBytes, ResponseFormat, Scope, invalid};
 use super::response::{ranged_response, requested_range, set_block_headers};
@@ -103,7 +103,7 @@ async fn respond_with_car(
 
     // Without a path, keep the root as the client wrote it, which may be a long inline CID.
     let car_root = if names.is_empty() { root } else { id.into() };
-    let mut response = car(source, car_root, path, Selection { scope, bytes, dups });
+    let mut response = car::respond(source, car_root, path, Selection { scope, bytes, dups });
 
     let media_type = if dups {
         "application/vnd.ipld.car; version=1; order=dfs; dups=y"
@@ -155,7 +155,7 @@ async fn block_or_range(
     let wants_range =
         headers.contains_key(axum::http::header::RANGE) && if_range_matches(headers, etag);
     if !wants_range || inline_block(id).is_some() {
-        let mut response = block(source, id).await?.into_response();
+        let mut response = load_block(source, id).await?.into_response();
         response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         return Ok(response);
     }
@@ -163,8 +163,8 @@ async fn block_or_range(
     let len = source.len(id).await?;
     let data = match requested_range(headers, len, etag) {
         Ok(Some(range)) => source.part(id, range).await?,
-        Ok(None) => block(source, id).await?,
-        Err(refused) => return Ok(refused),
+        Ok(None) => load_block(source, id).await?,
+        Err(unsatisfiable) => return Ok(unsatisfiable),
     };
     Ok(ranged_response(headers, len, etag, |_| Body::from(data)))
 }

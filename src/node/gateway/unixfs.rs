@@ -1,5 +1,9 @@
 //! Serves deserialized files and directories from a DAG (the path gateway specification).
 //!
+//! `UnixFS` is the format in which IPFS stores files and directories as blocks. A file is a tree of
+//! nodes, in which each link declares how many bytes of the file lie below it. A large directory is
+//! split into *shards*, the nodes of a hash trie (HAMT).
+//!
 //! A file is streamed block by block, and subtrees before the requested range are skipped without
 //! being loaded. A directory is served as its `index.html` if it has one, and otherwise as a
 //! listing of limited length.
@@ -13,7 +17,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use super::dag::{Resolved, block, check_pending, entry, node};
+use super::dag::{Resolved, check_pending, decode_node, find_entry, load_block};
 use super::listing;
 use super::listing::{Line, Page};
 use super::range::is_not_modified;
@@ -43,32 +47,32 @@ pub(super) async fn respond(
     headers: &HeaderMap,
 ) -> HttpResult {
     let mut name = filename.or(path.rsplit('/').next()).unwrap_or_default();
-    let mut top = node(&id, &data)?;
-    if matches!(top, Node::Directory { .. } | Node::Shard { .. }) {
+    let mut root = decode_node(&id, &data)?;
+    if matches!(root, Node::Directory { .. } | Node::Shard { .. }) {
         if !path.ends_with('/') {
             // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
         }
 
-        let Some(index) = entry(&**source, id, data, INDEX, &mut Vec::new()).await? else {
-            return respond_with_listing(&**source, top, &id, path, headers).await;
+        let Some(index) = find_entry(&**source, id, data, INDEX, &mut Vec::new()).await? else {
+            return respond_with_listing(&**source, root, &id, path, headers).await;
         };
-        top = node(&index, &block(&**source, &index).await?)?;
+        root = decode_node(&index, &load_block(&**source, &index).await?)?;
         name = INDEX;
     }
 
     // The name only selects the media type. Without an extension, JSON is recognized by its
     // content.
-    if !name.contains('.') && is_json(&top) {
+    if !name.contains('.') && is_json(&root) {
         name = "file.json";
     }
 
-    let tag = format!("\"{id}\"");
-    if is_not_modified(headers, &tag, None) {
-        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    let etag = format!("\"{id}\"");
+    if is_not_modified(headers, &etag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, etag)]).into_response());
     }
 
-    let len = match &top {
+    let len = match &root {
         Node::Raw(data) => data.len() as u64,
         Node::File { size, .. } => *size,
         Node::Symlink { target, .. } => target.len() as u64,
@@ -79,39 +83,39 @@ pub(super) async fn respond(
 
     let source = Arc::clone(source);
     let mut response =
-        ranged_response(headers, len, &tag, |range| stream_file(source, id, top, range));
+        ranged_response(headers, len, &etag, |range| stream_file(source, id, root, range));
 
     if response.status().is_success() {
-        set_file_headers(&mut response, name.as_bytes(), &tag, None);
+        set_file_headers(&mut response, name.as_bytes(), &etag, None);
         response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE);
     }
     Ok(response)
 }
 
-/// Responds with the listing of the directory `id`, whose root node is `top`.
+/// Responds with the listing of the directory `id`, whose root node is `root`.
 async fn respond_with_listing(
     source: &dyn Source,
-    top: Node,
+    root: Node,
     id: &Cid,
     path: &str,
     headers: &HeaderMap,
 ) -> HttpResult {
     let format = if wants_json(headers) { "json" } else { "html" };
-    let tag = format!("\"DirIndex-{format}1_CID-{id}\"");
-    if is_not_modified(headers, &tag, None) {
-        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    let etag = format!("\"DirIndex-{format}1_CID-{id}\"");
+    if is_not_modified(headers, &etag, None) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, etag)]).into_response());
     }
 
-    let listed = list_entries(source, top).await?;
-    Ok(([(ETAG, tag)], render_listing(path, id, listed, headers)).into_response())
+    let listed = list_entries(source, root).await?;
+    Ok(([(ETAG, etag)], render_listing(path, id, listed, headers)).into_response())
 }
 
-/// Returns a body that a new task fills with a range of the file `top`. An error aborts the body.
-fn stream_file(source: Arc<dyn Source>, id: Cid, top: Node, range: Range<u64>) -> Body {
+/// Returns a body that a new task fills with a range of the file `root`. An error aborts the body.
+fn stream_file(source: Arc<dyn Source>, id: Cid, root: Node, range: Range<u64>) -> Body {
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let _hold = source.hold();
-        if let Err(error) = read(&*source, top, range, &sender).await {
+        if let Err(error) = send_range(&*source, root, range, &sender).await {
             tracing::debug!(%error, %id, "cannot stream the file; aborting the response");
             // The client may have disconnected.
             drop(sender.send(Err(error)).await);
@@ -133,17 +137,17 @@ fn unsupported_entry() -> BackendError {
 }
 
 /// Converts a channel of chunks to a streaming body.
-pub(super) fn body_of(receive: mpsc::Receiver<Result<Bytes, BackendError>>) -> Body {
-    Body::from_stream(futures_util::stream::unfold(receive, |mut receive| async move {
-        let piece = receive.recv().await?;
-        Some((piece, receive))
+pub(super) fn body_of(receiver: mpsc::Receiver<Result<Bytes, BackendError>>) -> Body {
+    Body::from_stream(futures_util::stream::unfold(receiver, |mut receiver| async move {
+        let chunk = receiver.recv().await?;
+        Some((chunk, receiver))
     }))
 }
 
 /// Loads a part of a file, and checks that it has the size that `link` declares.
 async fn load_part(source: &dyn Source, link: &Link) -> Result<Node, BackendError> {
     let Link { cid: id, size, .. } = *link;
-    let part = node(&id, &block(source, &id).await?)?;
+    let part = decode_node(&id, &load_block(source, &id).await?)?;
     match &part {
         Node::Raw(data) if data.len() as u64 == size => Ok(part),
         Node::File { size: actual, .. } if *actual == size => Ok(part),
@@ -155,12 +159,13 @@ async fn load_part(source: &dyn Source, link: &Link) -> Result<Node, BackendErro
     }
 }
 
-/// Streams a range of a file, block by block.
-pub(super) async fn read(
+/// Passes a range of the file `root` to `sender`, block by block. Fails with `Corrupt` if the
+/// blocks do not have the sizes that their parents declare.
+pub(super) async fn send_range(
     source: &dyn Source,
-    top: Node,
+    root: Node,
     range: Range<u64>,
-    send: &mpsc::Sender<Result<Bytes, BackendError>>,
+    sender: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
     let disconnected = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut remaining = range.end - range.start;
@@ -168,14 +173,14 @@ pub(super) async fn read(
     // `offset` is the file offset of the next node, which is on top of the stack.
     let mut offset = 0;
     let mut stack: Vec<Link> = Vec::new();
-    let mut unvisited_top = Some(top);
+    let mut unvisited_root = Some(root);
     while remaining > 0 {
-        let current = if let Some(top) = unvisited_top.take() {
-            top
+        let current = if let Some(root) = unvisited_root.take() {
+            root
         } else {
             let Some(link) = stack.pop() else { break };
-            // Never descend into empty parts: a few blocks can expand to an unbounded number of
-            // them.
+            // Skip the parts before the range. Skip empty parts too, because a few blocks can
+            // expand to an unbounded number of them.
             if link.size == 0 || offset + link.size <= range.start {
                 offset += link.size;
                 continue;
@@ -200,8 +205,8 @@ pub(super) async fn read(
         if from < to {
             debug_assert!(to - from <= remaining, "more bytes are sent than the range has");
             remaining -= to - from;
-            let piece = data.slice((from - offset) as usize..(to - offset) as usize);
-            send.send(Ok(piece)).await.map_err(|_| disconnected())?;
+            let chunk = data.slice((from - offset) as usize..(to - offset) as usize);
+            sender.send(Ok(chunk)).await.map_err(|_| disconnected())?;
         }
         offset = end;
     }
@@ -222,21 +227,21 @@ struct ListedEntries {
 }
 
 /// Reads the entries of a flat or sharded directory.
-async fn list_entries(source: &dyn Source, top: Node) -> Result<ListedEntries, BackendError> {
+async fn list_entries(source: &dyn Source, root: Node) -> Result<ListedEntries, BackendError> {
     let mut collected = Vec::new();
     let mut pending_shards = Vec::new();
     let mut shards_read = 0;
-    let mut unvisited_top = Some(top);
+    let mut unvisited_root = Some(root);
     loop {
-        let current = if let Some(top) = unvisited_top.take() {
-            top
+        let current = if let Some(root) = unvisited_root.take() {
+            root
         } else {
             let Some(id): Option<Cid> = pending_shards.pop() else { break };
             shards_read += 1;
             if shards_read > MAX_SHARDS || collected.len() >= MAX_LISTED_ENTRIES {
                 return Ok(ListedEntries { entries: collected, is_truncated: true });
             }
-            node(&id, &block(source, &id).await?)?
+            decode_node(&id, &load_block(source, &id).await?)?
         };
 
         match current {

@@ -1,4 +1,11 @@
 //! Requests that export and import CAR archives.
+//!
+//! A *CAR* (content-addressable archive) is the IPFS file format for blocks: it names one or more
+//! root CIDs, and holds the blocks of their DAGs. The client opens the archive itself, and passes
+//! the number of its file descriptor.
+//!
+//! A *pin* is file data to which at least one file refers; identical files share one pin. A
+//! *salvage* is an export or import that skips damaged files instead of failing.
 
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +63,7 @@ request!(ExportPieces, "export_pieces", ExportedPieces, read_only);
 pub(crate) struct ExportedPieces {
     pub path: String,
     pub cid: String,
+    /// Number of pieces written.
     pub pieces: u64,
     /// Bytes of all CARs.
     pub bytes: u64,
