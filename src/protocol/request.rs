@@ -4,6 +4,9 @@
 //! Each operation has one request struct that implements [`Request`]. A client converts it to a
 //! [`Message`], which the control socket and the HTTP job queue pass on without knowing its type.
 //! [`Message::serve`] restores the struct on the other side, validates it and encodes the response.
+//!
+//! The *wire form* of a message is a JSON object with the request's fields, and the name of the
+//! operation under the key `verb`.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -83,28 +86,35 @@ const NESTED_GROUPS: [(&str, &str); 5] = [
     ("token", "token"),
 ];
 
+/// Returns the key that holds the inner request, or `None` if `group` is not nested.
 fn nesting_key(group: &str) -> Option<&'static str> {
     NESTED_GROUPS.iter().find(|(name, _)| *name == group).map(|(_, key)| *key)
 }
 
-fn undecodable(cause: impl std::fmt::Display) -> Error {
+fn decode_error(cause: impl std::fmt::Display) -> Error {
     usage(format!("cannot decode the request: {cause}"))
 }
 
 /// A JSON object of the wire form, split into its `verb` and its other fields.
-struct Tagged {
+struct WireObject {
     verb: String,
     fields: Map<String, Value>,
 }
 
-impl Tagged {
+impl WireObject {
     fn parse(value: Option<Value>) -> Result<Self> {
         if let Some(Value::Object(mut fields)) = value
             && let Some(Value::String(verb)) = fields.remove("verb")
         {
             return Ok(Self { verb, fields });
         }
-        Err(undecodable("expected an object with a `verb`"))
+        Err(decode_error("expected an object with a `verb`"))
+    }
+
+    /// Builds the JSON object that [`Self::parse`] splits.
+    fn encode(verb: &str, mut fields: Map<String, Value>) -> Value {
+        fields.insert("verb".into(), verb.into());
+        Value::Object(fields)
     }
 }
 
@@ -117,7 +127,7 @@ pub struct Message {
     user: Option<String>,
     /// See [`Request::is_open_to_user_tokens`]. False for a message that was read from the socket.
     open_to_user_tokens: bool,
-    /// An HTTP client has sent it. Never sent on the socket.
+    /// Whether the request came from an HTTP client. Never sent on the socket.
     is_from_http: bool,
 }
 
@@ -140,11 +150,11 @@ impl Message {
 
     /// Parses the JSON form that [`Message::to_wire`] writes.
     pub(crate) fn from_wire(value: Value) -> Result<Self> {
-        let Tagged { verb: mut name, mut fields } = Tagged::parse(Some(value))?;
+        let WireObject { verb: mut name, mut fields } = WireObject::parse(Some(value))?;
         if let Some(key) = nesting_key(&name) {
-            let inner = Tagged::parse(fields.remove(key))?;
+            let inner = WireObject::parse(fields.remove(key))?;
             if let Some(extra) = fields.keys().next() {
-                return Err(undecodable(format_args!("unknown field `{extra}`")));
+                return Err(decode_error(format_args!("unknown field `{extra}`")));
             }
             name = format!("{name}.{}", inner.verb);
             fields = inner.fields;
@@ -154,17 +164,13 @@ impl Message {
 
     /// Returns the JSON form used on the control socket.
     pub(crate) fn to_wire(&self) -> Value {
-        let tagged = |verb: &str, mut fields: Map<String, Value>| {
-            fields.insert("verb".into(), verb.into());
-            Value::Object(fields)
-        };
         if let Some((group, verb)) = self.name.split_once('.')
             && let Some(key) = nesting_key(group)
         {
-            let inner = tagged(verb, self.fields.clone());
-            return tagged(group, Map::from_iter([(key.to_owned(), inner)]));
+            let inner = WireObject::encode(verb, self.fields.clone());
+            return WireObject::encode(group, Map::from_iter([(key.to_owned(), inner)]));
         }
-        tagged(&self.name, self.fields.clone())
+        WireObject::encode(&self.name, self.fields.clone())
     }
 
     /// Returns the [`Request::NAME`] of the operation.
@@ -177,7 +183,8 @@ impl Message {
         Self { user, ..self }
     }
 
-    /// Limits the request to what `cairn.toml` lets HTTP clients name.
+    /// Marks the request as coming from an HTTP client. The daemon then restricts the settings that
+    /// it may change and the sources of credentials that it may name.
     pub(crate) fn sent_over_http(self) -> Self {
         Self { is_from_http: true, ..self }
     }
@@ -197,7 +204,7 @@ impl Message {
 
     /// Decodes and validates the request.
     pub(crate) fn decode<R: Request>(&self) -> Result<R> {
-        let request = R::deserialize(&self.fields).map_err(undecodable)?;
+        let request = R::deserialize(&self.fields).map_err(decode_error)?;
         request.validate()?;
         Ok(request)
     }
@@ -216,18 +223,22 @@ impl Message {
         sink: Sink<'_, Value>,
         run: impl FnOnce(R, Sink<'_, R::Item>) -> Result<R::Response>,
     ) -> Result<Value> {
-        // A sink cannot return an error. One that fails to encode an item ends the stream as if the
-        // client had disconnected, and its error then replaces the response.
-        let mut failure = None;
-        let response =
-            run(self.decode()?, &mut |item| match item.as_ref().map(encode).transpose() {
-                Ok(item) => sink(item),
+        // A sink cannot return an error. If an item cannot be encoded, the stream ends as if the
+        // client had disconnected, and the saved error then replaces the response.
+        let mut encode_error = None;
+        let mut encoding_sink = |item: Option<R::Item>| {
+            let Some(item) = item else { return sink(None) };
+            match encode(&item) {
+                Ok(value) => sink(Some(value)),
                 Err(error) => {
-                    failure = Some(error);
+                    encode_error = Some(error);
                     false
                 }
-            })?;
-        match failure {
+            }
+        };
+
+        let response = run(self.decode()?, &mut encoding_sink)?;
+        match encode_error {
             Some(error) => Err(error),
             None => encode(&response),
         }
@@ -235,7 +246,7 @@ impl Message {
 
     /// Returns the failure for an operation that this version does not have.
     pub(crate) fn unknown(&self) -> Error {
-        undecodable(format_args!(
+        decode_error(format_args!(
             "unknown operation `{}`; is the daemon older than this client?",
             self.name
         ))

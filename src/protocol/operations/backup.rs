@@ -124,10 +124,10 @@ pub(crate) struct TargetDescription {
     pub location: String,
     /// `None` before its first backup.
     pub encryption: Option<Encryption>,
-    /// No schedule supplies a key that reads it.
+    /// Whether it needs a key for reading that no schedule supplies.
     pub needs_key: bool,
     pub is_on_volume_disk: bool,
-    /// The targets directly inside a directory that is not one itself.
+    /// If the directory is not itself a target, the targets directly inside it.
     pub nested: Vec<String>,
 }
 
@@ -243,8 +243,10 @@ pub(crate) struct ImportBackup {
 
 request!(ImportBackup, "backup_import", ImportedBackup);
 
-/// Creates files of a restore into the mount from their original blocks, so that they keep their
-/// CIDs. The client has the backup, and supplies its blocks through two pipes (see
+/// Creates restored files directly from their original blocks, so that they keep their CIDs. Each
+/// such change is a [`Graft`].
+///
+/// The client has the backup, and supplies its blocks through two pipes (see
 /// [`crate::protocol::block_pipe`]).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -325,16 +327,25 @@ pub struct BackupRecord {
 }
 
 impl BackupRecord {
-    /// Describes a drill that has just restored the last of `manifests`, after the others.
-    pub(crate) fn of_drill(manifests: &[Manifest], target: &Location, drilled: &Restored) -> Self {
-        let volume = manifests.last().map(|last| &last.volume);
-        let covered = manifests.iter().filter(|manifest| Some(&manifest.volume) == volume);
+    /// Describes the drill that has just restored the last of `manifests`.
+    ///
+    /// The earlier manifests are the backups that the same drill restored before. The record lists
+    /// their paths too, if they are of the same volume.
+    pub(crate) fn of_drill(manifests: &[Manifest], target: &Location, report: &Restored) -> Self {
+        let latest = manifests.last();
+        let volume = latest.map(|manifest| &manifest.volume);
+        let paths: Vec<&str> = manifests
+            .iter()
+            .filter(|manifest| Some(&manifest.volume) == volume)
+            .map(|manifest| manifest.path.as_str())
+            .collect();
+
         Self {
             time: rfc3339(SystemClock.now()),
-            id: manifests.last().map(|last| last.id.clone()).unwrap_or_default(),
-            path: covered.map(|manifest| manifest.path.as_str()).collect::<Vec<_>>().join(", "),
+            id: latest.map(|manifest| manifest.id.clone()).unwrap_or_default(),
+            path: paths.join(", "),
             target: target.to_string(),
-            problems: drilled.damaged.count + drilled.failed.count,
+            problems: report.damaged.count + report.failed.count,
         }
     }
 }

@@ -103,7 +103,7 @@ pub(crate) struct Resolution {
     pub kept: KeptSide,
 }
 
-/// Lists the diverged states that the writer keeps.
+/// Lists the unresolved conflicts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListConflicts {}

@@ -1,4 +1,8 @@
 //! Requests to the daemon itself: its listeners, remount and unmount.
+//!
+//! The *daemon* is the process that serves a volume. [`ServeHttp`] and [`ServeGateway`] start a
+//! server inside it. Each sends the server's address as a stream item, and keeps the server running
+//! until the stream ends.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -112,7 +116,7 @@ pub(crate) struct SignInUrl {
 pub(crate) struct Unmounted {
     /// `None` if the daemon served the volume without a mount.
     pub mountpoint: Option<String>,
-    /// Number of pins that still wait for replication.
+    /// Number of pins (distinct file contents) that still wait for replication.
     pub pending: u64,
     /// Unavailable backends, each with its state and last error.
     #[serde(default)]

@@ -28,7 +28,7 @@ pub(crate) struct CollectGarbage {
     /// Ends the last whole state of the backend `id`, so that its data can be deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub abandon_whole: bool,
-    /// The source of the keys with which this run uses the backend `id`.
+    /// The source of the credentials with which this run accesses the backend `id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<String>,
 }
@@ -41,10 +41,12 @@ impl Request for CollectGarbage {
         if self.no_grace && !self.run {
             return Err(usage("--no-grace requires --run"));
         }
-        if self.abandon_whole && (!self.run || self.id.is_none()) {
+
+        let runs_on_one_backend = self.run && self.id.is_some();
+        if self.abandon_whole && !runs_on_one_backend {
             return Err(usage("--abandon-whole requires --run and --backend"));
         }
-        if self.auth.is_some() && (!self.run || self.id.is_none()) {
+        if self.auth.is_some() && !runs_on_one_backend {
             return Err(usage("--auth requires --run and --backend"));
         }
         Ok(())
@@ -113,7 +115,7 @@ pub(crate) struct RestoredFiles {
 }
 
 impl RestoredFiles {
-    /// Says why files were left out, as the start of a sentence.
+    /// Returns a clause that explains why files were skipped, or `None` if no cause was recorded.
     pub fn omission(&self) -> Option<String> {
         let files = crate::types::counted(self.skipped_files, "file", "files");
         let cause = self.first_cause.as_ref()?;

@@ -1,4 +1,10 @@
 //! Requests of `cairn checkpoint`, `cairn fsck` and `cairn cache`, and the download of all files.
+//!
+//! A *checkpoint* is a copy of the metadata on the backends, from which the volume can be
+//! recovered. It is either a full *base*, or a *delta* with the changes since the previous one.
+//!
+//! When the local store is a cache, it evicts data that the backends have. The files of a *kept*
+//! path are exempt, so that they can be used offline.
 
 use serde::{Deserialize, Serialize};
 
@@ -48,7 +54,7 @@ request!(FetchAll, "fetch", Fetched, read_only);
 #[serde(deny_unknown_fields)]
 pub(crate) struct WarmCache {
     pub path: Vec<u8>,
-    /// Never evicts them.
+    /// Also keeps the path, so that its files are never evicted.
     pub keep: bool,
 }
 
@@ -90,13 +96,14 @@ pub(crate) struct FsckReport {
 /// The response to [`FetchAll`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Fetched {
-    /// Number of referenced pins.
+    /// Number of distinct file contents that are referenced.
     pub contents: u64,
     /// Number of blocks downloaded.
     pub blocks: u64,
 }
 
-/// The files at or below a path that have data outside the metadata.
+/// The response to [`WarmCache`]. It counts the files at or below a path, except those whose data
+/// is entirely in the metadata.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CachedPath {
     pub path: String,

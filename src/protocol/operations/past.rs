@@ -1,7 +1,8 @@
 //! Requests that find deleted files, browse earlier states and prepare a restore.
 //!
-//! An earlier *state* of the volume is a snapshot or a restore point, and a [`Moment`] identifies
-//! one. A *restore in place* writes that state over the current files, instead of beside them.
+//! An earlier *state* is a snapshot of a directory, or a *restore point* of the whole volume. A
+//! [`Moment`] identifies one. A *restore in place* writes that state over the current files,
+//! instead of beside them.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ pub(crate) struct BrowsePast {
 
 request!(BrowsePast, "browse_past", PastDirectory, read_only);
 
-/// Lists the deleted paths that a restore point has, newest first.
+/// Lists the deleted paths that still exist in a restore point, newest first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ListDeleted {
@@ -70,9 +71,9 @@ request!(SuggestDestination, "suggest_destination", Destination, read_only);
 /// The response to [`SuggestDestination`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Destination {
-    /// A path in an existing directory, which a text field can hold.
+    /// An unused path in an existing directory. It is valid UTF-8, so a form can display it.
     pub unused: String,
-    /// The requested path exists.
+    /// Whether the requested path exists.
     pub is_taken: bool,
 }
 
@@ -94,7 +95,7 @@ pub(crate) enum Effect {
     Newer,
 }
 
-/// A name in an earlier state.
+/// A directory entry in an earlier state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PastEntry {
     /// From the volume's root, without a leading slash.
@@ -112,7 +113,8 @@ pub(crate) struct PastEntry {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PastDirectory {
     pub at: Moment,
-    /// Where the mount shows this state of it, or `None` if there was no such directory.
+    /// The path at which the mount shows this earlier state of the directory, or `None` if the
+    /// directory did not exist then.
     pub shown_at: Option<Vec<u8>>,
     pub exists_now: bool,
     pub entries: Vec<PastEntry>,
@@ -132,7 +134,7 @@ pub(crate) struct DeletedPath {
 pub(crate) struct DeletedPaths {
     pub paths: Vec<DeletedPath>,
     pub has_more: bool,
-    /// Automatic restore points are on.
+    /// Whether automatic restore points are enabled.
     pub is_recording: bool,
 }
 
@@ -142,7 +144,7 @@ pub(crate) struct AffectedPaths {
     pub files: u64,
     pub directories: u64,
     pub bytes: u64,
-    /// The first printable paths. That of a directory ends with `/`.
+    /// The first few paths, in printable form. A directory's path ends with `/`.
     pub first: Vec<String>,
 }
 

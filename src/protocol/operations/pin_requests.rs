@@ -1,5 +1,8 @@
 //! The request and response types of the IPFS Pinning Service API 1.0.0
 //! (ipfs.github.io/pinning-services-api-spec).
+//!
+//! With a *pin request*, an IPFS client asks the volume to fetch and store the data of a CID. The
+//! work happens in the background, and [`RequestState`] shows its progress.
 
 use std::collections::BTreeMap;
 

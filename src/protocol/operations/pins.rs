@@ -206,7 +206,7 @@ pub(crate) enum PinStatus {
 }
 
 impl PinStatus {
-    /// Returns the named pins, of which the totals have none.
+    /// Returns the selected pins, or an empty list if the response holds the totals.
     pub fn into_pins(self) -> Vec<SelectedPin> {
         match self {
             Self::Totals(_) => Vec::new(),
@@ -216,11 +216,14 @@ impl PinStatus {
 }
 
 /// The status of one path or CID.
+///
+/// Clients decode every variant as a [`Pin`]. The variants without content therefore have the
+/// fields `cid`, `copies` and `missing` too, where `cid: ()` encodes as `null`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum SelectedPin {
     Stored(Box<ListedPin>),
-    /// A directory. It has the keys that [`Pin`] requires, and the totals of the files below it.
+    /// A directory, with the totals of the files below it.
     Directory {
         path: String,
         cid: (),
@@ -228,7 +231,7 @@ pub(crate) enum SelectedPin {
         missing: String,
         directory: DirectoryTotals,
     },
-    /// An empty or special file, which has no blocks. It has the keys that [`Pin`] requires.
+    /// An empty or special file, which has no blocks.
     Empty {
         path: Option<String>,
         cid: (),

@@ -1,4 +1,6 @@
 //! Requests and responses of `cairn quota`.
+//!
+//! A *quota* limits the bytes or the inodes, or both, below a directory.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,6 +1,8 @@
 //! Requests and responses of `cairn versions`, `cairn diff` and `cairn restore`.
 //!
-//! A *moment* in a request is a time, the name of a restore point or a snapshot, or `now`.
+//! A *restore point* is an earlier state of the whole volume. A request selects a state with a
+//! *moment*: a time, the name of a restore point or a snapshot, or `now`. A restore *in place*
+//! writes that state over the current files.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -53,11 +55,11 @@ impl Request for CompareTrees {
 #[serde(deny_unknown_fields)]
 pub(crate) struct RestorePath {
     pub path: Vec<u8>,
-    /// If `None`, the path must be deleted, and its last version is restored.
+    /// The moment to restore. `None` selects the last version of a path that has been deleted.
     pub at: Option<String>,
     /// A destination that does not exist. If `None`, the path is restored in place.
     pub to: Option<Vec<u8>>,
-    /// In place, also remove the names that did not exist then.
+    /// In a restore in place, also removes the entries that did not exist at that moment.
     pub delete: bool,
 }
 
@@ -202,13 +204,13 @@ pub(crate) struct RestoredPath {
 }
 
 impl RestoredPath {
-    /// Says why files were left out, as the start of a sentence.
+    /// Returns a clause that explains why files were skipped. It is empty if none were.
     pub fn omission(&self) -> String {
         let files = |count| counted(count, "file", "files");
-        let gone = self.lost_files.saturating_sub(self.unreachable_files);
+        let no_longer_stored = self.lost_files.saturating_sub(self.unreachable_files);
         let mut clauses = Vec::new();
-        if gone > 0 {
-            clauses.push(format!("the content of {} is no longer stored", files(gone)));
+        if no_longer_stored > 0 {
+            clauses.push(format!("the content of {} is no longer stored", files(no_longer_stored)));
         }
 
         if self.unreachable_files > 0 {

@@ -1,4 +1,11 @@
 //! Requests that read and change the volume's settings.
+//!
+//! The settings are stored in `cairn.toml`. *Runtime settings* take effect as soon as they change,
+//! and the others at the next mount.
+//!
+//! Sensitive settings that arrive from elsewhere stay inactive until the owner sends
+//! [`ConfirmSettings`]. They come from a recovery, or from another node of a cluster whose etcd is
+//! *open*, which means that it accepts clients without credentials.
 
 use std::collections::BTreeMap;
 
@@ -36,18 +43,21 @@ impl Request for SetSettings {
     }
 }
 
-/// Enables or discards the schedules, hooks and tokens that a recovery has disabled, or that another
-/// node has sent through an open etcd.
+/// Enables or discards the schedules, hooks and tokens that await confirmation.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ConfirmSettings {
+    /// Discards them instead of enabling them.
     pub discard: bool,
     /// The digest of what the owner has reviewed. If more has arrived since, nothing is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reviewed: Option<String>,
 }
 
-/// A request of another node that names a source of credentials.
+request!(ConfirmSettings, "confirm_settings", ConfirmedSettings, read_only);
+
+/// A request from an untrusted node that awaits confirmation, because it names a new source of
+/// credentials.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum BackendChange {
@@ -56,15 +66,15 @@ pub(crate) enum BackendChange {
     Replace(ReplaceBackend),
 }
 
-request!(ConfirmSettings, "confirm_settings", ConfirmedSettings, read_only);
-
+/// The response to [`ConfirmSettings`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ConfirmedSettings {
     pub enabled: Vec<String>,
     pub discarded: Vec<String>,
-    /// Those that must be set up again, with the reason.
+    /// The settings that must be set up again, each with the reason: those that a recovery could
+    /// not restore, and the backend changes that the client has failed to apply.
     pub not_restored: Vec<String>,
-    /// The confirmed changes of backends, which the client sends as its own.
+    /// The confirmed backend changes. The client applies them by sending each as a new request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backend_changes: Vec<BackendChange>,
 }

@@ -1,4 +1,8 @@
 //! Requests and responses of `cairn snapshot`.
+//!
+//! A *snapshot* is a frozen copy of a directory tree. The commands also treat a *restore point*, an
+//! earlier state of the whole volume, as a snapshot if a schedule created it or the user has *held*
+//! it to keep it from expiring.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,7 @@
-//! The request enums of release 37b5821. They cannot get new variants or fields.
+//! The request enums of release 37b5821, which remain for users of the public API.
+//!
+//! A new variant or field would break those users, so the enums do not change. The crate itself
+//! uses the structs in `protocol::operations`, and [`adapter`] converts between the two forms.
 
 pub(crate) mod adapter;
 pub(crate) mod command;

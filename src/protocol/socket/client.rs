@@ -22,7 +22,7 @@ use crate::types::error::{Error, Failure, Result, failed};
 
 /// After this much silence, the client probes the daemon. The probe has the same timeout.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// The time that a connection may wait in a full queue, and a request in a full buffer.
+/// How long to wait when the daemon's accept queue or the socket's send buffer is full.
 const SEND_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Sends a command to the volume's daemon. Returns `None` if no daemon is running.
@@ -79,17 +79,21 @@ pub(crate) fn send_within(
     Some(Connection::open(volume, hang_timeout)?.exchange(message.to_wire(), progress, item))
 }
 
-fn broken(error: std::io::Error) -> Error {
+fn connection_lost(error: std::io::Error) -> Error {
     failed(format!("lost the connection to the daemon ({error}); see daemon.log in the volume"))
 }
 
+/// A connection to the daemon, used for one request.
 struct Connection<'c> {
+    /// The volume's directory, needed to open a second connection for a probe.
     volume: &'c Path,
     stream: UnixStream,
+    /// How long the daemon may be hung before the request fails.
     hang_timeout: Duration,
 }
 
 impl<'c> Connection<'c> {
+    /// Connects to the volume's control socket. Returns `None` on any failure.
     fn open(volume: &'c Path, hang_timeout: Duration) -> Option<Self> {
         let ShortPath { directory: _directory, path } = short_path(volume).ok()?;
         let flags = SocketFlags::CLOEXEC;
@@ -102,6 +106,8 @@ impl<'c> Connection<'c> {
         Some(Self { volume, stream: socket.into(), hang_timeout })
     }
 
+    /// Sends `request`, and passes progress reports and stream items to the callbacks until the
+    /// result arrives. Returns `null` as soon as `item` returns `false`.
     fn exchange(
         &self,
         request: Value,
@@ -111,13 +117,13 @@ impl<'c> Connection<'c> {
         let mut line =
             serde_json::to_vec(&Envelope { version: VERSION, request }).map_err(failed)?;
         line.push(b'\n');
-        (&self.stream).write_all(&line).map_err(broken)?;
+        (&self.stream).write_all(&line).map_err(connection_lost)?;
 
         let mut reader = BufReader::new(&self.stream);
         loop {
-            let response: Response =
-                serde_json::from_slice(&self.read_line(&mut reader, progress)?)
-                    .map_err(|e| failed(format!("cannot decode the daemon's response: {e}")))?;
+            let response_line = self.read_line(&mut reader, progress)?;
+            let response: Response = serde_json::from_slice(&response_line)
+                .map_err(|e| failed(format!("cannot decode the daemon's response: {e}")))?;
             match response {
                 Response::Progress(report) => progress(report),
                 Response::Item(value) => {
@@ -131,6 +137,8 @@ impl<'c> Connection<'c> {
         }
     }
 
+    /// Waits for the next line. While the daemon is hung, reports that through `progress`, and
+    /// fails once it has lasted for `hang_timeout`.
     fn read_line(
         &self,
         reader: &mut impl BufRead,
@@ -138,14 +146,18 @@ impl<'c> Connection<'c> {
     ) -> Result<Vec<u8>> {
         let mut line = Vec::new();
         // The timeouts are added up instead of reading a clock, so that time in which the machine
-        // was suspended does not count. Each round has two: that of the read, and that of the
-        // probe.
+        // was suspended does not count. With a hung daemon, each iteration waits for two timeouts:
+        // one in the read and one in the probe.
         let mut hung_for = Duration::ZERO;
         loop {
             match reader.read_until(b'\n', &mut line) {
-                Ok(_) if line.is_empty() => return Err(broken(ErrorKind::UnexpectedEof.into())),
+                Ok(_) if line.is_empty() => {
+                    return Err(connection_lost(ErrorKind::UnexpectedEof.into()));
+                }
                 Ok(_) => return Ok(line),
-                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(broken(error)),
+                Err(error) if error.kind() != ErrorKind::WouldBlock => {
+                    return Err(connection_lost(error));
+                }
                 Err(_) if self.is_hung() => hung_for += 2 * PROBE_INTERVAL,
                 Err(_) => hung_for = Duration::ZERO,
             }
@@ -158,7 +170,8 @@ impl<'c> Connection<'c> {
                     "if it was stopped, continue it with `kill -CONT`; otherwise end it with \
                      `kill -9`, and mount again",
                 ));
-            } else if !hung_for.is_zero() {
+            }
+            if !hung_for.is_zero() {
                 let what = waiting_label(&format!("{} does not respond", self.describe_daemon()));
                 progress(ProgressReport { what, done: 0, total: None });
             }

@@ -1,4 +1,7 @@
 //! The server side of the control socket, with one thread per connection.
+//!
+//! Each thread reads one request and passes it to the [`Handler`]. It forwards progress reports or
+//! stream items while the request runs, and then sends the result.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -7,6 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
+use rustix::net::RecvFlags;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
@@ -20,13 +25,13 @@ use crate::types::error::{Result, usage};
 const MAX_CONNECTIONS: usize = 32;
 
 /// Maximum length of a request line, in bytes.
-const MAX_REQUEST: u64 = 1 << 20;
+const MAX_REQUEST_BYTES: u64 = 1 << 20;
 
 /// A client that sends nothing for this long is disconnected.
-const READ_DEADLINE: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client that reads nothing for this long is disconnected.
-const WRITE_DEADLINE: Duration = Duration::from_mins(1);
+const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Minimum interval between progress reports, so that a slow terminal does not slow the work.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,13 +54,13 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
             let Ok(permit) = Arc::clone(&connections).try_acquire_owned() else { continue };
 
             let handler = Arc::clone(&handler);
-            let started = Worker::new("cairn-command").run(move || {
+            let spawn_result = Worker::new("cairn-command").run(move || {
                 if let Err(error) = serve_connection(&stream, handler.as_ref()) {
                     tracing::debug!(%error, "a control client disconnected");
                 }
                 drop(permit);
             });
-            if let Err(error) = started {
+            if let Err(error) = spawn_result {
                 tracing::warn!(%error, "cannot start a thread for a command");
             }
         }
@@ -70,10 +75,10 @@ fn send(mut stream: &UnixStream, response: &Response) -> std::io::Result<()> {
 
 /// Reads one request from a client, executes it, and sends the response.
 pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> std::io::Result<()> {
-    stream.set_read_timeout(Some(READ_DEADLINE))?;
-    stream.set_write_timeout(Some(WRITE_DEADLINE))?;
+    stream.set_read_timeout(Some(READ_TIMEOUT))?;
+    stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     let mut line = String::new();
-    BufReader::new(stream).take(MAX_REQUEST).read_line(&mut line)?;
+    BufReader::new(stream).take(MAX_REQUEST_BYTES).read_line(&mut line)?;
 
     match parse_request(&line).and_then(|message| execute(stream, handler, &message)) {
         Ok(value) => send(stream, &Response::Ok(value)),
@@ -96,18 +101,20 @@ fn parse_request(line: &str) -> Result<Message> {
 
 /// Executes a request, and meanwhile sends its stream items or its progress to the client.
 fn execute(stream: &UnixStream, handler: &dyn Handler, message: &Message) -> Result<Value> {
-    let streamed = handler.call_stream(message, &mut |value| match value {
+    // The handler returns `None` if the operation is not a stream. A stream with no new item passes
+    // `None` to the callback, which lets it notice that the client has disconnected.
+    let stream_result = handler.call_stream(message, &mut |value| match value {
         Some(value) => send(stream, &Response::Item(value)).is_ok(),
-        None => has_reader(stream),
+        None => is_client_connected(stream),
     });
-    if let Some(result) = streamed {
+    if let Some(result) = stream_result {
         return result;
     }
 
-    let client = rustix::net::sockopt::socket_peercred(stream)
+    let client_pid = rustix::net::sockopt::socket_peercred(stream)
         .map_or(0, |peer| peer.pid.as_raw_nonzero().get());
     let mut reported_at = Instant::now();
-    handler.call(message, client, &mut |report| {
+    handler.call(message, client_pid, &mut |report| {
         if reported_at.elapsed() >= PROGRESS_INTERVAL {
             reported_at = Instant::now();
             if let Err(error) = send(stream, &Response::Progress(report)) {
@@ -118,11 +125,13 @@ fn execute(stream: &UnixStream, handler: &dyn Handler, message: &Message) -> Res
 }
 
 /// Returns whether the client's end of the connection is still open.
-fn has_reader(stream: &UnixStream) -> bool {
-    use rustix::net::RecvFlags;
+fn is_client_connected(stream: &UnixStream) -> bool {
     let mut byte = [0u8; 1];
-    let peeked = rustix::net::recv(stream, &mut byte, RecvFlags::PEEK | RecvFlags::DONTWAIT);
-    !matches!(peeked, Ok((_, 0)) | Err(rustix::io::Errno::CONNRESET | rustix::io::Errno::PIPE))
+    match rustix::net::recv(stream, &mut byte, RecvFlags::PEEK | RecvFlags::DONTWAIT) {
+        // Receiving zero bytes means end of file.
+        Ok((_, received_bytes)) => received_bytes > 0,
+        Err(errno) => !matches!(errno, Errno::CONNRESET | Errno::PIPE),
+    }
 }
 
 #[cfg(test)]

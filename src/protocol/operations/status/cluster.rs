@@ -33,8 +33,8 @@ impl std::str::FromStr for ClusterRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut roles = [Self::Master, Self::Worker, Self::Leecher].into_iter();
-        roles
+        [Self::Master, Self::Worker, Self::Leecher]
+            .into_iter()
             .find(|role| role.as_str().eq_ignore_ascii_case(text.trim()))
             .ok_or_else(|| "the role must be master, worker or leecher".to_owned())
     }
@@ -84,7 +84,7 @@ pub(crate) struct ClusterStore {
 }
 
 impl ClusterStore {
-    /// Describes a store that is not in sync.
+    /// Describes the state of the store and its cause, or returns `None` if it is in sync.
     pub fn remark(&self) -> Option<String> {
         let state = match self.state {
             StoreState::InSync => return None,
@@ -131,7 +131,7 @@ impl ClusterNode {
         self.can_lead.map(|can| if can { "yes" } else { "no" })
     }
 
-    /// Returns the node's problem, and the reason why it cannot lead, as far as it has them.
+    /// Returns the node's problem, if any, followed by the reason why it cannot lead, if any.
     pub fn remarks(&self) -> impl Iterator<Item = String> {
         let verb = if self.state == NodeState::Leader { "write" } else { "take over" };
         let obstacle = self.obstacle.as_ref().map(|cause| format!("cannot {verb}: {cause}"));
@@ -140,9 +140,8 @@ impl ClusterNode {
 
     /// Describes a node that did not respond.
     pub fn silent(id: &str, role: ClusterRole, state: NodeState, problem: Option<String>) -> Self {
-        let id = id.to_owned();
         Self {
-            id,
+            id: id.to_owned(),
             role,
             state,
             address: None,
@@ -181,25 +180,31 @@ pub(crate) struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    const BEFORE_REMEDY: &str = "; ";
+    const REMEDY_SEPARATOR: &str = "; ";
 
     /// Returns an entry of `warnings`. Each entry is a single string in the API, so the remedy is
     /// appended after a semicolon, and must not contain one itself.
     pub(crate) fn warning(problem: &str, remedy: &str) -> String {
-        format!("{problem}{}{remedy}", Self::BEFORE_REMEDY)
+        format!("{problem}{}{remedy}", Self::REMEDY_SEPARATOR)
     }
 
     /// Returns the problem and the remedy of a [`Self::warning`].
     pub(crate) fn split_warning(warning: &str) -> Option<(&str, &str)> {
-        warning.rsplit_once(Self::BEFORE_REMEDY)
+        warning.rsplit_once(Self::REMEDY_SEPARATOR)
     }
 
     /// Returns the names of the nodes that could replace the leader.
     pub fn successors(&self) -> Vec<&str> {
-        let others = self.nodes.iter().filter(|node| Some(&node.id) != self.leader.as_ref());
-        let candidates =
-            others.filter(|node| node.can_lead.unwrap_or(node.role != ClusterRole::Leecher));
-        candidates.map(|node| node.id.as_str()).collect()
+        let mut successors = Vec::new();
+        for node in &self.nodes {
+            let is_leader = Some(&node.id) == self.leader.as_ref();
+            // A node of an older release does not report `can_lead`, so its role decides.
+            let can_lead = node.can_lead.unwrap_or(node.role != ClusterRole::Leecher);
+            if !is_leader && can_lead {
+                successors.push(node.id.as_str());
+            }
+        }
+        successors
     }
 
     /// Returns a sentence about the voting stores, if there are any.
@@ -210,8 +215,8 @@ impl ClusterStatus {
             return None;
         }
 
-        let mut parts =
-            vec![format!("Voting stores in sync: {} of {total}", total - remarks.len())];
+        let in_sync = total - remarks.len();
+        let mut parts = vec![format!("Voting stores in sync: {in_sync} of {total}")];
         parts.extend(remarks);
         Some(parts.join("; ") + ".")
     }
@@ -219,12 +224,13 @@ impl ClusterStatus {
     /// Returns a sentence that says whether a failover would work, if there is a leader.
     pub fn failover_sentence(&self) -> Option<String> {
         self.leader.as_ref()?;
-        Some(match self.successors().as_slice() {
-            [] => "If the leader fails now, no node can take over.".to_owned(),
-            names => {
-                format!("If the leader fails now, \"{}\" can take over.", names.join("\" or \""))
-            }
-        })
+
+        let successors = self.successors();
+        if successors.is_empty() {
+            return Some("If the leader fails now, no node can take over.".to_owned());
+        }
+        let names = successors.join("\" or \"");
+        Some(format!("If the leader fails now, \"{names}\" can take over."))
     }
 }
 

@@ -1,4 +1,7 @@
 //! Requests and responses of `cairn events` and `cairn hooks test`.
+//!
+//! An *event* is an entry in the volume's event log. A *hook* is a command or a server, configured
+//! in `cairn.toml`, that is notified of alarms.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -25,15 +28,16 @@ impl Request for ListEvents {
     type Response = EventsResponse;
 
     fn validate(&self) -> Result<()> {
-        let kinds: Vec<&str> =
+        // A mass change is logged under a kind that is not an `EventKind`.
+        let valid_kinds: Vec<&str> =
             EventKind::ALL.iter().map(|kind| kind.as_str()).chain([MASS_CHANGE]).collect();
-        let Some(kind) = self.query.kinds.iter().find(|kind| !kinds.contains(&kind.as_str()))
-        else {
-            return Ok(());
-        };
-        let hint = match closest(kind, kinds.iter().copied()) {
-            Some(meant) => format!("did you mean `{meant}`?"),
-            None => format!("valid kinds: {}", kinds.join(", ")),
+        let unknown_kind =
+            self.query.kinds.iter().find(|kind| !valid_kinds.contains(&kind.as_str()));
+        let Some(kind) = unknown_kind else { return Ok(()) };
+
+        let hint = match closest(kind, valid_kinds.iter().copied()) {
+            Some(suggestion) => format!("did you mean `{suggestion}`?"),
+            None => format!("valid kinds: {}", valid_kinds.join(", ")),
         };
         Err(usage(format!("unknown event kind `{}`; {hint}", printable(kind))))
     }

@@ -3,6 +3,10 @@
 //!
 //! The daemon encodes a [`VolumeStatus`], and clients can decode the same JSON as a [`Status`]. The
 //! sections that both have, such as [`PinCounts`] and [`Capacity`], are defined here.
+//!
+//! A *pin* is one distinct file content, and a *replica* is one location's copy of it. Locations in
+//! the same *failure domain*, such as one disk or one machine, may fail together. A *checkpoint* is
+//! a copy of the metadata from which the volume can be recovered.
 
 use std::collections::BTreeMap;
 
@@ -188,7 +192,7 @@ pub struct Backend {
     pub paused: bool,
     /// Whether its replicas count toward policies. False if it has been unreachable for too long or
     /// the mount is fenced.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub copies_count: bool,
     /// Whether usage has reached `stop_bytes`.
     #[serde(default)]
@@ -225,7 +229,7 @@ pub struct Backend {
     pub errors: Option<BTreeMap<String, u64>>,
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 

@@ -4,6 +4,11 @@
 //! that each backend could restore by itself. [`ConditionKind::state`] says how a condition limits
 //! the volume's state. The `Display` implementations give the phrases in which these facts are
 //! shown.
+//!
+//! A recovery needs the files' data and a *checkpoint*, which is a copy of the metadata. A *restore
+//! point* is an earlier state of the volume, and a backend's *last whole state* is the newest one
+//! for which it has all the data. A *follower* is a read-only mount of a volume that another
+//! machine writes.
 
 use std::time::Duration;
 
@@ -12,10 +17,10 @@ use utoipa::ToSchema;
 
 use super::report::{Health, Status, VolumeState};
 use crate::protocol::operations::backup::BackupRecord;
-use crate::types::counted;
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::macros::named_enum;
+use crate::types::{ByteSize, counted, grouped};
 
 /// The full response of `cairn status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -191,11 +196,13 @@ impl std::fmt::Display for Following {
 
 /// Formats a lag, with tenths of a second below a minute.
 pub(crate) fn lag_text(ms: u64) -> String {
-    if ms < 60_000 {
-        format!("{}.{} s", ms / 1000, ms % 1000 / 100)
-    } else {
-        format_duration(Duration::from_secs(ms / 1000))
+    let seconds = ms / 1000;
+    if seconds >= 60 {
+        return format_duration(Duration::from_secs(seconds));
     }
+
+    let tenths = ms % 1000 / 100;
+    format!("{seconds}.{tenths} s")
 }
 
 /// The size and age of the replication queue.
@@ -214,11 +221,7 @@ impl std::fmt::Display for Backlog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let bound = if self.partial { "at least " } else { "" };
         let age = format_duration(Duration::from_secs(self.oldest_s));
-        write!(
-            f,
-            "{bound}{} to upload; the oldest entry is {bound}{age} old",
-            crate::types::ByteSize(self.bytes)
-        )
+        write!(f, "{bound}{} to upload; the oldest entry is {bound}{age} old", ByteSize(self.bytes))
     }
 }
 
@@ -238,7 +241,7 @@ impl std::fmt::Display for UnreplicatedChanges {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let files = counted(self.files, "file", "files");
         let age = format_duration(Duration::from_secs(self.oldest_s));
-        let bytes = crate::types::ByteSize(self.bytes);
+        let bytes = ByteSize(self.bytes);
         write!(f, "{bytes} in {files} not replicated yet; the oldest change is {age} old")
     }
 }
@@ -366,7 +369,7 @@ impl std::fmt::Display for BackendCoverage {
             counted(self.total_files, "file", "files")
         };
         let suffix = if self.checkpoint { "" } else { ", old checkpoint" };
-        write!(f, "{} of {total}{suffix}", crate::types::grouped(self.files))
+        write!(f, "{} of {total}{suffix}", grouped(self.files))
     }
 }
 

@@ -3,6 +3,8 @@
 //! The daemon encodes these types. Clients can decode a [`Location`] as the public
 //! [`Backend`](super::report::Backend), but that type would encode different JSON: it omits fields
 //! that are `null` on the wire, and adds fields to the local store.
+//!
+//! A *pin* is one distinct file content, and a *replica* is one location's copy of it.
 
 use std::collections::BTreeMap;
 
@@ -161,7 +163,7 @@ pub(crate) struct BackendDetails {
 }
 
 impl Location {
-    /// Returns `None` for the local store.
+    /// Returns the fields that only a backend has, or `None` for the local store.
     pub fn backend(&self) -> Option<&BackendDetails> {
         match &self.details {
             LocationDetails::Backend(details) => Some(details),
@@ -190,7 +192,10 @@ impl Location {
 
     /// Returns how far the location is encrypted, and whether it is public.
     pub fn privacy(&self) -> (Option<EncryptionState>, bool) {
-        self.backend().map_or((None, false), |details| (details.encryption, details.public))
+        match self.backend() {
+            Some(details) => (details.encryption, details.public),
+            None => (None, false),
+        }
     }
 }
 
