@@ -64,19 +64,32 @@ impl InvalidBackendUrl {
 /// with a secret-like key unless the value only names a secret source.
 fn without_secrets(text: &str) -> Cow<'_, str> {
     let Some((scheme, rest)) = text.split_once("://") else { return text.into() };
-    let (rest, query) = match rest.split_once('?') {
-        Some((address, query)) => (address, Some(query)),
-        None => (rest, None),
-    };
-    let authority = rest.split(['/', '#']).next().unwrap_or(rest);
-    let rest = match authority.rsplit_once('@') {
-        Some((user_info, _)) => format!("***{}", &rest[user_info.len()..]).into(),
+    let rest = match end_of_login(rest) {
+        Some(end) => format!("***{}", &rest[end..]).into(),
         None => Cow::from(rest),
     };
 
-    let Some(query) = query else { return format!("{scheme}://{rest}").into() };
+    // The `?` is gone if it was taken for part of a password.
+    let Some(separator) = rest.find('?').or_else(|| rest.find('&')) else {
+        return format!("{scheme}://{rest}").into();
+    };
+    let (address, query) = rest.split_at(separator + 1);
     let parameters: Vec<_> = query.split('&').map(redact_parameter).collect();
-    format!("{scheme}://{rest}?{}", parameters.join("&")).into()
+    format!("{scheme}://{address}{}", parameters.join("&")).into()
+}
+
+/// Returns the position of the `@` after `user` or `user:password`, in the text after `://`.
+fn end_of_login(text: &str) -> Option<usize> {
+    let authority = text.split(['/', '?', '#']).next().unwrap_or(text);
+    if !authority.contains(':') {
+        return authority.rfind('@');
+    }
+
+    // A pasted password may contain the characters that end an authority, as many AWS secret keys
+    // contain `/`. So the search goes on up to the first value of the query.
+    let query_start = text.find('?').unwrap_or(text.len());
+    let first_value = text[query_start..].find('=').map_or(text.len(), |at| query_start + at);
+    text[..first_value].rfind('@')
 }
 
 /// Replaces the value of a `key=value` pair by `***`, if it may be a secret.
