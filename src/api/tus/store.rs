@@ -141,6 +141,11 @@ fn read_sync_record(folder: &Path) -> io::Result<SyncRecord> {
     Ok(SyncRecord { length: u64::from_le_bytes(bytes), time })
 }
 
+/// Returns whether `error` shows that a record is lost, and not only that one read has failed.
+fn is_missing_or_damaged(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidData)
+}
+
 /// Atomically records the durable `length` of an upload's data.
 fn write_sync_record(folder: &Path, length: u64) -> io::Result<()> {
     const OWNER_READ_WRITE: u32 = 0o600;
@@ -184,10 +189,21 @@ impl UploadStore {
             // two observations.
             let locked_ids = self.locked_ids.lock();
             let is_locked = locked_ids.contains(&id);
-            let state = read_sync_record(&folder).ok();
+            let record = read_sync_record(&folder);
             drop(locked_ids);
 
-            // An upload with unreadable state is incomplete or damaged, so it is removed too.
+            let state = match record {
+                Ok(record) => Some(record),
+                Err(error) if is_missing_or_damaged(&error) => None,
+                // The upload may be intact, so it is kept.
+                Err(error) => {
+                    tracing::warn!(%error, id, "cannot read the state of an upload");
+                    unfinished += 1;
+                    continue;
+                }
+            };
+
+            // An upload without a valid record cannot be resumed, so it is removed too.
             if !is_locked && state.is_none_or(SyncRecord::is_expired) {
                 remove_if_present(&folder)?;
             } else if is_locked || folder.join("data").exists() {
@@ -468,6 +484,25 @@ mod tests {
         assert!(
             uploads.create(&huge).is_err_and(|error| error.to_string().contains("are available"))
         );
+    }
+
+    #[test]
+    fn read_error_does_not_remove_an_upload() {
+        let dir = tempfile::tempdir().unwrap();
+        let uploads = UploadStore::new(dir.path().join("uploads"));
+        let info = UploadInfo::new(b"a".to_vec(), 1, Expected::Whatever);
+        let id = uploads.create(&info).unwrap();
+
+        // While a directory takes the record's place, reading it fails.
+        let record = uploads.dir.join(&id).join("synced");
+        let set_aside = dir.path().join("synced");
+        fs::rename(&record, &set_aside).unwrap();
+        fs::create_dir(&record).unwrap();
+        assert_eq!(uploads.remove_expired().unwrap(), 1);
+
+        fs::remove_dir(&record).unwrap();
+        fs::rename(&set_aside, &record).unwrap();
+        assert_eq!(uploads.progress(&id).unwrap().length, 1);
     }
 
     #[test]
