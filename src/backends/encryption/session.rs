@@ -31,6 +31,8 @@ pub(super) const PLAINTEXT_EPOCH: u32 = 0;
 struct LoadedKeys {
     version: Option<FileVersion>,
     keys: Arc<Keys>,
+    /// The last version that failed to load. It is tried again, but logged only once.
+    failed_version: Option<FileVersion>,
 }
 
 /// The keyring of an encrypted backend, and the state that detects a rollback. The backend's pack
@@ -65,7 +67,8 @@ impl Session {
                 storage.base.location()
             )));
         };
-        let keys = Mutex::new(LoadedKeys { version, keys: Arc::new(Keys::new(keyring)?) });
+        let keys = Arc::new(Keys::new(keyring)?);
+        let keys = Mutex::new(LoadedKeys { version, keys, failed_version: None });
 
         // Until the key files have been read, nothing is authentic.
         let state = Mutex::new(State { oldest_epoch: u32::MAX, ..State::default() });
@@ -91,13 +94,17 @@ impl Session {
         let version = self.state_file.keys.version();
         let mut loaded = self.keys.lock();
         if version.is_some() && version != loaded.version {
-            loaded.version = version;
             let keyring = self.state_file.keys.load();
             match keyring.and_then(|keyring| keyring.map(Keys::new).transpose()) {
                 Ok(Some(keys)) if keys.keyring.id == loaded.keys.keyring.id => {
+                    loaded.version = version;
                     loaded.keys = Arc::new(keys);
                 }
-                other => tracing::warn!(error = ?other.err(), "ignoring the changed keyring"),
+                _ if loaded.failed_version == version => {}
+                other => {
+                    loaded.failed_version = version;
+                    tracing::warn!(error = ?other.err(), "ignoring the changed keyring");
+                }
             }
         }
         Arc::clone(&loaded.keys)

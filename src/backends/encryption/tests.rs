@@ -481,6 +481,31 @@ async fn new_key_is_used_only_once_the_backend_has_it() {
 }
 
 #[tokio::test]
+async fn rotation_takes_effect_after_a_failed_read_of_the_keyring() {
+    let fixture = Fixture::new();
+    let written = random_blocks(0..1, 1000);
+    let backend = fixture.create().await;
+    backend.put_many(&written).await.unwrap();
+    let old_epoch = fixture.keys.load().unwrap().unwrap().epochs[0].id.clone();
+    fixture.rotate();
+
+    // The file is unreadable for a moment, and keeps its inode, its time and its length.
+    let path = fixture.keys.path("keyring.json");
+    let keyring = fs::read(&path).unwrap();
+    let modified = fs::metadata(&path).unwrap().modified().unwrap();
+    let overwrite = |bytes: &[u8]| {
+        fs::write(&path, bytes).unwrap();
+        fs::File::open(&path).unwrap().set_modified(modified).unwrap();
+    };
+    overwrite(&vec![0xff; keyring.len()]);
+    backend.probe().await.unwrap();
+    overwrite(&keyring);
+
+    compact_fully(&*backend).await;
+    assert!(fixture.packs().iter().all(|pack| !pack.to_string_lossy().contains(&old_epoch)));
+}
+
+#[tokio::test]
 async fn rotation_leaves_nothing_for_the_old_key() {
     let fixture = Fixture::new();
     let written = random_blocks(0..4, 300_000);
