@@ -144,6 +144,11 @@ fn has_config(store: &dyn Store, name: &str) -> Result<bool> {
     Ok(is_in(CONFIG_FOLDER)? || is_in(SPARE)?)
 }
 
+/// Returns whether `store` holds a backup target, even one that has lost a configuration file.
+fn is_target(store: &dyn Store) -> Result<bool> {
+    Ok(!store.list(CONFIG_FOLDER)?.is_empty() || has_config(store, CONFIG)?)
+}
+
 impl Repository {
     /// Returns whether a request has failed because its object is in an archive tier.
     pub fn has_met_archived(&self) -> bool {
@@ -194,7 +199,7 @@ impl Repository {
             Err(BackupError::NotFound(_)) => return Ok(false),
             result => result?,
         };
-        Ok(!store.list(CONFIG_FOLDER)?.is_empty() || has_config(store.as_ref(), CONFIG)?)
+        is_target(store.as_ref())
     }
 
     /// Returns how the target at `location` is encrypted, or `None` if there is none.
@@ -538,7 +543,7 @@ impl Repository {
     /// Removes every lock of a target, which needs no key. Returns their number.
     pub fn unlock(location: &Location) -> Result<u64> {
         let store = location.open(OpenMode::Existing)?;
-        if store.list(CONFIG_FOLDER)?.is_empty() {
+        if !is_target(store.as_ref())? {
             return Err(BackupError::NotFound(format!("{location} is not a backup target").into()));
         }
         let names = store.list(lock::FOLDER)?;
