@@ -42,7 +42,7 @@ named_enum! {
         UnreadableNames = "unreadable_names",
         /// Garbage collection keeps failing.
         Collection = "gc",
-        /// The deletion of old journal records keeps failing.
+        /// The deletion of old checkpoint names or journal records keeps failing.
         Trimming = "trim",
     }
 }
