@@ -563,7 +563,7 @@ impl Database {
 /// An engine transaction, with the quota generation and the restore points of its beginning.
 pub(crate) struct OpenTransaction<'e> {
     inner: Box<dyn Transaction + 'e>,
-    /// Changes whenever a quota is set or removed.
+    /// Changes whenever a quota is added or removed, but not when only its limits change.
     quota_generation: u64,
     points: Arc<Points>,
 }

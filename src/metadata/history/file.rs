@@ -31,7 +31,7 @@ use crate::runtime::{if_exists, replace_file_with};
 const FORMAT: u32 = 1;
 /// The footer key that holds the format version.
 const FORMAT_KEY: &str = "cairn.format";
-/// The permissions of the file, before the umask is applied.
+/// The permissions of a new file, before the umask is applied. A replaced file keeps its own.
 const FILE_MODE: u32 = 0o666;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
