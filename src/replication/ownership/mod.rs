@@ -268,7 +268,7 @@ impl Ownership {
     /// owner has finished and `listed` must have been incomplete. This session then forgets its own
     /// claim and returns a transient error, so that the caller can start over.
     pub fn claim(&self, id: &BackendId, source: &Source<'_>, listed: &Claims) -> Result<Claims> {
-        // A vanished claim is previous_epoch at its old epoch, so that it cannot undo a takeover.
+        // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
         let previous_epoch = self.held_epoch(id);
 
         // An elected leader must not displace a leader of the same or a later election.
