@@ -181,7 +181,7 @@ impl Replicator {
         let registry = &self.shared.registry;
         let needs_backend =
             policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
-        // A complete backend gets a copy of every file, whatever the policy.
+        // A complete backend gets a copy of every file whose policy does not exclude it.
         (needs_backend || !registry.locations().complete.is_empty()) && !registry.is_empty()
     }
 

@@ -499,7 +499,7 @@ impl PinQuery {
             return false;
         }
 
-        // Only a replica that exists has a time.
+        // A recorded replica has a time, even if it is lost. One that is only planned has none.
         let exists = |copy: &ShownCopy| copy.at.is_some() && is_selected(copy);
         match self.state {
             None => self.backend.is_none() || pin.copies.iter().any(exists),
