@@ -109,8 +109,7 @@ impl Sealer {
     fn seal_tick(&self, last_checkpoint: &mut Instant) -> Result<()> {
         let chains = self.chains.all();
         let must_trim_journal = self.journal.is_large() && self.may_checkpoint(*last_checkpoint);
-        let has_backend_dropped_out = self.journal.take_interrupted();
-        let seal_all = has_backend_dropped_out || must_trim_journal;
+        let seal_all = self.journal.take_interrupted() || must_trim_journal;
 
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
         if !seal_all {
