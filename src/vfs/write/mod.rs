@@ -49,7 +49,7 @@ pub(crate) struct WritePath {
     pub flusher: Arc<Flusher>,
     /// Commits changed files in batches.
     pub committer: Arc<Committer>,
-    /// Slows writers down when the local disk is nearly full.
+    /// Slows writers down when the local store is a cache, and is nearly full.
     pub backpressure: Arc<Backpressure>,
     /// Puts small changes into the journal.
     pub patcher: Arc<Patcher>,

@@ -48,7 +48,8 @@ pub(super) fn end(dir: &Path) -> Result<()> {
 }
 
 /// Runs `load` on a new folder. If it fails after downloading a large file of a checkpoint, the
-/// folder is kept for the next attempt. Otherwise this is like [`empty_on_failure`].
+/// folder is kept for the next attempt, except after a usage error. Otherwise this is like
+/// [`empty_on_failure`].
 pub(super) fn run_resumably<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Result<T> {
     let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
     let error = match load() {
