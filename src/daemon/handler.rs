@@ -21,7 +21,7 @@ use super::placement::{
     runs_local_schedule,
 };
 use super::state::DaemonState;
-use crate::admin::files::access::may_reach;
+use crate::admin::files::access::authorize_traversal;
 use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use crate::admin::{as_user, remote};
 use crate::metadata::EventKind;
@@ -210,14 +210,14 @@ impl DaemonState {
         if *is_archive {
             return ArchiveUpload::begin(volume, path);
         }
-        may_reach(&volume, access, path)?;
+        authorize_traversal(&volume, access, path)?;
         FileUpload::begin(volume, Arc::clone(&self.name_editor), path, access, expected.clone())
     }
 
     /// Removes a path on this mount, and never forwards the request.
     pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<()> {
         let volume = self.volume()?;
-        may_reach(&volume, &target.access, &target.path)?;
+        authorize_traversal(&volume, &target.access, &target.path)?;
         remove(&volume, &self.name_editor, &target.path, &target.access, &target.expected)?;
         self.replicate_tree(&volume)
     }

@@ -2,7 +2,7 @@
 //! processes that use the mount.
 //!
 //! The token of a request grants an [`Access`]. [`principal`] turns that into the identity whose
-//! permissions are checked. The `may_*` functions return `Denied` if a check fails.
+//! permissions are checked. A check that fails returns a `Denied` error.
 
 use super::names::EntryPath;
 use crate::metadata::{InodeRecord, MetadataError, Principal};
@@ -16,6 +16,9 @@ use crate::volume::lookup::{split_path, vfs_failure};
 
 /// The sticky bit: only the owner of a file or of its directory may remove the file.
 const STICKY: u32 = 0o1000;
+
+/// The superuser, who is exempt from ownership checks.
+const ROOT_UID: u32 = 0;
 
 /// The user and the group that own a new file.
 #[derive(Clone, Copy)]
@@ -37,7 +40,9 @@ impl FileOwner {
 /// `Denied` if the user no longer exists.
 pub(crate) fn principal(access: &Access) -> Result<Principal> {
     Ok(match access {
+        // The volume's owner passes every permission check.
         Access::All => Principal::Owner,
+        // An unidentified user gets only the permissions that every user has.
         Access::Others => Principal::Anyone,
         Access::User(name) => Principal::User(
             User::find(name).map_err(|reason| Error::new(ErrorCode::Denied, reason))?,
@@ -45,6 +50,7 @@ pub(crate) fn principal(access: &Access) -> Result<Principal> {
     })
 }
 
+/// Returns the error for a path that the token's user may not access.
 pub(crate) fn denied(display_path: &str) -> Error {
     Error::new(ErrorCode::Denied, format!("{display_path}: permission denied for the token's user"))
 }
@@ -81,7 +87,7 @@ pub(crate) fn find_as(
 ///
 /// # Errors
 /// `Denied`. Other path errors are left to the operation, which reports them more precisely.
-pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result<()> {
+pub(crate) fn authorize_traversal(volume: &Volume, access: &Access, path: &[u8]) -> Result<()> {
     if !matches!(access, Access::User(_)) {
         return Ok(());
     }
@@ -97,15 +103,18 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
 /// mode, so without this check anyone with write access to the directory could create programs that
 /// run as another user.
 ///
+/// `caller` is the result of [`authorize_change`]. It is `None` if the token names no user, and
+/// then nothing is checked.
+///
 /// # Errors
 /// `Denied` unless the caller is the file's owner or root.
-pub(crate) fn may_replace(
-    owner: Option<FileOwner>,
+pub(crate) fn authorize_replacement(
+    caller: Option<FileOwner>,
     existing: Option<&InodeRecord>,
     display_path: &str,
 ) -> Result<()> {
-    match (owner, existing) {
-        (Some(FileOwner { uid, .. }), Some(record)) if uid != 0 && uid != record.uid => {
+    match (caller, existing) {
+        (Some(FileOwner { uid, .. }), Some(record)) if uid != ROOT_UID && uid != record.uid => {
             let text = format!(
                 "{display_path}: the file belongs to another user; only its owner can replace it"
             );
@@ -120,7 +129,7 @@ pub(crate) fn may_replace(
 ///
 /// # Errors
 /// `Denied`, or `Failed` if the metadata cannot be read.
-pub(crate) fn may_change(
+pub(crate) fn authorize_change(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,
@@ -131,24 +140,28 @@ pub(crate) fn may_change(
 }
 
 /// Checks the modes, ACLs and sticky bit that govern a change of `entry`, if the caller is a named
-/// user. Returns the owner as [`may_change`] does.
+/// user. Returns the owner as [`authorize_change`] does.
 fn check_permissions(
     volume: &Volume,
     access: &Access,
     entry: &EntryPath,
 ) -> Result<Option<FileOwner>> {
     let caller = principal(access)?;
-    let Principal::User(user) = &caller else { return Ok(None) };
-    let denied = |reason: &str| {
-        let Access::User(name) = access else { return failed(reason) };
-        Error::new(ErrorCode::Denied, format!("{}: {name} {reason}", entry.what))
+    let (Principal::User(user), Access::User(user_name)) = (&caller, access) else {
+        return Ok(None);
+    };
+    let display_path = &entry.what;
+    let denied_because = |reason: &str| {
+        Error::new(ErrorCode::Denied, format!("{display_path}: {user_name} {reason}"))
     };
 
+    // Unlike `find_as`, this walk names the user and the missing permission in its error, and
+    // reports a failed lookup as `Failed`, because the path has already been resolved.
     let mut ino = Ino::ROOT;
     for name in &entry.parents {
         let record = volume.namespace.inode(ino).map_err(failed)?;
         if !caller.may(&volume.namespace.tree, ino, &record, Principal::SEARCH).map_err(failed)? {
-            return Err(denied("lacks search permission on a parent directory"));
+            return Err(denied_because("lacks search permission on a parent directory"));
         }
         ino = volume.namespace.lookup(ino, name).map_err(failed)?.ino;
     }
@@ -156,7 +169,7 @@ fn check_permissions(
     let parent = volume.namespace.inode(entry.parent).map_err(failed)?;
     let permissions = Principal::WRITE | Principal::SEARCH;
     if !caller.may(&volume.namespace.tree, entry.parent, &parent, permissions).map_err(failed)? {
-        return Err(denied("lacks write permission on the parent directory"));
+        return Err(denied_because("lacks write permission on the parent directory"));
     }
 
     let existing = match volume.vfs.lookup(entry.parent, &entry.name) {
@@ -164,9 +177,9 @@ fn check_permissions(
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
         Err(error) => return Err(failed(error)),
     };
-    let is_restricted = parent.mode & STICKY != 0 && user.uid != 0 && user.uid != parent.uid;
+    let is_restricted = parent.mode & STICKY != 0 && user.uid != ROOT_UID && user.uid != parent.uid;
     if is_restricted && existing.is_some_and(|record| record.uid != user.uid) {
-        return Err(denied("may not change another user's entry in a sticky directory"));
+        return Err(denied_because("may not change another user's entry in a sticky directory"));
     }
 
     let gid = user.groups.first().copied().unwrap_or(parent.gid);

@@ -3,7 +3,7 @@
 //! Each entry is checked and then changed under the lock of the [`NameEditor`], so two requests
 //! cannot interleave there. An edit is durable before it is reported as a success.
 
-use super::access::{FileOwner, denied, may_change, may_reach, principal};
+use super::access::{FileOwner, authorize_change, authorize_traversal, denied, principal};
 use super::names::{EntryPath, ExistingEntry, NameEditor};
 use super::upload::resolve_entry;
 use crate::admin::pin::format::display_path;
@@ -61,20 +61,20 @@ struct OpenDirectory {
 
 impl EditRequest<'_> {
     fn resolve(&self, path: &[u8]) -> Result<EntryPath> {
-        may_reach(self.volume, &self.access, path)?;
+        authorize_traversal(self.volume, &self.access, path)?;
         resolve_entry(self.volume, path)
     }
 
     /// Returns an entry that exists and that the caller may rename or remove.
     fn require_existing(&self, entry: &EntryPath) -> Result<ExistingEntry> {
-        may_change(self.volume, &self.access, entry)?;
+        authorize_change(self.volume, &self.access, entry)?;
         let missing = || not_found(format!("{} does not exist", entry.what));
         entry.check(self.volume, &Expected::Whatever)?.ok_or_else(missing)
     }
 
-    /// Checks that the caller may create the entry. Returns the owner, as [`may_change`] does.
+    /// Checks that the caller may create the entry. Returns the owner for the new file.
     fn require_vacant(&self, entry: &EntryPath) -> Result<Option<FileOwner>> {
-        let owner = may_change(self.volume, &self.access, entry)?;
+        let owner = authorize_change(self.volume, &self.access, entry)?;
         if entry.check(self.volume, &Expected::Whatever)?.is_some() {
             return Err(busy(format!("{} already exists; choose another name", entry.what)));
         }

@@ -3,7 +3,7 @@
 //! It checks the permissions, the precondition and the state of the volume without changing
 //! anything, and describes the entry that would be removed.
 
-use super::access::{may_change, may_reach};
+use super::access::{authorize_change, authorize_traversal};
 use super::names::ExistingEntry;
 use super::upload::resolve_entry;
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -18,9 +18,9 @@ impl Operation for CheckRemoval {
     /// Fails for the same reasons as [`super::upload::remove`].
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<RemovalPreview> {
         let access = self.user.map_or(Access::All, Access::User);
-        may_reach(volume, &access, &self.path)?;
+        authorize_traversal(volume, &access, &self.path)?;
         let entry = resolve_entry(volume, &self.path)?;
-        may_change(volume, &access, &entry)?;
+        authorize_change(volume, &access, &entry)?;
         let display_path = &entry.what;
         let Some(ExistingEntry { ino, record }) = entry.check(volume, &self.expected)? else {
             return Err(not_found(format!("{display_path} does not exist")));

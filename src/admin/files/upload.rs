@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
-use super::access::{FileOwner, may_change, may_replace};
+use super::access::{FileOwner, authorize_change, authorize_replacement};
 use super::info::{describe, sync};
 use super::names::{EntryPath, ExistingEntry, NameEditor, found};
 use crate::admin::backup::car_import::{Unpacking, import};
@@ -66,7 +66,7 @@ impl FileUpload {
         expected: Expected,
     ) -> Result<Box<dyn Upload>> {
         let entry = resolve_entry(&volume, path)?;
-        let owner = may_change(&volume, access, &entry)?;
+        let owner = authorize_change(&volume, access, &entry)?;
         let existing = entry.check(&volume, &expected)?;
         if existing.as_ref().is_some_and(|old| old.record.kind != FileKind::File) {
             return Err(busy(format!(
@@ -75,7 +75,7 @@ impl FileUpload {
             )));
         }
 
-        may_replace(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
+        authorize_replacement(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
         let parent = entry.parent;
         let what = &entry.what;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -142,9 +142,9 @@ impl FileUpload {
         let lock = self.name_editor.lock();
 
         // The target may have changed during the upload.
-        let owner = may_change(&self.volume, &self.access, entry)?;
+        let owner = authorize_change(&self.volume, &self.access, entry)?;
         let existing = entry.check(&self.volume, &self.expected)?;
-        may_replace(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
+        authorize_replacement(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
 
         let is_new = existing.is_none();
         if is_new {
@@ -184,7 +184,7 @@ pub(crate) fn remove(
     expected: &Expected,
 ) -> Result<()> {
     let entry = resolve_entry(volume, path)?;
-    may_change(volume, access, &entry)?;
+    authorize_change(volume, access, &entry)?;
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
     let missing = || not_found(format!("{} does not exist", entry.what));

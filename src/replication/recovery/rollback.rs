@@ -2,13 +2,13 @@
 //!
 //! A *content* is one version of a file's data, identified by its root CID. When writes do not wait
 //! for replicas, a checkpoint of the metadata can reach a backend before the contents that it
-//! references. If the local disk is then lost, such a file is rolled back to the newest earlier
-//! content that a backend has, or to the state that its patches in the journal give.
+//! references. If the local disk is then lost, recovery repairs such a file in up to two steps:
 //!
-//! The *journal* is the log of recent changes that the backends store. A *patch* is one edit of a
-//! file. A *chain* is the sequence of patches on top of a committed content, its *base*. The chain
-//! is *sealed* once its result has been committed as the file's new content. The *surveyed*
-//! backends are those that responded when the recovery began.
+//! 1. [`rewind_to_chains`] prepares to rebuild it from the journal, the log of recent changes on
+//!    the backends. The journal stores a file's edits as a *chain* of patches on top of a base
+//!    content. A chain is *sealed* once its result has been committed as the file's new content.
+//! 2. [`roll_back`] gives a file that is still lost a *fallback*: the newest of its earlier
+//!    contents that a backend has.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -38,25 +38,60 @@ pub struct NamedFiles {
     pub paths: Vec<String>,
 }
 
+impl NamedFiles {
+    /// Returns the subject and the detail of an event for each path, and of one for the other
+    /// files.
+    pub(crate) fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
+        let unlisted = self.count - self.paths.len() as u64;
+        let others = (unlisted > 0).then(|| ("volume", format!("{unlisted} more: {detail}")));
+        self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
+    }
+
+    /// Counts a file, and lists its path if the list is not full.
+    pub(crate) fn add_path(&mut self, path: &[u8]) {
+        self.count += 1;
+        if self.paths.len() < MAX_LISTED_PATHS {
+            self.paths.push(String::from_utf8_lossy(path).into_owned());
+        }
+    }
+
+    /// Like [`Self::add_path`], for a directory entry. The path is resolved only if it is listed.
+    pub(crate) fn add(
+        &mut self,
+        namespace: &Namespace,
+        parent: Ino,
+        name: &Name,
+    ) -> Result<(), MetadataError> {
+        self.count += 1;
+        if self.paths.len() < MAX_LISTED_PATHS {
+            let path = path_of_entry(namespace, parent, name)?;
+            self.paths.push(String::from_utf8_lossy(&path).into_owned());
+        }
+        Ok(())
+    }
+}
+
 /// The files whose latest content is on no known backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unsent {
-    /// Files that were rolled back to their previous content.
+    /// Files that were rolled back to a fallback, or restored only in part from the journal.
     pub earlier: NamedFiles,
-    /// Files with no previous content available. [`crate::volume::Volume::recover`] and a
-    /// fast-forward remove their names.
+    /// Files with no fallback. They are removed by [`crate::volume::Volume::recover`], or when the
+    /// volume adopts a newer checkpoint from a backend.
     pub missing: NamedFiles,
 }
 
 impl Unsent {
     /// Returns the subject and the detail of the events that report these files.
     pub(crate) fn events(&self) -> impl Iterator<Item = (&str, String)> {
-        let earlier = self.earlier.events("rolled back, because no backend has its latest version");
-        earlier.chain(self.missing.events("removed, because its data is on no backend"))
+        let rolled_back =
+            self.earlier.events("rolled back, because no backend has its latest version");
+        let removed = self.missing.events("removed, because its data is on no backend");
+        rolled_back.chain(removed)
     }
 }
 
-/// Restores files from the journal if their last committed content is on no surveyed backend. Each
+/// Restores files from the journal if their last committed content is on no reachable backend. Each
 /// such file gets the base content of its chain, so that the chain's patches are replayed. Returns
 /// the files that will still lack their latest changes.
 ///
@@ -72,22 +107,17 @@ pub(crate) fn rewind_to_chains(
     for (ino, mut chain) in namespace.chains.all() {
         let Some(inode) = namespace.tree.linked_inode(ino)? else { continue };
         let has_all_patches = patches.has_all_of(&chain);
-        let mut has_all_changes = has_all_patches;
+        let is_sealed = chain.is_sealed(&inode);
+        // The commit that sealed the chain may include changes made after the last patch.
+        let has_later_changes = is_sealed && !chain.ends_at(inode.size, inode.mtime);
+        let is_replay_complete = has_all_patches && !has_later_changes;
 
-        if chain.is_sealed(&inode) {
+        if is_sealed {
             let Some(root) = inode.content else { continue };
             let Some(committed) = namespace.content(&root)? else { continue };
-            let is_surveyed =
-                |id: &BackendId| survey.backends.iter().any(|surveyed| surveyed.id == *id);
-            let is_readable = committed.is_here()
-                || committed.good_copies().map(|copy| &copy.backend).any(is_surveyed);
-            // The commit may include changes that were made after the last patch.
-            has_all_changes &= chain.ends_at(inode.size, inode.mtime);
-
-            // Keep the committed content if it can be read. Also keep it if an unreachable backend
-            // has it, and replaying the chain would restore only part of its changes.
-            let has_better_copy = is_readable || (!has_all_changes && committed.is_elsewhere());
-            if has_better_copy || patches.of(chain.id).is_empty() {
+            if is_better_than_replay(&committed, survey, is_replay_complete)
+                || patches.of(chain.id).is_empty()
+            {
                 continue;
             }
 
@@ -99,13 +129,31 @@ pub(crate) fn rewind_to_chains(
         if has_all_patches || has_whole_journal {
             // Shorten the chain to the patches that were found.
             patches.settle(&namespace.chains, ino, &chain)?;
-            if !has_all_changes {
+            if !is_replay_complete {
                 incomplete.insert(ino);
             }
         }
     }
 
     Ok(incomplete)
+}
+
+/// Returns whether a file should keep its `committed` content rather than be rebuilt from the
+/// journal. `survey` lists the backends that responded when the recovery began.
+fn is_better_than_replay(
+    committed: &ContentRecord,
+    survey: &Survey,
+    is_replay_complete: bool,
+) -> bool {
+    let is_reachable = |id: &BackendId| survey.backends.iter().any(|backend| backend.id == *id);
+    let is_in_local_store = committed.is_here();
+    if is_in_local_store || committed.good_copies().any(|copy| is_reachable(&copy.backend)) {
+        return true;
+    }
+
+    // An unreachable backend may come back with all the changes, which a partial replay would lose.
+    let is_on_unreachable_backend = committed.is_elsewhere();
+    is_on_unreachable_backend && !is_replay_complete
 }
 
 /// Undoes the commit that ended the chain `sealed`, by giving the file the chain's base content.
@@ -133,8 +181,8 @@ pub(crate) fn unseal(
 #[derive(Debug, Default)]
 pub(crate) struct RolledBack {
     pub unsent: Unsent,
-    /// Whether an undone change may have been acknowledged. The tree may then combine files from
-    /// different points in time.
+    /// Whether an undone change may have been acknowledged, that is, reported to a program as safe.
+    /// The tree may then combine files from different points in time.
     pub has_undone_acknowledged: bool,
 }
 
@@ -223,7 +271,7 @@ pub(crate) fn roll_back_open_files(namespace: &Namespace, lost: &HashSet<Cid>) -
 
         let is_restored = restore_fallback(&namespace.catalog, &namespace.fallbacks, ino, &inode)?;
         if !is_restored {
-            // No earlier content can be restored, so the file becomes empty.
+            // No fallback can be restored, so the file becomes empty.
             restore_content(&namespace.catalog, ino, &inode, cid::of_nothing())?;
         }
     }
@@ -299,7 +347,7 @@ pub(crate) fn restore_fallback(
     ino: Ino,
     inode: &InodeRecord,
 ) -> Result<bool, MetadataError> {
-    // The inode itself records the most recent earlier content that a backend held.
+    // The inode itself records the newest fallback.
     if let Some(former) = inode.former
         && restore_content(catalog, ino, inode, former)?
     {
@@ -309,7 +357,8 @@ pub(crate) fn restore_fallback(
     let mut newest = None;
     let mut newest_created_s = i64::MIN;
     for root in fallbacks.earlier_contents(ino)? {
-        // Of equally old contents, the first is the newest.
+        // Creation times are in whole seconds. On a tie, keep the candidate that is listed first,
+        // because each source of fallbacks lists its newest first.
         if let Some(record) = catalog.content(&root)?.filter(ContentRecord::is_elsewhere)
             && (newest.is_none() || record.created_s > newest_created_s)
         {
@@ -324,16 +373,16 @@ pub(crate) fn restore_fallback(
     }
 }
 
-/// Gives a file the content `earlier`, if a backend has it. `cid::of_nothing()` stands for the
+/// Gives a file the content `target`, if a backend has it. `cid::of_nothing()` stands for the
 /// empty content, which needs no backend. Returns whether that succeeded.
 fn restore_content(
     catalog: &Catalog,
     ino: Ino,
     inode: &InodeRecord,
-    earlier: Cid,
+    target: Cid,
 ) -> Result<bool, MetadataError> {
-    let former = (earlier != cid::of_nothing()).then_some(earlier);
-    let stored = match (former, inode.content) {
+    let new_root = (target != cid::of_nothing()).then_some(target);
+    let stored = match (new_root, inode.content) {
         (Some(root), _) => catalog
             .content(&root)?
             .filter(|stored| stored.is_elsewhere() || is_self_contained(&root)),
@@ -348,51 +397,21 @@ fn restore_content(
     let commit = ContentCommit {
         ino,
         version: inode.version,
-        root: former,
+        root: new_root,
         size: record.size,
         record,
+        // Do not require that another file still references the content.
         shared: false,
+        // Queue the content for replication if it lacks replicas.
         enqueue: true,
         mtime: inode.mtime,
     };
 
     match catalog.commit_contents(&[commit]) {
-        Ok(committed) => Ok(committed == [true]),
-        // The previous content is larger and exceeds the quota.
+        // There is one flag per commit. It is false if the file has since changed or been deleted.
+        Ok(applied) => Ok(applied == [true]),
+        // The restored content is larger and exceeds the quota.
         Err(MetadataError::QuotaExceeded(_)) => Ok(false),
         Err(error) => Err(error),
-    }
-}
-
-impl NamedFiles {
-    /// Returns the subject and the detail of an event for each path, and of one for the other
-    /// files.
-    pub(crate) fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
-        let unlisted = self.count - self.paths.len() as u64;
-        let others = (unlisted > 0).then(|| ("volume", format!("{unlisted} more: {detail}")));
-        self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
-    }
-
-    /// Counts a file, and lists its path if the list is not full.
-    pub(crate) fn add_path(&mut self, path: &[u8]) {
-        self.count += 1;
-        if self.paths.len() < MAX_LISTED_PATHS {
-            self.paths.push(String::from_utf8_lossy(path).into_owned());
-        }
-    }
-
-    /// Like [`Self::add_path`], for a directory entry. The path is resolved only if it is listed.
-    pub(crate) fn add(
-        &mut self,
-        namespace: &Namespace,
-        parent: Ino,
-        name: &Name,
-    ) -> Result<(), MetadataError> {
-        self.count += 1;
-        if self.paths.len() < MAX_LISTED_PATHS {
-            let path = path_of_entry(namespace, parent, name)?;
-            self.paths.push(String::from_utf8_lossy(&path).into_owned());
-        }
-        Ok(())
     }
 }
