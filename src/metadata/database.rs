@@ -339,9 +339,9 @@ impl Database {
     ) -> Result<T> {
         debug_assert!(self.commit_state.is_locked(), "the caller does not hold the commit lock");
         let Attempt { value, effects } = self.attempt(&mut transaction, &mut body)?;
-        // `stale` names a directory that the search for quotas did not find. Normally that means a
+        // The search for quotas may have failed to find a directory. Normally that means a
         // retry, but no commit can race with this attempt, so the directory was already missing.
-        if let Some(directory) = effects.charges.stale {
+        if let Some(directory) = effects.charges.missing_directory {
             return Err(detached_directory_error(directory));
         }
         self.commit(commit_state, transaction, &effects)?.require()?;

@@ -2,7 +2,8 @@
 //!
 //! The command line translates a path argument to a volume and a path in that volume. For root,
 //! this module resolves the argument a second time, and requires the same result. That second pass
-//! trusts another user's link only if its target belongs to that user too.
+//! trusts another user's link only if its target belongs to that user too. The rule is
+//! enforced by [`Directory::open`], with which the second pass opens every directory.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
@@ -10,21 +11,25 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::cli::args::path::expand_home;
-use crate::cli::client::{from_root, is_same_directory, mount_containing_literal};
+use crate::cli::client::{self, is_same_directory, mount_containing_literal};
 use crate::cli::output::shown;
 use crate::runtime::Directory;
 use crate::types::error::{Result, failed, usage};
 use crate::volume::identity::Identity;
 
 /// Resolves `path` through only those links that root can trust. A link in the last component is
-/// followed only if it lies outside all Cairn mounts.
+/// followed only if it lies outside all Cairn mounts. If the parent directory does not exist, the
+/// path is only made absolute.
 fn resolve_trusted(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
     let Some((parent, name)) = absolute.parent().zip(absolute.file_name()) else {
         return Directory::open(&absolute)?.canonical_path();
     };
+
+    // This fails at another user's link whose target does not belong to that user.
     let parent = match Directory::open(parent) {
-        // A restore creates missing directories.
+        // A restore creates missing directories. The unresolved path is safe to return: the caller
+        // follows no link in it, and accepts it only if it spells out the expected path in a mount.
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(absolute);
         }
@@ -57,20 +62,22 @@ pub(in crate::cli) fn refuse_planted_links(
     volume_dir: &Path,
     path_in_volume: &[u8],
 ) -> Result<()> {
-    // An argument that is already the path from the volume's root was not resolved through a link.
-    let is_literal = from_root(argument).as_os_str().as_bytes() == path_in_volume;
-    if is_literal || !rustix::process::geteuid().is_root() {
+    // An argument that already equals the path in the volume was not resolved through a link.
+    let is_path_in_volume = client::from_root(argument).as_os_str().as_bytes() == path_in_volume;
+    if is_path_in_volume || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
 
     let path = expand_home(argument.to_owned()).map_err(usage)?;
     // A volume directory stands for the volume's root, and is not in a mount.
-    if path_in_volume.is_empty() && Identity::exists(&path) {
+    let names_volume_directory = path_in_volume.is_empty() && Identity::exists(&path);
+    if names_volume_directory {
         return Ok(());
     }
 
     let resolved =
         resolve_trusted(&path).map_err(|error| failed(format!("{}: {error}", shown(argument))))?;
+    // This lookup takes the path literally: it compares prefixes and follows no link.
     match mount_containing_literal(&resolved) {
         Some(mounted)
             if mounted.path == path_in_volume && is_same_directory(&mounted.volume, volume_dir) =>

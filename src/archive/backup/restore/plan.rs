@@ -3,10 +3,11 @@
 //! This first phase of a restore writes nothing, so a conflict with existing files can stop the
 //! restore before it has changed anything.
 //!
-//! The plan is kept in the `SQLite` tables of [`SCHEMA`]. A *step* creates or updates one name. A
-//! file is planned either as the byte ranges that must be written, or as a *graft*, for which a
-//! mounted volume builds the file from its blocks so that it keeps its CID. A *leftover* is the
-//! temporary file of an interrupted restore, whose correct ranges need not be written again.
+//! The plan is kept in the `SQLite` tables of [`SCHEMA`]. A *step*, a row of `steps`, creates or
+//! updates one path. A file is planned either as the byte ranges that must be written, which are
+//! the rows of `wants`, or as a *graft*, for which a mounted volume builds the file from its blocks
+//! so that it keeps its CID. A *leftover* is the temporary file of an interrupted restore, whose
+//! correct ranges need not be written again.
 
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::OsStrExt;
@@ -51,7 +52,7 @@ struct OpenDirectory {
 
 /// The state of an entry's path in the destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ExistingName {
+enum PathState {
     Nothing,
     /// A directory for a directory, or the same content for anything else.
     Same,
@@ -62,7 +63,7 @@ enum ExistingName {
     OtherDirectory,
 }
 
-impl ExistingName {
+impl PathState {
     /// Returns whether the path holds something other than the entry.
     fn is_conflict(self) -> bool {
         matches!(self, Self::OtherFile | Self::OtherDirectory)
@@ -72,7 +73,7 @@ impl ExistingName {
 /// The path to which an entry is restored.
 struct Placement {
     path: Vec<u8>,
-    existing: ExistingName,
+    existing: PathState,
 }
 
 /// Returns whether a file is this user's, and has no other name.
@@ -88,6 +89,8 @@ struct Planner<'p, 't> {
     options: &'p Options,
     destination: &'p Destination,
     grafter: Option<&'p dyn Grafter>,
+    /// The destination is new or empty, or was so when an interrupted restore began. Whatever it
+    /// holds is then taken to be the restore's own work, whose attributes may be set.
     is_fresh: bool,
     report: &'p mut Restored,
     progress: Progress<'p>,
@@ -102,7 +105,7 @@ impl Planner<'_, '_> {
         has_content(self.reader, &file, entry, self.progress)
     }
 
-    /// Returns whether the existing name at `final_path` has the entry's kind and content.
+    /// Returns whether what exists at `final_path` has the entry's kind and content.
     fn matches_entry(
         &mut self,
         final_path: &Path,
@@ -129,10 +132,10 @@ impl Planner<'_, '_> {
     }
 
     /// Compares `entry` with whatever the destination has at `path`.
-    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<ExistingName> {
+    fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<PathState> {
         let final_path = self.destination.resolve(path)?;
         let Some(metadata) = if_exists(final_path.symlink_metadata())? else {
-            return Ok(ExistingName::Nothing);
+            return Ok(PathState::Nothing);
         };
         let is_same = self.matches_entry(&final_path, &metadata, entry)?;
 
@@ -146,10 +149,10 @@ impl Planner<'_, '_> {
             && (changes_owner || is_privileged(entry));
 
         Ok(match (is_same, metadata.is_dir()) {
-            (true, _) if is_rewritten => ExistingName::Untrusted,
-            (true, _) => ExistingName::Same,
-            (false, true) => ExistingName::OtherDirectory,
-            (false, false) => ExistingName::OtherFile,
+            (true, _) if is_rewritten => PathState::Untrusted,
+            (true, _) => PathState::Same,
+            (false, true) => PathState::OtherDirectory,
+            (false, false) => PathState::OtherFile,
         })
     }
 
@@ -163,7 +166,7 @@ impl Planner<'_, '_> {
         match self.options.on_conflict {
             OnConflict::Fail => self.conflicts.add(&path, "exists"),
             OnConflict::Skip => self.report.skipped.add(&path, "differs from the backup"),
-            OnConflict::Overwrite if existing == ExistingName::OtherFile => {
+            OnConflict::Overwrite if existing == PathState::OtherFile => {
                 return Ok(Some(Placement { path, existing }));
             }
             OnConflict::Overwrite => {
@@ -181,7 +184,7 @@ impl Planner<'_, '_> {
             let renamed = [path, b".restored".as_slice(), suffix.as_bytes()].concat();
             let existing = self.inspect(&renamed, entry)?;
             if !existing.is_conflict() {
-                self.report.renamed += u64::from(existing == ExistingName::Nothing);
+                self.report.renamed += u64::from(existing == PathState::Nothing);
                 return Ok(Some(Placement { path: renamed, existing }));
             }
         }
@@ -196,15 +199,15 @@ impl Planner<'_, '_> {
         kind: StepKind,
         path: &[u8],
         entry: &Entry,
-        existing: ExistingName,
+        existing: PathState,
     ) -> Result<i64> {
-        let sql = "INSERT INTO steps VALUES (NULL, ?, ?, ?, NULL, ?, 0)";
-        let replaces = matches!(existing, ExistingName::OtherFile | ExistingName::Untrusted);
+        let sql = "INSERT INTO steps (kind, path, entry, replace, resumed) VALUES (?, ?, ?, ?, 0)";
+        let replaces = matches!(existing, PathState::OtherFile | PathState::Untrusted);
         let row = params![kind as u8, path, serde_json::to_vec(entry)?, replaces];
         Ok(self.reader.index.db.prepare_cached(sql)?.insert(row)?)
     }
 
-    /// Returns whether names that exist and are right get the backup's attributes.
+    /// Returns whether existing paths that match the backup also get its attributes.
     fn updates_existing(&self) -> bool {
         self.is_fresh || self.options.on_conflict == OnConflict::Overwrite
     }
@@ -216,10 +219,10 @@ impl Planner<'_, '_> {
         source: Vec<u8>,
         path: Vec<u8>,
         entry: &Entry,
-        existing: ExistingName,
+        existing: PathState,
     ) -> Result<OpenDirectory> {
         let listing = self.reader.listing(entry)?;
-        let exists = existing == ExistingName::Same;
+        let exists = existing == PathState::Same;
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
         let may_update = if path.is_empty() { self.is_fresh } else { self.updates_existing() };
         if !exists || may_update {
@@ -242,13 +245,14 @@ impl Planner<'_, '_> {
         metadata.is_ok_and(|metadata| metadata.mode() & !entry.mode & SEARCHABLE_BY_OTHERS != 0)
     }
 
-    /// Plans a name that is not a directory.
-    fn plan_name(
+    /// Plans a file, a link or a special file. `has_priority` says that the user has asked for this
+    /// path to be restored first: its content is then written in the first of two rounds.
+    fn plan_non_directory(
         &mut self,
         path: &[u8],
         entry: &Entry,
-        existing: ExistingName,
-        priority: bool,
+        existing: PathState,
+        has_priority: bool,
     ) -> Result<()> {
         let db = &self.reader.index.db;
         let link = entry.link.map(|link| link.to_string());
@@ -258,7 +262,7 @@ impl Planner<'_, '_> {
             None => None,
         };
 
-        if existing == ExistingName::Same {
+        if existing == PathState::Same {
             self.report.unchanged += 1;
             if self.updates_existing() {
                 self.add_step(StepKind::Attributes, path, entry, existing)?;
@@ -268,7 +272,7 @@ impl Planner<'_, '_> {
             let mut update = db.prepare_cached("UPDATE steps SET origin = ? WHERE id = ?")?;
             update.execute(params![link_source, step])?;
         } else if entry.kind == FileKind::File && entry.size > 0 {
-            self.plan_content(path, entry, existing, priority)?;
+            self.plan_content(path, entry, existing, has_priority)?;
         } else if self.options.attributes
             || matches!(entry.kind, FileKind::File | FileKind::Symlink)
         {
@@ -280,7 +284,7 @@ impl Planner<'_, '_> {
 
         // The first name of an inode is the source of its later hard links.
         if let Some(link) = link {
-            let sql = "INSERT OR IGNORE INTO links VALUES (?, ?)";
+            let sql = "INSERT OR IGNORE INTO links (link, path) VALUES (?, ?)";
             self.reader.index.db.prepare_cached(sql)?.execute(params![link, path])?;
         }
         Ok(())
@@ -302,37 +306,43 @@ impl Planner<'_, '_> {
         &mut self,
         path: &[u8],
         entry: &Entry,
-        existing: ExistingName,
-        priority: bool,
+        existing: PathState,
+        has_priority: bool,
     ) -> Result<()> {
         if self.needs_graft(path, entry)? {
             let step = self.add_step(StepKind::File, path, entry, existing)?;
-            let mut insert =
-                self.reader.index.db.prepare_cached("INSERT INTO grafts VALUES (?, ?)")?;
-            insert.execute(params![step, priority])?;
+            let mut insert = self
+                .reader
+                .index
+                .db
+                .prepare_cached("INSERT INTO grafts (step, priority) VALUES (?, ?)")?;
+            insert.execute(params![step, has_priority])?;
             return Ok(());
         }
 
         let leftover = self.open_leftover(path, entry);
         let step = self.add_step(StepKind::File, path, entry, existing)?;
-        let mut is_resumable = self.plan_ranges(step, entry, leftover.as_ref(), priority);
-        // The leftover turned out to be unusable, so the ranges that it had are needed after all.
-        if leftover.is_some() && matches!(is_resumable, Ok(false)) {
-            is_resumable = self.plan_ranges(step, entry, None, priority);
-        }
+        let outcome = match self.plan_ranges(step, entry, leftover.as_ref(), has_priority) {
+            // The leftover turned out to be unusable, so the ranges that it had are needed too.
+            Ok(false) if leftover.is_some() => self.plan_ranges(step, entry, None, has_priority),
+            outcome => outcome,
+        };
 
         let db = &self.reader.index.db;
-        match is_resumable {
-            Ok(false) => {}
-            Ok(true) => {
-                db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?;
+        match outcome {
+            Ok(is_resumable) => {
+                if is_resumable {
+                    db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?;
+                }
+                Ok(())
             }
-            Err(_) => {
+            Err(error) => {
+                // The restore may go on without this file, so no part of its plan may remain.
                 db.execute("DELETE FROM wants WHERE step = ?", [step])?;
                 db.execute("DELETE FROM steps WHERE id = ?", [step])?;
+                Err(error)
             }
         }
-        is_resumable.map(drop)
     }
 
     /// Returns whether a file would get another CID in the mount, and the volume can prevent that.
@@ -356,7 +366,7 @@ impl Planner<'_, '_> {
         step: i64,
         entry: &Entry,
         mut leftover: Option<&File>,
-        priority: bool,
+        has_priority: bool,
     ) -> Result<bool> {
         let progress = &mut *self.progress;
         let mut previous_end = 0;
@@ -377,15 +387,15 @@ impl Planner<'_, '_> {
                 && leftover.is_some_and(|file| has_leaf(file, range.start, len, &cid));
             if len > 0 && !is_written {
                 let offset = range.start.cast_signed();
-                let mut insert = index
-                    .db
-                    .prepare_cached("INSERT OR IGNORE INTO wants VALUES (?, ?, ?, ?, ?)")?;
+                let sql = "INSERT OR IGNORE INTO wants (cid, step, offset, len, priority)
+                           VALUES (?, ?, ?, ?, ?)";
+                let mut insert = index.db.prepare_cached(sql)?;
                 insert.execute(params![
                     cid::bytes(&cid),
                     step,
                     offset,
                     len.cast_signed(),
-                    priority
+                    has_priority
                 ])?;
             }
 
@@ -414,21 +424,20 @@ impl Planner<'_, '_> {
         let placement = if parent.exists {
             self.place(path, entry)?
         } else {
-            Some(Placement { path, existing: ExistingName::Nothing })
+            Some(Placement { path, existing: PathState::Nothing })
         };
         let Some(Placement { path, existing }) = placement else { return Ok(None) };
         if is_directory {
             return self.plan_directory(source, path, entry, existing).map(Some);
         }
 
-        let priority = options.priority.iter().any(|top| is_within(&source, top));
-        self.plan_name(&path, entry, existing, priority).map(|()| None)
+        let has_priority = options.priority.iter().any(|top| is_within(&source, top));
+        self.plan_non_directory(&path, entry, existing, has_priority).map(|()| None)
     }
 
     /// Plans `root` and every selected entry below it, depth first.
     fn plan_tree(&mut self, root: &Entry) -> Result<()> {
-        let existing =
-            if self.destination.exists() { ExistingName::Same } else { ExistingName::Nothing };
+        let existing = if self.destination.exists() { PathState::Same } else { PathState::Nothing };
         let mut stack = Vec::new();
         match self.plan_directory(Vec::new(), Vec::new(), root, existing) {
             Ok(top) => stack.push(top),

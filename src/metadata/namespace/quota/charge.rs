@@ -21,21 +21,21 @@ fn chain_or_stale(tx: &mut Tx<'_>, chain: Option<QuotaChain>, directory: Ino) ->
     if let Some(chain) = chain {
         return chain;
     }
-    tx.charges.stale = Some(directory);
+    tx.charges.missing_directory = Some(directory);
     Arc::clone(&tx.db.quotas().empty_chain)
 }
 
 /// Returns the quotas that apply inside a directory.
 pub(crate) fn quotas_in(tx: &mut Tx<'_>, directory: Ino) -> Result<QuotaChain> {
     let db = tx.db;
-    let chain = db.quotas().chain(&|key| db.engine().get(key), directory)?;
+    let chain = db.quotas().directory_chain(&|key| db.engine().get(key), directory)?;
     Ok(chain_or_stale(tx, chain, directory))
 }
 
 /// Returns the quotas that an inode is charged to.
 pub(crate) fn quotas_of(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<QuotaChain> {
     let db = tx.db;
-    let chain = db.quotas().chain_of(&|key| db.engine().get(key), ino, inode)?;
+    let chain = db.quotas().inode_chain(&|key| db.engine().get(key), ino, inode)?;
     Ok(chain_or_stale(tx, chain, inode.parent))
 }
 

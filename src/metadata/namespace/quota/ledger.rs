@@ -29,7 +29,8 @@ pub(super) const MAX_QUOTAS: usize = 16_384;
 /// Number of directories whose quota chains are cached.
 const CACHED_CHAINS: usize = 16_384;
 
-/// The quotas that an inode is charged to, nearest first.
+/// The quotas that an inode is charged to. A lookup lists the nearest first, but
+/// [`QuotaTable::adopt_staged`] appends to the chains of staged growth regardless of depth.
 pub(crate) type QuotaChain = Arc<[Ino]>;
 
 /// A number of bytes and inodes, or a change in them.
@@ -65,21 +66,23 @@ pub(crate) struct Quota {
 
 impl Quota {
     /// Encodes the usage as a stored [`UsageRecord`].
-    pub fn row(&self) -> Vec<u8> {
+    pub fn encode_usage(&self) -> Vec<u8> {
         let bytes = at_least_zero(self.used.bytes);
         let inodes = at_least_zero(self.used.inodes);
         encode(&UsageRecord { bytes, inodes, counted: self.counted })
     }
 
-    /// Returns whether adding `bytes` and `inodes` would exceed a limit. Only growth is refused,
-    /// and never a change that is being replayed.
+    /// Returns whether adding `bytes` and `inodes` would exceed a limit. Only growth is refused.
     fn would_exceed(&self, bytes: i64, inodes: i64) -> bool {
         let exceeds = |limit: Option<u64>, used: i64, added: i64| {
             added > 0
                 && limit.is_some_and(|limit| i128::from(used) + i128::from(added) > limit.into())
         };
-        self.counted
-            && !is_replaying()
+
+        // A thread that replays changes after a failover is exempt, because the previous leader has
+        // already permitted them.
+        let is_enforced = self.counted && !is_replaying();
+        is_enforced
             && (exceeds(self.limits.bytes, self.used.bytes + self.staged, bytes)
                 || exceeds(self.limits.inodes, self.used.inodes, inodes))
     }
@@ -105,12 +108,21 @@ pub(super) struct StagedGrowth {
     pub(super) chain: QuotaChain,
 }
 
+/// A file's staged growth before and after a change of its size, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct GrowthChange {
+    pub previous: i64,
+    pub growth: i64,
+}
+
 /// The quotas by directory, and the uncommitted growth by file.
 #[derive(Default)]
 pub(crate) struct QuotaTable {
     pub quotas: HashMap<Ino, Quota>,
     pub(super) staged: HashMap<Ino, StagedGrowth>,
-    /// Incremented whenever an inode's chain changes.
+    /// Incremented whenever an inode's chain may have changed: a file has moved to other quotas, or
+    /// a quota was set or removed. Staging looks up a chain without the table lock, and retries if
+    /// this has changed meanwhile. [`Quotas::generation`], in contrast, does not count moves.
     pub(super) chain_changes: u64,
 }
 
@@ -125,9 +137,10 @@ struct CachedChain {
 pub(crate) struct Quotas {
     pub(super) table: Mutex<QuotaTable>,
     /// Incremented under the commit lock whenever a quota is set or removed. Zero means that there
-    /// have been no quotas.
+    /// have been no quotas. A cached chain or a transaction of an older generation is outdated.
     pub(super) generation: AtomicU64,
-    chains: Cache<Ino, CachedChain>,
+    /// The chains of recently used directories.
+    chain_cache: Cache<Ino, CachedChain>,
     /// The empty chain, shared to avoid an allocation.
     pub(super) empty_chain: QuotaChain,
     /// Serializes setting, counting and removing quotas.
@@ -139,7 +152,7 @@ impl Default for Quotas {
         Self {
             table: Mutex::default(),
             generation: AtomicU64::new(0),
-            chains: Cache::new(CACHED_CHAINS),
+            chain_cache: Cache::new(CACHED_CHAINS),
             empty_chain: Arc::from([]),
             change_lock: Mutex::default(),
         }
@@ -160,16 +173,20 @@ impl Quotas {
         debug_assert!(self.table.is_locked(), "the caller does not hold the table lock");
         table.chain_changes += 1;
         self.generation.fetch_add(1, Ordering::AcqRel);
-        self.chains.clear();
+        self.chain_cache.clear();
     }
 
     /// Returns the quotas at and above a directory, or `None` if it was deleted.
-    pub(super) fn chain(&self, get: Getter<'_>, directory: Ino) -> Result<Option<QuotaChain>> {
+    pub(super) fn directory_chain(
+        &self,
+        get: Getter<'_>,
+        directory: Ino,
+    ) -> Result<Option<QuotaChain>> {
         let generation = self.generation();
         if generation == 0 {
             return Ok(Some(Arc::clone(&self.empty_chain)));
         }
-        if let Some(cached) = self.chains.get(&directory)
+        if let Some(cached) = self.chain_cache.get(&directory)
             && cached.generation == generation
         {
             return Ok(Some(cached.chain));
@@ -178,14 +195,15 @@ impl Quotas {
         let is_quota = |ino: Ino| self.table.lock().quotas.contains_key(&ino);
         let chain = find_quota_chain(get, directory, &is_quota)?;
         if let Some(chain) = &chain {
-            self.chains.insert(directory, CachedChain { generation, chain: Arc::clone(chain) });
+            self.chain_cache
+                .insert(directory, CachedChain { generation, chain: Arc::clone(chain) });
         }
         Ok(chain)
     }
 
     /// Returns the quotas that an inode is charged to, or `None` if its parent directory was
     /// deleted.
-    pub fn chain_of(
+    pub fn inode_chain(
         &self,
         get: Getter<'_>,
         ino: Ino,
@@ -195,7 +213,7 @@ impl Quotas {
             return Ok(Some(Arc::clone(&self.empty_chain)));
         }
         if inode.nlink > 0 {
-            return self.chain(get, inode.parent);
+            return self.directory_chain(get, inode.parent);
         }
 
         // An unlinked inode has no directory, so its orphan row lists its quotas.
@@ -216,8 +234,8 @@ pub(crate) fn detached_directory_error(directory: Ino) -> MetadataError {
 /// Reads the latest value of a key.
 pub(crate) type Getter<'g> = &'g dyn Fn(&[u8]) -> Result<Option<Vec<u8>>>;
 
-/// Collects the quotas from a directory up to the root. Returns `None` if a directory on the path
-/// is missing.
+/// Collects the quotas from a directory up to the root by reading each ancestor, without the cache.
+/// Returns `None` if a directory on the path is missing.
 pub(super) fn find_quota_chain(
     get: Getter<'_>,
     directory: Ino,
@@ -262,7 +280,7 @@ pub(crate) struct Charges {
     /// Quotas whose directory was deleted.
     pub(super) removed_quotas: Vec<Ino>,
     /// A directory that disappeared during a chain lookup. The transaction must not commit.
-    pub stale: Option<Ino>,
+    pub missing_directory: Option<Ino>,
 }
 
 impl Charges {
@@ -329,7 +347,7 @@ impl Quotas {
             updated.used.add(amount);
             updated.staged += staged_change;
             if amount != Amount::default() {
-                put(&keys::number(keys::USAGE, ino.0), &updated.row());
+                put(&keys::number(keys::USAGE, ino.0), &updated.encode_usage());
             }
             updated_quotas.insert(*ino, updated);
         }
@@ -340,7 +358,7 @@ impl Quotas {
     /// Returns whether a transaction that began in `generation` saw outdated quotas. Call this
     /// under the commit lock.
     pub fn is_stale(&self, generation: u64, charges: &Charges) -> bool {
-        charges.stale.is_some() || generation != self.generation()
+        charges.missing_directory.is_some() || generation != self.generation()
     }
 }
 
@@ -416,8 +434,9 @@ impl QuotaTable {
         let mut growth = 0;
         for file in files_below {
             if let Some(entry) = self.staged.get_mut(&file) {
-                // The order of the chain does not matter here.
-                entry.chain = entry.chain.iter().copied().chain([ino]).collect();
+                // Every quota of a chain is charged alike, so the new one can go last. The order
+                // only decides which quota an error names if several are exceeded.
+                entry.chain = [&entry.chain[..], &[ino]].concat().into();
                 growth += entry.growth;
             }
         }
@@ -428,16 +447,17 @@ impl QuotaTable {
         Ok(())
     }
 
-    /// Sets the staged growth of a file to `growth`, which is `added` bytes more than before.
-    /// Unless `forced`, fails if that exceeds a quota of `chain`.
+    /// Sets the staged growth of a file to `growth`, and charges the difference from its previous
+    /// staged growth to `chain`. Unless `forced`, fails if that exceeds a quota.
     pub(super) fn stage(
         &mut self,
         ino: Ino,
         chain: QuotaChain,
-        added: i64,
-        growth: i64,
+        GrowthChange { previous, growth }: GrowthChange,
         forced: bool,
     ) -> Result<()> {
+        let added = growth - previous;
+
         // An orphan row may list quotas that have been removed. Drop them from the staged entry,
         // because a quota that is set again adopts only the entries that do not list it.
         let chain = if chain.iter().all(|directory| self.quotas.contains_key(directory)) {

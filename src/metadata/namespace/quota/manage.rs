@@ -185,7 +185,7 @@ impl QuotaManager {
 
         let mut quotas_by_ino = HashMap::new();
         for (ino, quota) in quotas {
-            transaction.put(&usage_key(ino), &quota.row());
+            transaction.put(&usage_key(ino), &quota.encode_usage());
             quotas_by_ino.insert(ino, quota);
         }
 
@@ -273,7 +273,7 @@ impl QuotaManager {
         updated.counted = true;
 
         let mut transaction = self.db.engine().begin()?;
-        transaction.put(&usage_key(ino), &updated.row());
+        transaction.put(&usage_key(ino), &updated.encode_usage());
         transaction.commit()?.require()?;
         *quota = updated;
         Ok(())
@@ -307,7 +307,7 @@ impl QuotaManager {
                     return Err(MetadataError::NotFound);
                 }
                 tx.inner.put(&key, quota.limits.to_string().as_bytes());
-                tx.inner.put(&usage_key(ino), &quota.row());
+                tx.inner.put(&usage_key(ino), &quota.encode_usage());
                 tx.marked.push(key);
                 inode.has_xattrs = true;
             } else {

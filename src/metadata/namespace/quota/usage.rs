@@ -9,7 +9,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::ledger::{Getter, Quota, detached_directory_error, find_quota_chain, getter};
+use super::ledger::{
+    Getter, GrowthChange, Quota, detached_directory_error, find_quota_chain, getter,
+};
 use super::manage::count_quotas;
 use super::records::QuotaUsage;
 use crate::metadata::database::Database;
@@ -43,8 +45,8 @@ impl QuotaMeter {
                 let mut table = self.db.quotas().table();
                 if let Some(entry) = table.staged.get(&ino) {
                     let chain = Arc::clone(&entry.chain);
-                    let increase = growth - entry.growth;
-                    return table.stage(ino, chain, increase, growth, forced);
+                    let change = GrowthChange { previous: entry.growth, growth };
+                    return table.stage(ino, chain, change, forced);
                 }
                 table.chain_changes
             };
@@ -57,7 +59,8 @@ impl QuotaMeter {
                 Err(MetadataError::NotFound) if forced => return Ok(()),
                 result => result?,
             };
-            let chain = self.db.quotas().chain_of(&|key| self.db.engine().get(key), ino, &inode)?;
+            let chain =
+                self.db.quotas().inode_chain(&|key| self.db.engine().get(key), ino, &inode)?;
             let Some(chain) = chain else {
                 // The inode may have moved between the reads. If so, the retry finds it.
                 self.ensure_attached(ino)?;
@@ -67,7 +70,7 @@ impl QuotaMeter {
             let mut table = self.db.quotas().table();
             // If any inode has moved, the chain may be outdated, so retry.
             if table.chain_changes == chain_changes_before {
-                return table.stage(ino, chain, growth, growth, forced);
+                return table.stage(ino, chain, GrowthChange { previous: 0, growth }, forced);
             }
         }
     }
@@ -94,8 +97,8 @@ impl QuotaMeter {
         let inode = self.tree.inode(ino)?;
         let get: Getter<'_> = &|key| self.db.engine().get(key);
         let chain = match inode.kind {
-            FileKind::Directory => self.db.quotas().chain(get, ino)?,
-            _ => self.db.quotas().chain_of(get, ino, &inode)?,
+            FileKind::Directory => self.db.quotas().directory_chain(get, ino)?,
+            _ => self.db.quotas().inode_chain(get, ino, &inode)?,
         };
         let table = self.db.quotas().table();
         let mut usages = Vec::new();
