@@ -210,7 +210,7 @@ impl OpenFiles {
         buf: &mut [u8],
     ) -> Result<usize> {
         let range = offset..offset.saturating_add(buf.len() as u64).min(state.record().size);
-        let result = self.reader.read_state(state, offset, buf);
+        let result = self.reader.read_current(state, offset, buf);
         if state.staging().is_none()
             && let Some(root) = state.record().content
         {

@@ -8,6 +8,14 @@
 //!
 //! On a *follower*, which shows another machine's changes, a file's newest data may exist only as
 //! *patches* in that machine's journal. Those are laid over the committed content.
+//!
+//! [`ContentReader`] has an entry point for each way in which a file's bytes are needed:
+//!
+//! - [`ContentReader::read_content`] reads committed content. Reads of staged and patched files
+//!   build on it.
+//! - [`ContentReader::read_patched`] reads a follower's file that has patches.
+//! - [`ContentReader::read_ahead`] prefetches the leaves that are likely to be read next.
+//! - [`ContentReader::lend`] provides a local file that the kernel can read directly.
 
 use std::fs::File;
 use std::ops::{ControlFlow, Range};
@@ -60,7 +68,7 @@ impl BaseReader for BaseContent<'_> {
             buf.fill(0);
             return Ok(());
         };
-        let link = Link { cid: root, size: self.size, tsize: 0 };
+        let link = root_link(root, self.size);
         self.reader.read_content(&link, None, offset, buf).map_err(to_store_error)
     }
 
@@ -68,9 +76,15 @@ impl BaseReader for BaseContent<'_> {
         let Some(root) = self.root else {
             return Ok((hole && offset < self.size).then_some(offset));
         };
-        let link = Link { cid: root, size: self.size, tsize: 0 };
+        let link = root_link(root, self.size);
         self.reader.seek_content(&link, offset, hole).map_err(to_store_error)
     }
+}
+
+/// Returns the link from which to read a content of `size` bytes. Reads do not use `tsize`, the
+/// total size of the DAG's blocks, so it is left at zero.
+fn root_link(cid: Cid, size: u64) -> Link {
+    Link { cid, size, tsize: 0 }
 }
 
 fn to_store_error(error: VfsError) -> StoreError {
@@ -83,6 +97,7 @@ fn to_store_error(error: VfsError) -> StoreError {
     }
 }
 
+// Declares the struct and `ContentReader::new`, whose parameters are in the parentheses.
 component! {
     /// Reads the bytes of files. It changes no file.
     pub(crate) struct ContentReader(
@@ -109,6 +124,11 @@ impl ContentReader {
         self.content_of(record.content, size)
     }
 
+    /// Returns a reader of the content `root`, which is `size` bytes long. `None` reads as zeros.
+    pub fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {
+        BaseContent { reader: self, root, size }
+    }
+
     /// Reads a range that must be within the committed content. Inside
     /// [`DemandFetch::with_fetched`], starts fetching all missing blocks of the range.
     pub fn read_content(
@@ -119,9 +139,15 @@ impl ContentReader {
         buf: &mut [u8],
     ) -> Result<()> {
         let mut read = self.read_local(root, leaf_list, offset, buf);
+
+        // A read through the list loads no DAG nodes. If it failed, leaves may have to be
+        // downloaded, so repeat it as a walk where downloads need those nodes.
         if read.is_err() && leaf_list.is_some() && self.needs_nodes_for_downloads() {
             read = self.read_local(root, None, offset, buf);
         }
+
+        // Inside `with_fetched`, `DemandFetch::load` records each missing block in thread-local
+        // state and fails. Start those downloads now: the request is retried once they end.
         if read.is_err() && DemandFetch::has_missing_blocks() {
             self.fetch.fetch_missing(&self.locations_of(&root.cid));
         }
@@ -185,31 +211,32 @@ impl ContentReader {
         first_missing
     }
 
-    /// Reads a range of a file by walking its DAG.
+    /// Reads a range of a file by walking its DAG, which yields *runs*: leaves and holes. Like
+    /// [`Self::read_by_list`], it continues past missing leaves, so that they are fetched together.
     fn read_by_walk(&self, root: &Link, offset: u64, buf: &mut [u8]) -> Result<()> {
         let end = offset + buf.len() as u64;
-        // The walk carries only a `ContentError`, so the errors of reads are kept beside it.
-        let mut failure = None;
-        let mut first_missing = None;
-        let zeros = Some(&*self.zeros);
         let range = offset..end;
-        let walked =
-            runs(root, from_ref(&range), zeros, &mut |id| self.fetch.load(id), &mut |run| {
-                match self.read_run(&run, offset, buf) {
-                    Ok(()) => Ok(ControlFlow::Continue(())),
-                    Err(error) if DemandFetch::can_collect_more(&error) => {
-                        first_missing.get_or_insert(error);
-                        Ok(ControlFlow::Continue(()))
-                    }
-                    Err(error) => {
-                        failure = Some(error);
-                        // This error only stops the walk. `failure` is returned in its place.
-                        Err(ContentError::Missing(root.cid))
-                    }
-                }
-            });
 
-        if let Some(error) = failure {
+        // The walk cannot return a `VfsError`, so the visitor stores the errors of its reads.
+        let mut fatal_error = None;
+        let mut first_missing = None;
+        let mut visit = |run: Run| match self.read_run(&run, offset, buf) {
+            Ok(()) => Ok(ControlFlow::Continue(())),
+            Err(error) if DemandFetch::can_collect_more(&error) => {
+                first_missing.get_or_insert(error);
+                Ok(ControlFlow::Continue(()))
+            }
+            Err(error) => {
+                fatal_error = Some(error);
+                Ok(ControlFlow::Break(()))
+            }
+        };
+
+        let zeros = Some(&*self.zeros);
+        let mut load = |id: &Cid| self.fetch.load(id);
+        let walked = runs(root, from_ref(&range), zeros, &mut load, &mut visit);
+
+        if let Some(error) = fatal_error {
             return Err(error);
         }
         walked?;
@@ -263,7 +290,7 @@ impl ContentReader {
 
         let block = self.fetch.load(id)?;
         let (DagNode::Raw(data) | DagNode::File { data, .. }) = parse_node(id, &block)? else {
-            return Err(rustix::io::Errno::IO.into());
+            return Err(Errno::IO.into());
         };
 
         let start = offset as usize;
@@ -272,7 +299,7 @@ impl ContentReader {
                 buf.copy_from_slice(part);
                 Ok(())
             }
-            None => Err(rustix::io::Errno::IO.into()),
+            None => Err(Errno::IO.into()),
         }
     }
 
@@ -293,40 +320,48 @@ impl ContentReader {
         size: u64,
         hole_bytes: u64,
     ) -> Result<Option<Arc<Vec<LeafSpan>>>> {
-        let leaf_count =
+        let full_leaf_count =
             size.saturating_sub(hole_bytes) / u64::from(self.options.profile.chunk_size);
-        if root.codec() == cid::RAW || leaf_count > MAX_LISTED_LEAVES {
+        if root.codec() == cid::RAW || full_leaf_count > MAX_LISTED_LEAVES {
             return Ok(None);
         }
 
-        let link = Link { cid: root, size, tsize: 0 };
+        let link = root_link(root, size);
         let mut list = Vec::new();
         let zeros = Some(&*self.zeros);
         let whole_file = 0..size;
+
+        // Load nodes from the local store only. A missing node fails the walk, and the flag tells
+        // that case from a real error.
         let mut is_node_missing = false;
         let load_local = &mut |id: &Cid| {
-            let block = self.replicator.here(id);
-            let block = block.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
+            let local_read = self.replicator.here(id);
+            let block =
+                local_read.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
             is_node_missing |= block.is_none();
             block.ok_or(ContentError::Missing(*id))
         };
 
-        let mut holes = 0;
+        // Check the limits during the walk too: an imported file may have far smaller leaves than
+        // the profile's. `full_leaf_count` omits a partial last leaf, so allow one more here.
+        let max_leaves = MAX_LISTED_LEAVES + 1;
+        let mut hole_count = 0;
         let mut is_too_long = false;
-        let walked = runs(&link, from_ref(&whole_file), zeros, load_local, &mut |run| {
+        let mut visit = |run: Run| {
             match run {
                 Run::Leaf(span) => list.push(span),
-                Run::Hole(_) => holes += 1,
+                Run::Hole(_) => hole_count += 1,
             }
-            // An imported file may have far smaller leaves than the profile's.
-            is_too_long = list.len() as u64 > MAX_LISTED_LEAVES + 1 || holes > MAX_LISTED_HOLES;
+            is_too_long = list.len() as u64 > max_leaves || hole_count > MAX_LISTED_HOLES;
             Ok(if is_too_long { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        });
+        };
+        let walked = runs(&link, from_ref(&whole_file), zeros, load_local, &mut visit);
 
         match walked {
             Err(_) if is_node_missing => Ok(None),
             Ok(()) if is_too_long => Ok(None),
-            walked => Ok(walked.map(|()| Some(Arc::new(list)))?),
+            Ok(()) => Ok(Some(Arc::new(list))),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -358,7 +393,7 @@ impl ContentReader {
     }
 
     /// Reads the file's current data, including staged writes, up to the end of the file.
-    pub fn read_state(&self, state: &NodeState, offset: u64, buf: &mut [u8]) -> Result<usize> {
+    pub fn read_current(&self, state: &NodeState, offset: u64, buf: &mut [u8]) -> Result<usize> {
         if let Some(staging) = state.staging() {
             let base = self.base_of(state.record(), staging.original_size());
             return Ok(staging.read_at(offset, buf, &base)?);
@@ -369,7 +404,7 @@ impl ContentReader {
         match &state.record().content {
             Some(root) => {
                 self.store.note_read(root);
-                let link = Link { cid: *root, size: state.record().size, tsize: 0 };
+                let link = root_link(*root, state.record().size);
                 let leaf_list = state.leaves();
                 self.read_content(&link, leaf_list, offset, buf)?;
             }
@@ -452,22 +487,19 @@ impl ContentReader {
     ) -> Result<usize> {
         let len = file.chain.size.saturating_sub(offset).min(buf.len() as u64) as usize;
         let buf = &mut buf[..len];
-        // Only this much of the range has committed content that no patch has truncated.
-        let base_len = file.kept.saturating_sub(offset).min(len as u64);
+
+        // Committed content shows only in the prefix of the file that no patch has truncated.
+        let untruncated_len = file.kept;
+        let base_len = untruncated_len.saturating_sub(offset).min(len as u64);
         buf.fill(0);
         if let Some(cid) = file.base() {
-            let base = Link { cid, size: file.base_size, tsize: 0 };
+            let base = root_link(cid, file.base_size);
             self.store.note_read(&cid);
             self.read_content(&base, None, offset, &mut buf[..base_len as usize])?;
         }
 
         file.overlay(offset, buf).map_err(ReplicationError::from)?;
         Ok(len)
-    }
-
-    /// Returns a reader of the content `root`, which is `size` bytes long. `None` reads as zeros.
-    pub fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {
-        BaseContent { reader: self, root, size }
     }
 }
 
@@ -507,7 +539,7 @@ impl BatchPrefetch<'_> {
     /// Requests the leaves of the batch by walking the DAG, as far as its nodes are local.
     fn request_by_walk(&mut self, source: &PrefetchSource<'_>, zeros: &Zeros) {
         let Self { replicator, batch, .. } = *self;
-        let link = Link { cid: source.root, size: source.size, tsize: 0 };
+        let link = root_link(source.root, source.size);
         let mut missing_node = None;
         let mut load = |id: &Cid| {
             if let Ok(Some(data)) = replicator.here(id) {
@@ -527,15 +559,15 @@ impl BatchPrefetch<'_> {
             && let Some(missing_node) = missing_node
         {
             // The node's children are unknown until the node itself is fetched.
-            self.request_block(&self.wanted(missing_node));
+            self.prefetch_block(&self.block_request(missing_node));
             self.requested_end = batch.start;
         }
     }
 
     /// Requests one leaf, unless it starts before the batch. Breaks if there is no space for it.
     fn request_leaf(&mut self, span: &LeafSpan) -> ControlFlow<()> {
-        let wanted = Wanted { bytes: span.len, ..self.wanted(span.cid) };
-        if span.offset >= self.batch.start && !self.request_block(&wanted) {
+        let request = Wanted { bytes: span.len, ..self.block_request(span.cid) };
+        if span.offset >= self.batch.start && !self.prefetch_block(&request) {
             self.requested_end = span.offset;
             return ControlFlow::Break(());
         }
@@ -546,18 +578,20 @@ impl BatchPrefetch<'_> {
         ControlFlow::Continue(())
     }
 
-    /// Starts fetching a block that is not local. Returns false if memory or disk space is short.
-    fn request_block(&mut self, wanted: &Wanted) -> bool {
+    /// Starts prefetching a block unless it is local. Returns false if memory or disk space is
+    /// short.
+    fn prefetch_block(&mut self, request: &Wanted) -> bool {
         // Leave local disk errors for the read itself to report.
-        if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
+        if self.replicator.is_here(&request.cid).unwrap_or(true) {
             return true;
         }
         self.has_fetched = true;
         let is_whole_file = false;
-        self.replicator.ahead(wanted, is_whole_file)
+        self.replicator.ahead(request, is_whole_file)
     }
 
-    fn wanted(&self, cid: Cid) -> Wanted {
+    /// Returns a download request for `cid` that carries the replica locations of its file.
+    fn block_request(&self, cid: Cid) -> Wanted {
         Wanted { whereabouts: self.replica_locations.clone(), ..Wanted::new(cid) }
     }
 }
