@@ -1,15 +1,17 @@
 //! Runs garbage collection passes over the backends of a volume.
 //!
-//! [`BackendCollector`] runs the steps that the parent module lists, for one backend at a time. A
-//! [`Pass`] holds their context, and makes the checks that refuse or end a pass.
+//! [`BackendCollector`] runs a pass over one backend. A [`Pass`] holds the context of its steps,
+//! and makes the checks that refuse or end it. The steps are:
 //!
-//! A listing *condemns* the blocks that nothing references, and a later pass deletes them once
-//! their grace period has expired. A *pin* is a file's content with the record of its replicas. A
-//! replica that is no longer wanted is *released*, and its blocks are deleted without a grace
-//! period.
+//! 1. Track concurrent uploads, so that the blocks they use are not deleted.
+//! 2. Mark the *live* blocks, which must stay. All other blocks are *garbage*.
+//! 3. Write a checkpoint of the metadata that references no garbage.
+//! 4. Delete the *released* replicas: those that are no longer wanted on this backend.
+//! 5. List the blocks and *condemn* the garbage: record when it was first found. Delete the blocks
+//!    that an earlier pass condemned at least one grace period ago.
 //!
-//! A *session* is one mount of the volume, and only the session that *owns* a backend may delete
-//! there. A backend is *reconciled* once the session has compared its history with the local one.
+//! Only the *session* (one mount of the volume) that owns a backend may delete there. It must first
+//! *reconcile* the backend: compare the backend's history with the local one.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -43,7 +45,7 @@ use crate::types::{BackendId, Cid, VolumeId, cid};
 /// Number of blocks per listing page.
 const BLOCKS_PER_PAGE: usize = 1000;
 
-/// Number of pins per confirmation request to the other locations.
+/// Number of contents whose other replicas are confirmed in one batch.
 const CONFIRM_BATCH: usize = 256;
 
 /// The time limit for metadata uploads in flight, which is extended while a checkpoint is being
@@ -63,11 +65,11 @@ pub struct Collected {
     pub listed_blocks: u64,
     /// Total size of the listed blocks, in bytes.
     pub listed_bytes: u64,
-    /// Number of listed blocks that are unreferenced.
+    /// Number of listed blocks that are garbage.
     pub dead_blocks: u64,
-    /// Total size of the unreferenced blocks, in bytes.
+    /// Total size of the garbage blocks, in bytes.
     pub dead_bytes: u64,
-    /// Number of unreferenced blocks whose grace period has expired.
+    /// Number of garbage blocks whose grace period has expired.
     pub due_blocks: u64,
     /// Total size of the blocks whose grace period has expired, in bytes.
     pub due_bytes: u64,
@@ -92,7 +94,7 @@ pub struct Collected {
 pub enum CollectMode {
     /// Dry run: reports what would be deleted with this grace period.
     Look(Duration),
-    /// Condemns unreferenced blocks, and deletes those condemned at least this long ago.
+    /// Condemns garbage, and deletes the blocks condemned at least this long ago.
     Delete(Duration),
 }
 
@@ -127,7 +129,7 @@ pub(super) struct Pass<'p> {
     setting: CollectSetting,
 }
 
-/// The result of the mark phase.
+/// The result of the mark phase. A *pin* is a file's content with the record of its replicas.
 pub(super) struct Marked {
     /// The blocks that must stay on the backend.
     pub live: Mark,
@@ -143,7 +145,7 @@ pub(super) struct ReleasedPin {
     pub record: ContentRecord,
 }
 
-/// The unreferenced blocks in a backend's listing.
+/// The blocks in a backend's listing that are not live.
 #[derive(Default)]
 struct Garbage {
     /// The blocks whose grace period has expired.
@@ -216,13 +218,15 @@ impl BackendCollector {
             setting,
         };
 
-        // A backend that was just added must first be reconciled. Start the thread that does so.
+        // A backend that was just added must first be reconciled. Its publisher thread does that,
+        // so start one for each backend that has none.
         self.checkpointer.serve_backends();
         pass.check_preconditions(mode)?;
         fetch_missing_roots(shared)?;
         if matches!(mode, CollectMode::Delete(_)) {
+            // Old checkpoints and restore points keep blocks live, so drop them before marking.
             pass.delete_old_names()?;
-            pass.expire_whole_points()?;
+            pass.expire_restore_points()?;
         }
 
         let _tracking =
@@ -243,21 +247,21 @@ impl BackendCollector {
 
     /// Reports what [`Self::delete_garbage`] would delete.
     fn dry_run(&self, pass: &Pass<'_>, marked: Marked, grace: Duration) -> Result<Collected> {
-        let Marked { live: mut mark, released, .. } = marked;
+        let Marked { mut live, released, .. } = marked;
         let mut report = Collected::default();
-        pass.mark_retained_releases(&mut mark, &released, &mut report)?;
-        pass.list_garbage(&mut mark, &self.condemned_since(pass.id), grace, &mut report)?;
+        pass.mark_retained_releases(&mut live, &released, &mut report)?;
+        pass.list_garbage(&mut live, &self.condemned_since(pass.id), grace, &mut report)?;
         Ok(report)
     }
 
-    /// Runs the steps of a pass that follow the mark. The tracker must still be recording.
+    /// Runs the steps of a pass that follow the mark phase. The tracker must still be recording.
     fn delete_garbage(
         &self,
         pass: &Pass<'_>,
         marked: Marked,
         grace: Duration,
     ) -> Result<Collected> {
-        let Marked { live: mut mark, spared, released } = marked;
+        let Marked { mut live, spared, released } = marked;
         let id = pass.id;
         let mut report = Collected::default();
 
@@ -265,13 +269,13 @@ impl BackendCollector {
         pass.write_checkpoint()?;
         failpoint::reach("collect.checkpointed");
 
-        let mut sweep = Sweep { pass, mark: &mut mark, spared: &spared };
+        let mut sweep = Sweep { pass, mark: &mut live, spared: &spared };
         sweep.delete_released(&released, &mut report)?;
 
         let condemned_since = self.condemned_since(id);
         let Garbage { due, in_grace } =
-            pass.list_garbage(&mut mark, &condemned_since, grace, &mut report)?;
-        pass.mark_unlisted_pins(&mut mark, &due)?;
+            pass.list_garbage(sweep.mark, &condemned_since, grace, &mut report)?;
+        pass.mark_unlisted_pins(sweep.mark, &due)?;
         failpoint::reach("collect.listed");
 
         // Persist the list before deleting, so that a crash does not restart the grace periods.
@@ -279,7 +283,6 @@ impl BackendCollector {
         condemned::store(&self.dir, id, &[due.as_slice(), &in_grace].concat(), now_s)?;
         failpoint::reach("collect.condemned");
 
-        let mut sweep = Sweep { pass, mark: &mut mark, spared: &spared };
         // A replica must stay complete as long as its root exists.
         for node in in_grace.iter().filter(|block| block.cid.codec() == cid::DAG_PB) {
             sweep.mark_subtree(&node.cid)?;
@@ -288,6 +291,8 @@ impl BackendCollector {
         // These blocks belong to no released replica, so the map of their pins is empty.
         let mut remaining = in_grace;
         remaining.extend(sweep.delete(due, &PinsByBlock::new(), &mut report)?);
+
+        // Persist the list again, now without the deleted blocks.
         condemned::store(&self.dir, id, &remaining, now_s)?;
         failpoint::reach("collect.compacting");
 
@@ -296,7 +301,7 @@ impl BackendCollector {
             pass.update_usage();
         }
 
-        if mark.is_full() {
+        if live.is_full() {
             tracing::warn!(
                 backend = %id,
                 "the GC mark set is saturated; some garbage is not collected"
@@ -366,7 +371,7 @@ impl Pass<'_> {
     /// Fails if the backend may not or cannot be collected in this `mode`.
     fn check_preconditions(&self, mode: CollectMode) -> Result<()> {
         let capabilities = self.backend.capabilities();
-        let is_disabled = self.is_member_with(|member| !member.settings.collect);
+        let is_disabled = self.table_entry_matches(|entry| !entry.settings.collect);
         if is_disabled && self.setting == CollectSetting::Obey {
             return Err(self.refusal("its URL sets `collect=0`"));
         }
@@ -374,7 +379,7 @@ impl Pass<'_> {
             return Err(self.refusal("it cannot list or delete blocks"));
         }
 
-        let is_set_read_only = self.is_member_with(|member| member.record.read_only);
+        let is_set_read_only = self.table_entry_matches(|entry| entry.record.read_only);
         match mode {
             CollectMode::Look(_) => self.refuse_other_volumes(),
             CollectMode::Delete(_) if capabilities.read_only || is_set_read_only => {
@@ -388,7 +393,7 @@ impl Pass<'_> {
     }
 
     /// Returns whether the backend's entry in the backend table satisfies `predicate`.
-    fn is_member_with(&self, predicate: impl FnOnce(&Member) -> bool) -> bool {
+    fn table_entry_matches(&self, predicate: impl FnOnce(&Member) -> bool) -> bool {
         self.shared.registry.backend_table().read().get(self.id).is_some_and(predicate)
     }
 
@@ -422,6 +427,7 @@ impl Pass<'_> {
         self.refuse_other_volumes()
     }
 
+    /// Waits for the metadata uploads in flight. Refuses the pass if they take too long.
     fn wait_for_uploads(&self) -> Result<()> {
         let mut deadline =
             LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE, &self.shared.clock);
@@ -439,7 +445,7 @@ impl Pass<'_> {
     }
 
     /// Writes a checkpoint and waits for it to reach the backend, so that the newest checkpoint
-    /// there references no unmarked block.
+    /// there references no garbage.
     ///
     /// A full backend is not waited for. It may accept the checkpoint only after the pass, and
     /// until then its old checkpoint may name deleted files whose blocks are gone.
@@ -448,7 +454,7 @@ impl Pass<'_> {
         self.await_checkpoint(sequence)
     }
 
-    /// Waits until the backend has a checkpoint, or is too full for it.
+    /// Waits until the backend has checkpoint `sequence` or a newer one, or is too full for it.
     fn await_checkpoint(&self, sequence: u64) -> Result<()> {
         self.checkpointer.note_awaited(sequence);
         let mut deadline =
@@ -456,11 +462,12 @@ impl Pass<'_> {
         // A full backend may still accept the checkpoint in its reserved space.
         let is_full = || {
             let locations = self.shared.registry.locations();
-            locations.get(self.id).is_some_and(|location| location.state == BackendState::Full)
+            locations.get(self.id).is_some_and(|backend| backend.state == BackendState::Full)
                 && !self.checkpointer.is_using_reserve(self.id)
         };
+        let newest_stored_sequence = || self.checkpointer.held_by(self.id);
 
-        while self.checkpointer.held_by(self.id) < sequence && !is_full() {
+        while newest_stored_sequence() < sequence && !is_full() {
             self.check_running()?;
             if let Some(reason) = self.shared.registry.write_refusal() {
                 return Err(self.refusal(reason));
@@ -479,16 +486,16 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Stops retaining the data of the old whole points on the backend. A *whole point* is a
-    /// restore point for which the backend has all the data.
+    /// Stops retaining the data of old restore points on the backend. This concerns its *whole
+    /// points*: the restore points for which it has all the data.
     ///
     /// If the backend no longer receives every file, all its whole points expire. Otherwise the
     /// newest one that a checkpoint on the backend records is kept, and the older ones expire.
-    fn expire_whole_points(&self) -> Result<()> {
+    fn expire_restore_points(&self) -> Result<()> {
         let namespace = &self.shared.namespace;
         let points = namespace.points.list();
         let whole_points = points.whole_on(self.id);
-        let Some((_, newest)) = whole_points.last() else { return Ok(()) };
+        let Some((_, newest_marker)) = whole_points.last() else { return Ok(()) };
 
         if self.is_excluded_from_some_files()? {
             namespace.whole.forget(self.id)?;
@@ -501,17 +508,19 @@ impl Pass<'_> {
             return Ok(());
         }
 
-        // Record the newest point in a checkpoint on the backend, using its reserved space if the
-        // first attempt does not succeed.
+        // Record the newest point in a checkpoint on the backend.
         let sequence = self.checkpointer.write_local()?;
         self.await_checkpoint(sequence)?;
-        if !is_recorded(self.checkpointer, newest) {
+        if !is_recorded(self.checkpointer, newest_marker) {
+            // The first wait gives up on a full backend. Once the backend may use its reserved
+            // space, the same wait lasts until the checkpoint is stored or does not fit there.
             self.checkpointer.allow_reserve(self.id);
             self.await_checkpoint(sequence)?;
         }
 
-        let recorded = whole_points.iter().rfind(|(_, mark)| is_recorded(self.checkpointer, mark));
-        let Some((point, _)) = recorded else { return Ok(()) };
+        let newest_recorded =
+            whole_points.iter().rfind(|(_, marker)| is_recorded(self.checkpointer, marker));
+        let Some((point, _)) = newest_recorded else { return Ok(()) };
         match namespace.whole.unmark_before(self.id, point.number) {
             // A newer point has taken its place meanwhile, and the next pass continues from there.
             Err(MetadataError::NotFound) => Ok(()),
@@ -536,11 +545,11 @@ impl Pass<'_> {
         Ok(is_excluded)
     }
 
-    /// Lists all blocks, and returns the unreferenced ones. `condemned_since` has the times at
+    /// Lists all blocks, and returns the garbage among them. `condemned_since` has the times at
     /// which earlier passes found them.
     fn list_garbage(
         &self,
-        mark: &mut Mark,
+        live: &mut Mark,
         condemned_since: &HashMap<[u8; 32], i64>,
         grace: Duration,
         report: &mut Collected,
@@ -556,7 +565,7 @@ impl Pass<'_> {
             for (cid, bytes) in page.blocks {
                 report.listed_blocks += 1;
                 report.listed_bytes += bytes;
-                if self.is_needed(mark, &cid)? {
+                if self.is_needed(live, &cid)? {
                     continue;
                 }
                 report.dead_blocks += 1;
@@ -580,7 +589,7 @@ impl Pass<'_> {
                 } else {
                     // The list of condemned blocks is full, so this one waits for a later pass.
                     report.more = true;
-                    self.mark_subtree(mark, &cid)?;
+                    self.mark_subtree(live, &cid)?;
                 }
             }
 
@@ -598,23 +607,23 @@ impl Pass<'_> {
     /// Returns the roots whose replica on the backend is released and safe to delete, after the
     /// other locations have confirmed that they still hold theirs.
     pub(super) fn deletable_replicas(&self, roots: &[Cid]) -> Result<HashSet<Cid>> {
-        let mut collectable = HashSet::new();
-        for roots in roots.chunks(CONFIRM_BATCH) {
-            let confirmed = executor::confirm(self.shared, self.id, roots)?;
+        let mut deletable = HashSet::new();
+        for batch in roots.chunks(CONFIRM_BATCH) {
+            let holders_by_root = executor::confirm(self.shared, self.id, batch)?;
             let locations = self.shared.registry.locations();
-            let moment = self.shared.machine.moment(&locations);
-            for root in roots {
+            let planning_context = self.shared.machine.moment(&locations);
+            for root in batch {
                 let Some(record) = self.shared.namespace.content(root)? else { continue };
                 let policy = self.shared.machine.policy_of(&record);
                 let content = Content { root, record: &record, policy: &policy };
                 let is_released = record.is_given_up_at(self.id);
-                let confirmed = confirmed.get(root).map_or(&[][..], Vec::as_slice);
-                if is_released && content.may_collect(self.id, confirmed, &moment) {
-                    collectable.insert(*root);
+                let holders = holders_by_root.get(root).map_or(&[][..], Vec::as_slice);
+                if is_released && content.may_collect(self.id, holders, &planning_context) {
+                    deletable.insert(*root);
                 }
             }
         }
 
-        Ok(collectable)
+        Ok(deletable)
     }
 }
