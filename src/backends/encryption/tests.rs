@@ -498,7 +498,7 @@ async fn rotation_takes_effect_after_a_failed_read_of_the_keyring() {
         fs::File::open(&path).unwrap().set_modified(modified).unwrap();
     };
     overwrite(&vec![0xff; keyring.len()]);
-    backend.probe().await.unwrap();
+    backend.names("").await.unwrap();
     overwrite(&keyring);
 
     compact_fully(&*backend).await;
