@@ -567,3 +567,25 @@ pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<()> {
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn unlock_needs_only_the_spare_configuration() {
+        let target = tempfile::tempdir().unwrap();
+        let location = Location::Directory(target.path().to_owned());
+        let lock = target.path().join(lock::FOLDER).join("shared-0123456789abcdef-1-0");
+        fs::create_dir(lock.parent().unwrap()).unwrap();
+        fs::write(&lock, b"").unwrap();
+        assert!(matches!(Repository::unlock(&location), Err(BackupError::NotFound(_))));
+
+        fs::create_dir(target.path().join(SPARE)).unwrap();
+        fs::write(target.path().join(SPARE).join(CONFIG), b"{}").unwrap();
+        assert_eq!(Repository::unlock(&location).unwrap(), 1);
+        assert!(!lock.exists());
+    }
+}

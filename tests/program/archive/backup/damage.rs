@@ -108,21 +108,6 @@ fn prune_keeps_the_sound_one_of_two_copies() {
 }
 
 #[test]
-fn unlock_works_with_only_the_spare_configuration() {
-    let world = World::mountable();
-    let site = Site::new(&world);
-    site.write("file", b"text");
-    site.create(&[]);
-
-    let lock = world.path("target/locks/shared-0123456789abcdef-1-0");
-    fs::write(&lock, b"").unwrap();
-    fs::remove_dir_all(world.path("target/config")).unwrap();
-
-    site.run(&["unlock"]).ok();
-    assert!(!lock.exists());
-}
-
-#[test]
 fn prune_honours_rules_holds_and_locks() {
     let world = World::mountable();
     let site = Site::new(&world);
