@@ -67,8 +67,10 @@ fn registered_kind_parses_and_opens() {
     let tape = spec("tape://shelf?speed=2&tier=cold");
     assert_eq!((tape.id.as_str(), kind_of(&tape.url)), ("shelf", "tape"));
     assert_eq!(tape.settings().host.as_deref(), Some("shelf"));
-    assert!(tape.is_same_place(&spec("tape://shelf")));
-    assert!(!tape.is_same_place(&spec("tape://other")) && !tape.is_same_place(&spec("/shelf")));
+    assert!(tape.is_same_location(&spec("tape://shelf")));
+    assert!(
+        !tape.is_same_location(&spec("tape://other")) && !tape.is_same_location(&spec("/shelf"))
+    );
     assert_eq!(open(&tape, true).unwrap().kind(), "memory");
 
     let changed = tape.with(&BTreeMap::from([("speed".to_owned(), String::new())])).unwrap();

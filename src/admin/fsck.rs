@@ -386,7 +386,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
             volume.checkpointer.checkpoint(as_new_base).map_err(failed)?;
             report.repaired_count += 1;
         }
-    } else if let Some(path) = volume.checkpointer.mended() {
+    } else if let Some(path) = volume.checkpointer.last_repaired_file() {
         // The checkpoint uploader found and repaired the damage first.
         report.add(
             "checkpoint",

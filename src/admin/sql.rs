@@ -36,7 +36,7 @@ impl Operation for RunQuery {
         let should_stop: IsOver =
             Arc::new(move || Instant::now() >= deadline || has_exited(client));
         let result =
-            sql.run(volume, &self.sql, &should_stop, |query| query.answer(self.limit as usize))?;
+            sql.run(volume, &self.sql, &should_stop, |query| query.run(self.limit as usize))?;
         Ok(Found { columns: result.columns, rows: result.rows, more: result.more })
     }
 }

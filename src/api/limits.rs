@@ -7,4 +7,4 @@ pub const HISTORY_POINTS: u16 = 300;
 pub const SQL_ROWS: u32 = 1000;
 
 /// Maximum row limit of a SQL query.
-pub const SQL_ROWS_MOST: u32 = 10_000;
+pub const MAX_SQL_ROWS: u32 = 10_000;

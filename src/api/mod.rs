@@ -14,6 +14,9 @@ mod drain_body;
 mod error;
 mod event_watch;
 mod extract;
+/// The released name of [`MAX_SQL_ROWS`].
+pub use self::MAX_SQL_ROWS as SQL_ROWS_MOST;
+
 #[cfg(test)]
 mod fuzz;
 mod jobs;
@@ -31,7 +34,7 @@ pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};
 pub use self::error::{Problem, ProblemCode};
 pub use self::extract::time_of;
 pub use self::jobs::{Job, JobProgress, JobState};
-pub use self::limits::{HISTORY_POINTS, SQL_ROWS, SQL_ROWS_MOST};
+pub use self::limits::{HISTORY_POINTS, MAX_SQL_ROWS, SQL_ROWS};
 pub use self::provider::{Files, Provider, Site};
 pub use self::router::router;
 pub use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload, Written};

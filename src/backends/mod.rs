@@ -67,7 +67,7 @@ pub use self::kinds::pinning::PinningBackend;
 #[cfg(feature = "rclone")]
 pub(crate) use self::kinds::rclone::login::DriveLogin;
 pub(crate) use self::kinds::s3::lock::{ObjectLock, Renewed};
-pub(crate) use self::layout::archived::{archived_error, has_met_archived};
+pub(crate) use self::layout::archived::{archived_error, has_encountered_archived};
 pub use self::layout::blocks::block_paths;
 pub(crate) use self::layout::pack::encoded::age_payload::{
     Identity as AgeIdentity, NewFile as NewAgeFile, Payload as AgePayload,

@@ -346,7 +346,7 @@ impl BackendSpec {
     /// kind, this compares the path and any `disk=`; the host, bucket and prefix; or the host, port
     /// and folder.
     #[must_use]
-    pub fn is_same_place(&self, other: &Self) -> bool {
+    pub fn is_same_location(&self, other: &Self) -> bool {
         let Ok(ours) = parse(&self.url) else { return false };
         let Ok(theirs) = parse(&other.url) else { return false };
         let disks = pinned_disk(&self.url).zip(pinned_disk(&other.url));
@@ -354,9 +354,15 @@ impl BackendSpec {
         ours.config.is_same_storage(theirs.config.as_ref()) && may_be_same_disk
     }
 
+    /// The released name of [`Self::is_same_location`].
+    #[must_use]
+    pub fn is_same_place(&self, other: &Self) -> bool {
+        self.is_same_location(other)
+    }
+
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
     pub(crate) fn is_same_backend(&self, other: &Self) -> bool {
-        self.is_same_place(other) && self.options().as_is == other.options().as_is
+        self.is_same_location(other) && self.options().as_is == other.options().as_is
     }
 
     /// Returns a copy without credential settings. Those found in a manifest are untrusted:
@@ -515,7 +521,7 @@ impl BackendSpec {
         if let Some(unknown) = settings.keys().find(|key| !is_known(key)) {
             return Err(invalid(kind.unknown_setting_error(unknown)));
         }
-        if !changed.is_same_place(self) {
+        if !changed.is_same_location(self) {
             let reason = "that is a different location: use `cairn backend replace` to move the \
                           copies there";
             return Err(invalid(reason.into()));

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use super::public_cids::PublicCids;
 use super::state::{DaemonState, VolumeRef};
 use crate::admin::files::access::principal;
-use crate::admin::files::names::found;
+use crate::admin::files::names::describe_inode;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::{InodeRecord, Principal};
 use crate::node::{
@@ -192,7 +192,7 @@ impl FileTree {
         let to_eagain = |_| VfsError::from(Errno::AGAIN);
         let Resolved { ino, record } = self.resolve(volume, path).map_err(to_eagain)?;
         self.require_permission(volume, ino, &record, Principal::READ).map_err(to_eagain)?;
-        let found = found(ino, &record).ok_or(Errno::AGAIN)?;
+        let found = describe_inode(ino, &record).ok_or(Errno::AGAIN)?;
         if found.is_directory || found.size > max_bytes as u64 {
             return Ok((found, None));
         }
@@ -260,7 +260,7 @@ impl FileTree {
     fn link_target(&self, volume: &Volume, directory: &[u8], name: &[u8]) -> Option<Found> {
         let link = [directory, b"/", name].concat();
         let Resolved { ino, record } = self.resolve(volume, &link).ok()?;
-        found(ino, &record)
+        describe_inode(ino, &record)
     }
 }
 
@@ -269,7 +269,7 @@ impl Tree for FileTree {
         let volume = upgrade(&self.volume)?;
         let Resolved { ino, record } = self.resolve(&volume, path)?;
         self.require_permission(&volume, ino, &record, Principal::READ)?;
-        found(ino, &record).ok_or_else(|| {
+        describe_inode(ino, &record).ok_or_else(|| {
             BackendError::new(ErrorKind::NotFound, "the path is neither a file nor a directory")
         })
     }
@@ -289,7 +289,7 @@ impl Tree for FileTree {
                 match volume.vfs.attributes(entry.ino).map_err(backend_error) {
                     // The entry was removed concurrently.
                     Err(error) if error.kind == ErrorKind::NotFound => None,
-                    record => found(entry.ino, &record?),
+                    record => describe_inode(entry.ino, &record?),
                 }
             };
             Ok(Listed { name: entry.name, found, cookie: entry.cookie })

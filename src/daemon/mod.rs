@@ -38,7 +38,7 @@ mod unmount;
 pub(crate) use self::cluster::join::has_joined;
 pub use self::offline::{Offline, offline};
 pub use self::run::{MountRequest, run_mount, run_serve};
-pub(crate) use self::run::{Sharing, run_mount_with, tell};
+pub(crate) use self::run::{Sharing, notify_parent, run_mount_with};
 pub use crate::admin::backend::self_test::test_backend;
 pub use crate::admin::status::report::status_json;
 pub use crate::volume::Volume;

@@ -532,7 +532,7 @@ fn find_entry(volume: &Volume, path: &str) -> Result<Option<VolumeEntry>> {
     match volume.vfs.lookup(entry.parent, &entry.name) {
         Ok((_, record)) => Ok(Some(VolumeEntry { path: entry, kind: record.kind })),
         Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(None),
-        Err(error) => Err(vfs_failure(error, &entry.what)),
+        Err(error) => Err(vfs_failure(error, &entry.display_path)),
     }
 }
 

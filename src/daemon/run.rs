@@ -460,7 +460,7 @@ fn serve_mount(
 fn report_ready(daemon: &Daemon, request: &MountRequest, manager: ServiceManager, host: Host) {
     // The pipe is closed if the parent was killed. The mount continues.
     if let Some(ready) = &request.ready
-        && let Err(error) = tell(ready, "ok\n")
+        && let Err(error) = notify_parent(ready, "ok\n")
     {
         tracing::warn!(%error, "cannot notify the process that started the mount");
     }
@@ -537,7 +537,7 @@ fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
 }
 
 /// Writes `text` to the readiness pipe of the parent process.
-pub(crate) fn tell(ready: &Path, text: &str) -> std::io::Result<()> {
+pub(crate) fn notify_parent(ready: &Path, text: &str) -> std::io::Result<()> {
     // A blocking open would wait forever if that process was killed.
     let mut options = std::fs::File::options();
     options.write(true).custom_flags(libc::O_NONBLOCK).open(ready)?.write_all(text.as_bytes())

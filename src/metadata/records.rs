@@ -352,8 +352,14 @@ impl CopyRecord {
     /// Returns whether the last verification hashed every byte. Only such a replica can justify
     /// releasing another.
     #[must_use]
-    pub fn is_proven(&self) -> bool {
+    pub fn is_fully_verified(&self) -> bool {
         self.state == CopyState::Verified && self.method != VerifyMethod::Audit
+    }
+
+    /// The released name of [`Self::is_fully_verified`].
+    #[must_use]
+    pub fn is_proven(&self) -> bool {
+        self.is_fully_verified()
     }
 }
 

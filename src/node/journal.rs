@@ -20,7 +20,7 @@ use super::auth::role::require_role;
 use super::error::HttpResult;
 use super::state::{Node, SharedNode};
 use super::votes;
-use crate::backends::peer::wire::{ASKED_MAX, JournalSupport, Role};
+use crate::backends::peer::wire::{JournalSupport, MAX_CIDS_PER_REQUEST, Role};
 use crate::backends::{BackendError, ErrorKind, JournalMode};
 
 /// The longest segment that a writer creates in a store that it opens directly.
@@ -100,10 +100,16 @@ pub(super) async fn trim(
 ) -> HttpResult {
     require_role(role, Role::Admin)?;
     let body = node.read_body(body).await?;
-    let names: Vec<String> =
-        String::from_utf8_lossy(&body).lines().take(ASKED_MAX + 1).map(str::to_owned).collect();
-    if names.len() > ASKED_MAX {
-        return Err(BackendError::invalid(format!("at most {ASKED_MAX} names in a request")).into());
+    let names: Vec<String> = String::from_utf8_lossy(&body)
+        .lines()
+        .take(MAX_CIDS_PER_REQUEST + 1)
+        .map(str::to_owned)
+        .collect();
+    if names.len() > MAX_CIDS_PER_REQUEST {
+        return Err(BackendError::invalid(format!(
+            "at most {MAX_CIDS_PER_REQUEST} names in a request"
+        ))
+        .into());
     }
 
     names.iter().try_for_each(|name| check_name(name))?;

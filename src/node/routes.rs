@@ -26,7 +26,7 @@ use super::source::StoreSource;
 use super::state::SharedNode;
 use super::{gateway, journal, votes};
 use crate::backends::peer::wire::{
-    ASKED_MAX, About, Description, FORMAT, Page, Role, Stored, presence_text,
+    About, Description, FORMAT, MAX_CIDS_PER_REQUEST, Page, Role, Stored, presence_text,
 };
 use crate::backends::{BackendError, ErrorKind, check};
 use crate::content::car::{CarError, CarReader};
@@ -95,8 +95,8 @@ fn parse_cids(body: &Bytes) -> Result<Vec<Cid>, HttpError> {
     let text = std::str::from_utf8(body).map_err(|error| invalid(error.to_string()))?;
     let mut cids = Vec::new();
     for line in text.lines() {
-        if cids.len() == ASKED_MAX {
-            return Err(invalid(format!("at most {ASKED_MAX} CIDs in a request")));
+        if cids.len() == MAX_CIDS_PER_REQUEST {
+            return Err(invalid(format!("at most {MAX_CIDS_PER_REQUEST} CIDs in a request")));
         }
         let cid = line.trim().parse();
         cids.push(cid.map_err(|error| invalid(format!("`{}`: {error}", line.escape_debug())))?);
@@ -143,7 +143,7 @@ pub(super) async fn list(
     State(node): State<SharedNode>,
     Query(params): Query<ListParams>,
 ) -> HttpResult {
-    let limit = params.limit.unwrap_or(PAGE_SIZE).clamp(1, ASKED_MAX);
+    let limit = params.limit.unwrap_or(PAGE_SIZE).clamp(1, MAX_CIDS_PER_REQUEST);
     let page = node.backend.list(params.from.as_deref(), limit).await?;
     let blocks = page.blocks.into_iter().map(|(cid, len)| (cid.to_string(), len)).collect();
     Ok(Json(Page { blocks, next: page.next }).into_response())

@@ -324,7 +324,7 @@ impl Loss {
 
     /// Returns the state of a location after the loss.
     #[must_use]
-    pub fn place(&self, id: &BackendId) -> Option<&Candidate> {
+    pub fn location(&self, id: &BackendId) -> Option<&Candidate> {
         self.after.get(id)
     }
 

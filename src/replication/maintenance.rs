@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::backend::status::BackendState;
 use super::error::{ReplicationError, Result};
-use super::machine::{MOST_ANSWERS, Pace, SurveyCounts, VerificationCounts};
+use super::machine::{MAX_PROBES_TO_RECOVER, Pace, SurveyCounts, VerificationCounts};
 use super::replicator::Replicator;
 use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
 use crate::metadata::BackendRecord;
@@ -121,7 +121,7 @@ impl Replicator {
     }
 
     /// Probes all unreachable backends in parallel. Returns when each has responded or timed out.
-    pub fn ask_those_away(&self) {
+    pub fn probe_unreachable(&self) {
         let statuses = self.shared.registry.statuses();
         let unreachable = statuses.into_iter().filter(|status| status.state == BackendState::Down);
         let ids: Vec<BackendId> = unreachable.map(|status| status.id).collect();
@@ -174,8 +174,9 @@ impl Replicator {
     pub(crate) fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
-        // A backend that fails intermittently must pass up to `MOST_ANSWERS` probes to return.
-        for _ in 0..MOST_ANSWERS {
+        // A backend that fails intermittently must pass up to `MAX_PROBES_TO_RECOVER` probes to
+        // return.
+        for _ in 0..MAX_PROBES_TO_RECOVER {
             match self.reopen(&spec) {
                 Ok(backend) => registry.succeeded(id, Some(backend)),
                 Err(ReplicationError::Backend(error)) => {
@@ -193,7 +194,7 @@ impl Replicator {
 
     /// Refreshes the space usage of every reachable backend. This also detects a backend that has
     /// disappeared.
-    pub fn look_at_space(&self) {
+    pub fn refresh_space_usage(&self) {
         let shared = &self.shared;
         in_parallel(&shared.registry.specs(), |spec| {
             let id = &spec.id;
@@ -222,8 +223,8 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn proven_at(&self, id: &BackendId) -> Result<VerificationCounts> {
-        Ok(self.shared.machine.proven_at(id)?)
+    pub fn verification_counts(&self, id: &BackendId) -> Result<VerificationCounts> {
+        Ok(self.shared.machine.verification_counts(id)?)
     }
 
     /// Checks the given pins and makes the queue rows of those that need repair due immediately.

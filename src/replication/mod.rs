@@ -121,7 +121,7 @@ pub(crate) use self::recovery::survey::{
 };
 pub use self::replicator::{Progress, Replicator};
 pub(crate) use self::report::copy_states::CopyStates;
-pub use self::report::explain::{ExplainedPlace, ExplainedWait, Explanation};
+pub use self::report::explain::{ExplainedLocation, ExplainedWait, Explanation};
 pub use self::report::pin_sort::PinSort;
 pub use self::report::pins::{
     CopyStatus, PinFilter, PinQuery, ShownCopy, ShownPin, ShownPins, ShownRow,
@@ -136,3 +136,6 @@ mod tests;
 
 // The name under which earlier releases exported this type.
 pub use self::ReplicaLocations as Whereabouts;
+
+/// The released name of [`ExplainedLocation`].
+pub use self::ExplainedLocation as ExplainedPlace;

@@ -188,7 +188,7 @@ impl Replicator {
     /// Submits pins that were just committed with queue rows. They are planned together at the
     /// scheduler's next tick, or earlier if a caller waits for one of them.
     pub fn submit(&self, roots: &[Cid]) {
-        self.shared.machine.ask_for(roots);
+        self.shared.machine.submit_and_audit(roots);
         self.shared.registry.activity().note();
     }
 

@@ -154,8 +154,8 @@ impl Shared {
 
     /// Like [`Self::submit`], for pins that were just written or that a caller is waiting for.
     /// Their existing replicas are also checked, unless that was done recently.
-    pub fn ask_for(&self, roots: &[Cid]) {
-        self.machine.ask_for(roots);
+    pub fn submit_and_audit(&self, roots: &[Cid]) {
+        self.machine.submit_and_audit(roots);
         self.scheduler.notify();
     }
 

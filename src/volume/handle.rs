@@ -120,7 +120,7 @@ impl Volume {
     /// Marks the lock as closing after an unmount, so that other processes wait for it instead of
     /// failing.
     pub(crate) fn mark_closing(&self) {
-        if let Err(error) = self.lock.say_ending() {
+        if let Err(error) = self.lock.announce_shutdown() {
             tracing::warn!(%error, "cannot mark the volume as closing; an immediate remount will be refused");
         }
     }

@@ -271,7 +271,7 @@ impl Lock {
     ///
     /// # Errors
     /// Fails if the lock file cannot be written.
-    pub fn say_ending(&self) -> std::io::Result<()> {
+    pub fn announce_shutdown(&self) -> std::io::Result<()> {
         self.write(&format!("{} {CLOSING_MARKER}\n", std::process::id()))
     }
 

@@ -50,7 +50,7 @@ pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
 /// Changes the code of a general failure to `Damaged`, if the metadata of the volume in `dir` is
 /// known to be damaged.
 pub(crate) fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
-    if failure.code == ErrorCode::Failed && EmbeddedEngine::has_met_damage(&dir.join("meta")) {
+    if failure.code == ErrorCode::Failed && EmbeddedEngine::has_detected_damage(&dir.join("meta")) {
         failure.code = ErrorCode::Damaged;
     }
     failure

@@ -37,7 +37,9 @@ use super::startup::{Intent, StartOptions};
 use crate::backends::encryption::credential::Credential;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
-use crate::backends::{Backend, BackendSpec, Topic, archived_error, has_met_archived, pinned_disk};
+use crate::backends::{
+    Backend, BackendSpec, Topic, archived_error, has_encountered_archived, pinned_disk,
+};
 use crate::config::{Config, FileOwner, LocalChange, LocalRole};
 use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{EventKind, EventRecord, MetadataError, Namespace};
@@ -351,7 +353,7 @@ impl Discovered {
     fn archive_error(&self) -> Option<Error> {
         let mut backends = self.addresses.iter().zip(&self.survey.backends);
         let (spec, surveyed) =
-            backends.find(|(_, surveyed)| has_met_archived(&*surveyed.backend))?;
+            backends.find(|(_, surveyed)| has_encountered_archived(&*surveyed.backend))?;
         Some(archived_error(ErrorCode::Failed, spec, &*surveyed.backend))
     }
 
@@ -359,7 +361,7 @@ impl Discovered {
     /// the user gave.
     pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<Identified> {
         let surveyed_at = |spec: &BackendSpec| {
-            let index = self.addresses.iter().position(|address| address.is_same_place(spec))?;
+            let index = self.addresses.iter().position(|address| address.is_same_location(spec))?;
             self.survey.backends.get(index)
         };
         let by_marker = |spec: &BackendSpec| {
@@ -726,7 +728,7 @@ fn discover_backends(
         for (id, url) in best.manifest.backends.iter().chain(successors) {
             let Ok(id) = id.parse() else { continue };
             let spec = BackendSpec { id, url: url.clone() }.without_auth();
-            if !tried.iter().any(|known| known.is_same_place(&spec)) {
+            if !tried.iter().any(|known| known.is_same_location(&spec)) {
                 tried.push(spec.clone());
                 untried.push(spec);
             }

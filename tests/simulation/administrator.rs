@@ -101,7 +101,9 @@ impl World {
     fn has_last_copies(&self, id: &BackendId) -> bool {
         let places = self.machine.locations();
         let proven = |copy: &CopyRecord| match places.standing(copy) {
-            Some((number, Standing::Good)) => copy.is_proven() && places.all[number].readable,
+            Some((number, Standing::Good)) => {
+                copy.is_fully_verified() && places.all[number].readable
+            }
             _ => false,
         };
 

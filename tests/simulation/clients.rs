@@ -25,7 +25,7 @@ impl World {
         // Occasionally access an existing pin, as a read or a duplicate write would.
         let known = self.random.usize(0..8 * CONTENTS);
         if let Some(root) = self.contents.keys().nth(known).copied() {
-            self.machine.ask_for(&[root]);
+            self.machine.submit_and_audit(&[root]);
             let now_s = self.clock.now().seconds;
             self.namespace.set_contents_read(&[(root, now_s)], 3600).unwrap();
         }
@@ -109,7 +109,7 @@ impl World {
             self.machine.queues().lock().hurry(&root);
         }
 
-        self.machine.ask_for(&[root]);
+        self.machine.submit_and_audit(&[root]);
         self.note(format!("write {} {policy}", short(&root)));
         self.acknowledge();
     }

@@ -234,7 +234,7 @@ impl World {
 
         for copy in record.copies.iter().filter(|copy| !self.is_cached(copy)) {
             let place = self.places.iter().find(|place| place.id == copy.backend).unwrap();
-            if copy.is_proven() && !place.is_good(root) {
+            if copy.is_fully_verified() && !place.is_good(root) {
                 self.fail(&format!("{} is no good copy of {}", copy.backend, short(root)));
             }
         }

@@ -232,7 +232,7 @@ impl World {
 
     /// Returns the time of the next scheduler tick, at most one check interval away.
     fn next_turn(&self) -> u64 {
-        let proven = self.machine.proofs_waiting() == 0;
+        let proven = self.machine.queued_verifications() == 0;
         let pause = match proven && self.places.iter().all(|place| place.up) {
             false => 2 * MINUTE,
             true if self.calm => 30 * MINUTE,
@@ -273,7 +273,7 @@ impl World {
                 self.move_some();
             }
 
-            let turn = self.machine.turn().unwrap();
+            let turn = self.machine.tick().unwrap();
             // This scans all pins, so run it on only a quarter of the ticks.
             if round == 0 && self.now.is_multiple_of(4) {
                 self.check_copy_counts();
@@ -394,7 +394,7 @@ impl World {
     /// Verifies some of the replicas that are due.
     fn prove(&mut self) {
         let most = self.random.usize(0..20);
-        for (id, root) in self.machine.take_proofs(most) {
+        for (id, root) in self.machine.take_verifications(most) {
             let Some(place) = self.places.iter().position(|place| place.id == id) else { continue };
             let looked = if self.places[place].audits {
                 self.audit(place, &root)
@@ -404,7 +404,7 @@ impl World {
             match looked {
                 Some(outcome) => self.record(place, vec![(root, outcome)]),
                 // Retry only if the backend is up. An offline one is verified when it returns.
-                None if self.places[place].up => self.machine.look_again(&id, [&root]),
+                None if self.places[place].up => self.machine.retry_verification(&id, [&root]),
                 None => {}
             }
         }
@@ -501,7 +501,7 @@ fn open(
         namespace.backend_records().unwrap().into_iter().collect();
     let mut backend_table = BackendTable::new("here".into(), GRACE);
     backend_table.set_local_cache(cache);
-    backend_table.set_newest_proofs(namespace.stats().newest);
+    backend_table.set_latest_verifications(namespace.stats().newest);
     for place in places.iter().skip(1).filter(|place| place.member) {
         join(&mut backend_table, place, known.remove(&place.id).unwrap_or_default(), now);
     }

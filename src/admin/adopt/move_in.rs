@@ -545,7 +545,7 @@ impl<'a> Adoption<'a> {
         self.finish_directories()?;
         let holder = wait_for_checkpoint(self.volume)?;
         // Verify every block of that backend's checkpoint.
-        self.volume.checkpointer.prove(&holder).map_err(failed)?;
+        self.volume.checkpointer.verify_and_repair(&holder).map_err(failed)?;
         self.originals.remove_directories()
     }
 }

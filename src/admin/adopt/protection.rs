@@ -75,7 +75,7 @@ impl PendingContent {
                 && matches!(locations.standing(copy), Some((_, Standing::Good | Standing::Stale)))
         };
         let is_verified = |copy: &CopyRecord| {
-            copy.is_proven()
+            copy.is_fully_verified()
                 && Some(copy.at) >= self.absent_at
                 && matches!(locations.standing(copy), Some((_, Standing::Good)))
         };
@@ -93,7 +93,7 @@ impl PendingContent {
             let backends = std::slice::from_ref(&copy.backend);
             let machine = volume.replicator.machine();
             let watches_outcome = false;
-            let is_requested = machine.ask_for_proofs(
+            let is_requested = machine.request_verification(
                 backends,
                 Job::Verify,
                 (&self.root, &record),
@@ -163,8 +163,9 @@ pub(super) fn wait_for_checkpoint(volume: &Volume) -> Result<BackendId> {
     let policy = Policy { level: Level::All, ..Policy::default() };
     checkpointer.acknowledge_with(&policy, Patience::WhileUploading).map_err(failed)?;
     let locations = volume.replicator.machine().locations();
-    let has_checkpoint =
-        |id: &&BackendId| can_protect(&locations, id) && checkpointer.held_by(id) >= sequence;
+    let has_checkpoint = |id: &&BackendId| {
+        can_protect(&locations, id) && checkpointer.sequence_held_by(id) >= sequence
+    };
     let holder = locations.all.iter().map(|backend| &backend.id).find(has_checkpoint);
     holder.cloned().ok_or_else(|| unprotected_error(volume, "the names of the files"))
 }

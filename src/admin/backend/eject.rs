@@ -291,7 +291,7 @@ impl Ejector<'_> {
         let checkpointer = &self.volume.checkpointer;
         let sequence = checkpointer.write_local().map_err(failed)?;
         let mut progressed_at = Instant::now();
-        while checkpointer.held_by(self.id) < sequence {
+        while checkpointer.sequence_held_by(self.id) < sequence {
             self.require_reachable()?;
             if checkpointer.is_uploading_to(self.id) {
                 progressed_at = Instant::now();

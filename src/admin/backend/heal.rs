@@ -192,8 +192,8 @@ impl Operation for Trim {
 /// period.
 fn refresh_backends(volume: &Volume) {
     crate::backends::forget_rejected_passwords();
-    volume.replicator.look_at_space();
-    volume.replicator.ask_those_away();
+    volume.replicator.refresh_space_usage();
+    volume.replicator.probe_unreachable();
     volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
     RecoveryCheck::new(volume).run_all();
 
@@ -347,7 +347,7 @@ impl Operation for RecoverBackend {
         let id = known_backend(volume, &self.id)?;
         reconnect(volume, &id)?;
 
-        let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
+        let mut verification = volume.replicator.verification_counts(&id).map_err(failed)?;
         let interruption = Interruption::of_client(volume, client);
         if self.wait {
             verification = wait_until_verified(volume, &id, verification, &interruption, progress)?;
@@ -398,7 +398,7 @@ fn wait_until_verified(
             return Err(unverified_error(id, verification.waiting, reason));
         }
 
-        verification = volume.replicator.proven_at(id).map_err(failed)?;
+        verification = volume.replicator.verification_counts(id).map_err(failed)?;
         if verification != before {
             progressed_at = Instant::now();
         }
@@ -426,7 +426,7 @@ fn reconnect(volume: &Volume, id: &BackendId) -> Result<()> {
     })?;
 
     // Have its checkpoints checked again too, because it may be a different disk now.
-    volume.checkpointer.doubt(id);
+    volume.checkpointer.schedule_recheck(id);
     let detail = "recovered manually; verifying its copies";
     record_event(volume, EventKind::BackendBack, id.as_str(), detail);
     Ok(())

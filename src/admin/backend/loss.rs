@@ -202,10 +202,10 @@ fn format_cost(micros: u64) -> String {
 fn estimate_heal(volume: &Volume, loss: &Loss) -> HealEstimate {
     let pace = |id: &BackendId| {
         // The rate of the backend's upload queue is 0 until it has been measured.
-        let (_tasks, _bytes, rate) = volume.replicator.machine().queues().lock().lane(id);
+        let (_tasks, _bytes, rate) = volume.replicator.machine().queues().lock().backlog_of(id);
         Pace {
             measured: (rate > 0.0).then_some(rate),
-            limit: loss.place(id).and_then(|location| location.settings.bandwidth),
+            limit: loss.location(id).and_then(|location| location.settings.bandwidth),
         }
     };
     let duration = |(id, healed): (&BackendId, &Healed)| Loss::takes(healed, pace(id));

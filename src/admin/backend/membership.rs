@@ -249,7 +249,7 @@ fn record_address(volume: &Volume, spec: &BackendSpec) -> Result<()> {
 /// Gives a newly registered backend its first checkpoint (a copy of the metadata), and plans the
 /// replicas that it will get.
 fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
-    volume.replicator.look_at_space();
+    volume.replicator.refresh_space_usage();
 
     // The last checkpoint may depend on writes that exist only in the journals of the other
     // backends. So the new backend needs those writes turned into blocks, and a fresh checkpoint.
@@ -258,7 +258,7 @@ fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
         volume.checkpointer.write_local().map_err(failed)?;
     }
 
-    volume.checkpointer.serve_backends();
+    volume.checkpointer.start_publishers();
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
     volume.checkpointer.await_first_checkpoint(&spec.id, RECONCILE_DEADLINE);
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
@@ -424,7 +424,7 @@ fn change_settings(
 
     if changes_object_lock {
         // Probing the backend also starts the renewal of its object locks.
-        volume.replicator.look_at_space();
+        volume.replicator.refresh_space_usage();
     }
 
     let keys: Vec<String> = values.into_keys().collect();
@@ -500,7 +500,9 @@ struct LastCopies {
 fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<LastCopies> {
     let locations = volume.replicator.machine().locations();
     let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
-        Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
+        Some((number, Standing::Good)) => {
+            copy.is_fully_verified() && locations.all[number].readable
+        }
         _ => false,
     };
 

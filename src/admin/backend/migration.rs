@@ -126,7 +126,7 @@ impl Operation for Rebalance {
         let options = MigrationOptions { wait: self.wait, dry_run: self.dry_run, stop: self.stop };
         let job = new_job(volume, MoveKind::Rebalance);
 
-        volume.replicator.look_at_space();
+        volume.replicator.refresh_space_usage();
         let locations = volume.replicator.machine().locations();
         let unknown_free_space = locations
             .all

@@ -416,7 +416,7 @@ pub(crate) fn resolve_new_entry(volume: &Volume, path: &[u8]) -> Result<EntryPat
             "{display_path} already exists and is not replaced; choose a new path"
         )));
     }
-    Ok(EntryPath { parents, parent, name, what: display_path })
+    Ok(EntryPath { parents, parent, name, display_path })
 }
 
 /// The result of [`create_atomically`].
@@ -462,5 +462,5 @@ pub(crate) fn create_atomically<T>(
         tracing::error!(left = %error, "cannot remove the partially created tree");
         spool.leave();
     }
-    result.map(|output| Created { output, display_path: entry.what })
+    result.map(|output| Created { output, display_path: entry.display_path })
 }

@@ -150,7 +150,7 @@ fn check_permissions(
     let (Principal::User(user), Access::User(user_name)) = (&caller, access) else {
         return Ok(None);
     };
-    let display_path = &entry.what;
+    let display_path = &entry.display_path;
     let denied_because = |reason: &str| {
         Error::new(ErrorCode::Denied, format!("{display_path}: {user_name} {reason}"))
     };

@@ -68,7 +68,7 @@ impl EditRequest<'_> {
     /// Returns an entry that exists and that the caller may rename or remove.
     fn require_existing(&self, entry: &EntryPath) -> Result<ExistingEntry> {
         authorize_change(self.volume, &self.access, entry)?;
-        let missing = || not_found(format!("{} does not exist", entry.what));
+        let missing = || not_found(format!("{} does not exist", entry.display_path));
         entry.check(self.volume, &Expected::Whatever)?.ok_or_else(missing)
     }
 
@@ -76,7 +76,10 @@ impl EditRequest<'_> {
     fn require_vacant(&self, entry: &EntryPath) -> Result<Option<FileOwner>> {
         let owner = authorize_change(self.volume, &self.access, entry)?;
         if entry.check(self.volume, &Expected::Whatever)?.is_some() {
-            return Err(busy(format!("{} already exists; choose another name", entry.what)));
+            return Err(busy(format!(
+                "{} already exists; choose another name",
+                entry.display_path
+            )));
         }
         Ok(owner)
     }
@@ -110,7 +113,7 @@ impl EditRequest<'_> {
             (uid, gid),
             b"",
         );
-        created.map(drop).map_err(|error| vfs_failure(error, &entry.what))
+        created.map(drop).map_err(|error| vfs_failure(error, &entry.display_path))
     }
 
     fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<()> {
@@ -122,10 +125,10 @@ impl EditRequest<'_> {
             let is_into_itself =
                 to.parents.starts_with(&from.parents) && to.parents.get(depth) == Some(&from.name);
             if is_into_itself {
-                return Err(usage(format!("{} cannot be moved into itself", from.what)));
+                return Err(usage(format!("{} cannot be moved into itself", from.display_path)));
             }
             // Moving a directory changes its `..` entry.
-            self.require_permission(ino, &record, Principal::WRITE, &from.what)?;
+            self.require_permission(ino, &record, Principal::WRITE, &from.display_path)?;
         }
 
         self.name_editor.rename(self.volume, from, to)
@@ -165,7 +168,7 @@ impl EditRequest<'_> {
             if let Some(entry) = next_entry.take() {
                 let ExistingEntry { ino, record } = self.require_existing(&entry)?;
                 if record.kind == FileKind::Directory {
-                    self.require_permission(ino, &record, Principal::READ, &entry.what)?;
+                    self.require_permission(ino, &record, Principal::READ, &entry.display_path)?;
                     open_directories.push(OpenDirectory { entry, ino, cookie: 0 });
                 } else {
                     self.delete(&entry)?;
@@ -189,10 +192,11 @@ impl EditRequest<'_> {
             // cannot be removed while it exists.
             if !name.as_bytes().starts_with(HIDDEN.as_bytes()) {
                 let parent_entry = &directory.entry;
-                let what = format!("{}/{}", parent_entry.what, printable_path(name.as_bytes()));
+                let display_path =
+                    format!("{}/{}", parent_entry.display_path, printable_path(name.as_bytes()));
                 let parents =
                     parent_entry.parents.iter().chain([&parent_entry.name]).cloned().collect();
-                next_entry = Some(EntryPath { parents, parent: directory.ino, name, what });
+                next_entry = Some(EntryPath { parents, parent: directory.ino, name, display_path });
             }
         }
     }

@@ -50,7 +50,7 @@ pub(crate) struct EntryPath {
     pub parent: Ino,
     pub name: Name,
     /// The printable path, for messages.
-    pub what: String,
+    pub display_path: String,
 }
 
 /// The inode that an [`EntryPath`] refers to.
@@ -83,7 +83,7 @@ impl EntryPath {
     /// Fails with `Denied` if an immutable or append-only flag forbids changing the entry.
     pub fn check_flags(&self, volume: &Volume) -> Result<()> {
         let result = volume.namespace.tree.permit_entry_change(self.parent, &self.name);
-        result.map_err(|error| vfs_failure(error.into(), &self.what))
+        result.map_err(|error| vfs_failure(error.into(), &self.display_path))
     }
 
     /// Renames `name` in the directory `parent` to this entry, without going through the mount.
@@ -102,7 +102,7 @@ impl EntryPath {
     /// # Errors
     /// `Busy` if it exists but must not; `Changed` for any other mismatch.
     pub fn check(&self, volume: &Volume, expected: &Expected) -> Result<Option<ExistingEntry>> {
-        let what = &self.what;
+        let what = &self.display_path;
         let existing = match volume.vfs.lookup(self.parent, &self.name) {
             Ok((ino, record)) => Some(ExistingEntry { ino, record }),
             Err(VfsError::Metadata(MetadataError::NotFound)) => None,
@@ -119,7 +119,7 @@ impl EntryPath {
                 Err(busy(format!("{what} already exists; {HOW_TO_REPLACE}")))
             }
             (Some(ExistingEntry { ino, record }), Expected::Tagged(tags)) => {
-                let tag = found(*ino, record).map(|found| found.tag());
+                let tag = describe_inode(*ino, record).map(|found| found.tag());
                 if tag.as_ref().is_some_and(|tag| tags.contains(tag)) {
                     return Ok(existing);
                 }
@@ -182,7 +182,7 @@ impl NameEditor {
                 entry.rename_from(volume, entry.parent, from, RenameMode::Replace).map_err(os_error)
             }
         };
-        result.map_err(|error| change_error(&error, &entry.what))
+        result.map_err(|error| change_error(&error, &entry.display_path))
     }
 
     /// Renames `from`, which is in the same directory, to `entry`, which must not exist.
@@ -202,7 +202,7 @@ impl NameEditor {
         // which watch the directory get no notification.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
         overriding_flags(|| entry.rename_from(volume, entry.parent, from, RenameMode::NoReplace))
-            .map_err(|e| vfs_failure(e, &entry.what))
+            .map_err(|e| vfs_failure(e, &entry.display_path))
     }
 
     /// Moves `from` to `to`, which must not exist.
@@ -214,7 +214,9 @@ impl NameEditor {
                     .rename_from(volume, from.parent, &from.name, RenameMode::NoReplace)
                     .map_err(os_error),
             };
-        result.map_err(|error| change_error(&error, &format!("{} to {}", from.what, to.what)))
+        result.map_err(|error| {
+            change_error(&error, &format!("{} to {}", from.display_path, to.display_path))
+        })
     }
 
     /// Recursively removes a file or directory. Symbolic links are removed, not followed.
@@ -225,7 +227,7 @@ impl NameEditor {
         let Some(mounted) = self.mounted_entry(volume, entry, &entry.name) else {
             return volume.remove_tree(entry.parent, &entry.name);
         };
-        mounted.remove_tree().map_err(|error| failed(format!("{}: {error}", entry.what)))
+        mounted.remove_tree().map_err(|error| failed(format!("{}: {error}", entry.display_path)))
     }
 
     /// Removes a name that a search of the metadata has found, unless it has changed since.
@@ -236,7 +238,7 @@ impl NameEditor {
             parents: parents.map(Name::new).collect::<Result<_, _>>().map_err(failed)?,
             parent: file.parent,
             name: file.name.clone(),
-            what: printable_path(file.name.as_bytes()),
+            display_path: printable_path(file.name.as_bytes()),
         };
 
         match entry.check(volume, &Expected::Whatever)? {
@@ -259,12 +261,12 @@ impl NameEditor {
         } else {
             volume.vfs.unlink(entry.parent, &entry.name).map_err(os_error)
         };
-        result.map_err(|error| change_error(&error, &entry.what))
+        result.map_err(|error| change_error(&error, &entry.display_path))
     }
 }
 
 /// Describes a file or a directory for HTTP clients. Returns `None` for any other kind of inode.
-pub(crate) fn found(ino: Ino, record: &InodeRecord) -> Option<Found> {
+pub(crate) fn describe_inode(ino: Ino, record: &InodeRecord) -> Option<Found> {
     let is_directory = match record.kind {
         FileKind::Directory => true,
         FileKind::File => false,

@@ -21,7 +21,7 @@ impl Operation for CheckRemoval {
         authorize_traversal(volume, &access, &self.path)?;
         let entry = resolve_entry(volume, &self.path)?;
         authorize_change(volume, &access, &entry)?;
-        let display_path = &entry.what;
+        let display_path = &entry.display_path;
         let Some(ExistingEntry { ino, record }) = entry.check(volume, &self.expected)? else {
             return Err(not_found(format!("{display_path} does not exist")));
         };
@@ -43,6 +43,11 @@ impl Operation for CheckRemoval {
         }
 
         let size = if is_directory { 0 } else { record.size };
-        Ok(RemovalPreview { dry_run: true, path: entry.what, directory: is_directory, size })
+        Ok(RemovalPreview {
+            dry_run: true,
+            path: entry.display_path,
+            directory: is_directory,
+            size,
+        })
     }
 }

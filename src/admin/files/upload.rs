@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::access::{FileOwner, authorize_change, authorize_replacement};
 use super::info::{describe, sync};
-use super::names::{EntryPath, ExistingEntry, NameEditor, found};
+use super::names::{EntryPath, ExistingEntry, NameEditor, describe_inode};
 use crate::admin::backup::car_import::{Unpacking, import};
 use crate::admin::backup::transfer::resolve_new_entry;
 use crate::metadata::{RenameMode, overriding_flags};
@@ -53,7 +53,7 @@ pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath> {
         return Err(usage(format!("names that begin with {HIDDEN} are reserved")));
     }
     let parent = volume.vfs.resolve(&parents).map_err(|e| vfs_failure(e, &what))?;
-    Ok(EntryPath { parents, parent, name, what })
+    Ok(EntryPath { parents, parent, name, display_path: what })
 }
 
 impl FileUpload {
@@ -71,13 +71,17 @@ impl FileUpload {
         if existing.as_ref().is_some_and(|old| old.record.kind != FileKind::File) {
             return Err(busy(format!(
                 "{} is not a regular file and cannot be replaced",
-                entry.what
+                entry.display_path
             )));
         }
 
-        authorize_replacement(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
+        authorize_replacement(
+            owner,
+            existing.as_ref().map(|old| &old.record),
+            &entry.display_path,
+        )?;
         let parent = entry.parent;
-        let what = &entry.what;
+        let what = &entry.display_path;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
         spool.record(parent, &hidden).map_err(failed)?;
@@ -119,10 +123,10 @@ impl FileUpload {
             volume,
         };
 
-        inherit_result.map_err(|e| vfs_failure(e, &upload.entry.what))?;
+        inherit_result.map_err(|e| vfs_failure(e, &upload.entry.display_path))?;
         let options = OpenOptions { write: true, ..OpenOptions::default() };
         let handle = upload.volume.vfs.open_file(created.ino, options);
-        upload.handle = Some(handle.map_err(|e| vfs_failure(e, &upload.entry.what))?);
+        upload.handle = Some(handle.map_err(|e| vfs_failure(e, &upload.entry.display_path))?);
         Ok(Box::new(upload))
     }
 
@@ -136,15 +140,19 @@ impl FileUpload {
         let vfs = Arc::clone(&self.volume.vfs);
         let handle = self.handle()?;
         let entry = &self.entry;
-        vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.what))?;
+        vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
         self.handle = None;
-        vfs.release(handle).map_err(|e| vfs_failure(e, &entry.what))?;
+        vfs.release(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
         let lock = self.name_editor.lock();
 
         // The target may have changed during the upload.
         let owner = authorize_change(&self.volume, &self.access, entry)?;
         let existing = entry.check(&self.volume, &self.expected)?;
-        authorize_replacement(owner, existing.as_ref().map(|old| &old.record), &entry.what)?;
+        authorize_replacement(
+            owner,
+            existing.as_ref().map(|old| &old.record),
+            &entry.display_path,
+        )?;
 
         let is_new = existing.is_none();
         if is_new {
@@ -160,7 +168,7 @@ impl FileUpload {
             if let Err(error) = result {
                 // A process may have created the name through the mount first.
                 entry.check(&self.volume, &Expected::Nothing)?;
-                return Err(vfs_failure(error, &entry.what));
+                return Err(vfs_failure(error, &entry.display_path));
             }
         } else {
             self.name_editor.replace(&self.volume, &self.hidden_name, entry)?;
@@ -187,7 +195,7 @@ pub(crate) fn remove(
     authorize_change(volume, access, &entry)?;
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
-    let missing = || not_found(format!("{} does not exist", entry.what));
+    let missing = || not_found(format!("{} does not exist", entry.display_path));
     let record = existing.ok_or_else(missing)?.record;
     name_editor.remove(volume, &entry, record.kind)?;
     drop(lock);
@@ -205,7 +213,7 @@ fn sync_and_describe(volume: &Volume, path: &[u8], is_new: bool) -> Result<Writt
     let (ino, what) = resolve(volume, path)?;
     let record = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
     // Only a regular file is given an ETag.
-    let file = found(ino, &record).filter(|entry| !entry.is_directory);
+    let file = describe_inode(ino, &record).filter(|entry| !entry.is_directory);
     let tag = file.map(|file| file.tag());
     Ok(Written { info: encode(&info)?, tag, is_new })
 }
@@ -253,7 +261,7 @@ impl Upload for FileUpload {
         self.volume
             .vfs
             .write(handle, self.offset, data)
-            .map_err(|e| vfs_failure(e, &self.entry.what))?;
+            .map_err(|e| vfs_failure(e, &self.entry.display_path))?;
         self.offset += data.len() as u64;
         Ok(())
     }

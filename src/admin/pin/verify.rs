@@ -186,7 +186,7 @@ impl Verification<'_> {
         }
 
         let machine = volume.replicator.machine();
-        while !machine.ask_for_proofs(&backends, self.job, (&root, record), self.wait) {
+        while !machine.request_verification(&backends, self.job, (&root, record), self.wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
             self.reap_finished()?;
             sleep_unless_closing(volume, self.client)?;
@@ -354,7 +354,7 @@ fn verify_metadata(
 
 /// Verifies the checkpoint and then the packs on one backend, and returns the number of repairs.
 fn verify_backend_metadata(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError> {
-    let repaired_blocks = volume.checkpointer.prove(id)?;
+    let repaired_blocks = volume.checkpointer.verify_and_repair(id)?;
     let repaired_packs = scrub_packs(volume, id)?;
     Ok(repaired_blocks + repaired_packs)
 }

@@ -118,7 +118,7 @@ fn content_policies(volume: &Volume, root: &Cid, record: &ContentRecord) -> Cont
     }
 }
 
-fn placement(location: replication::ExplainedPlace) -> Placement {
+fn placement(location: replication::ExplainedLocation) -> Placement {
     let steps = location
         .steps
         .iter()

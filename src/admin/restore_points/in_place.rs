@@ -249,7 +249,12 @@ impl InPlace<'_, '_> {
         // A hidden name belongs to an import or upload that was in progress.
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
         let Some(name) = names.pop_if(is_visible) else { return Ok(()) };
-        let entry = EntryPath { parents: names, parent: directory.staging.directory, name, what };
+        let entry = EntryPath {
+            parents: names,
+            parent: directory.staging.directory,
+            name,
+            display_path: what,
+        };
 
         // Leave the entry alone if its earlier content is lost or unreachable. That does not matter
         // if only the attributes differ, because the file is then as readable afterwards as now.
@@ -265,7 +270,7 @@ impl InPlace<'_, '_> {
 
         let would_change = pair.old.is_some() || self.deletes_extra_names;
         if would_change && self.is_protected(&entry, pair.new.as_ref()).map_err(failed)? {
-            protected.add(entry.what);
+            protected.add(entry.display_path);
             return Ok(());
         }
 
@@ -347,7 +352,7 @@ impl InPlace<'_, '_> {
             &mut on_page,
         );
 
-        let counts = copied.map_err(|error| vfs_failure(error, &entry.what))?;
+        let counts = copied.map_err(|error| vfs_failure(error, &entry.display_path))?;
         self.report.files += counts.files;
         self.report.directories += counts.directories;
         self.report.bytes += counts.bytes;

@@ -183,7 +183,8 @@ fn restore_parents(
                 let old = TreeNode::load(view, old).map_err(failed)?;
 
                 let parents = parents[..depth].to_vec();
-                let entry = EntryPath { parents, parent, name: name.clone(), what: path_of(names) };
+                let entry =
+                    EntryPath { parents, parent, name: name.clone(), display_path: path_of(names) };
                 let mut staging = StagingName::new(parent);
                 parent = staging.create(volume, editor, &entry, |hidden_name| {
                     create_directory(volume, parent, hidden_name, &old).map_err(path_error)

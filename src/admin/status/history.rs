@@ -22,7 +22,7 @@ impl Operation for GetHistory {
         }
 
         let query = HistoryQuery { from, to, points: usize::from(self.points) };
-        let (step_s, series) = volume.history.ask(&metrics, &query);
+        let (step_s, series) = volume.history.query(&metrics, &query);
         let series = series.into_iter().map(|series| Series {
             metric: series.metric.as_str().to_owned(),
             unit: series.metric.unit().as_str().to_owned(),

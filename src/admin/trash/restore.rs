@@ -326,8 +326,8 @@ impl<'v> PathRestore<'v> {
 
         let bytes: Vec<&[u8]> = names.iter().map(Name::as_bytes).collect();
         let (name, parents) = names.split_last().ok_or_else(|| usage("the root exists"))?;
-        let what = printable_path(&bytes.join(&b'/'));
-        Ok(EntryPath { parents: parents.to_vec(), parent, name: name.clone(), what })
+        let display_path = printable_path(&bytes.join(&b'/'));
+        Ok(EntryPath { parents: parents.to_vec(), parent, name: name.clone(), display_path })
     }
 
     /// Returns the directory at `names`, or `None` if a part of that path is not a directory.
@@ -363,7 +363,7 @@ impl<'v> PathRestore<'v> {
                     let creator = volume.vfs.begin_making(parent, staging_name);
                     creator.graft(parent, staging_name, &node, &SetAttributes::default(), &[], None)
                 };
-                created.map_err(|error| vfs_failure(error, &entry.what))
+                created.map_err(|error| vfs_failure(error, &entry.display_path))
             })?;
 
             self.directories.extend(saved.map(|old| RecreatedDirectory { ino: parent, old }));
@@ -392,7 +392,7 @@ impl<'v> PathRestore<'v> {
         let Some(root) = content_root(old) else {
             self.staging.create(volume, &self.editor, &entry, |staging_name| {
                 let created = create_empty(volume, parent, staging_name, old);
-                created.map_err(|error| vfs_failure(error, &entry.what))
+                created.map_err(|error| vfs_failure(error, &entry.display_path))
             })?;
             self.report.files += 1;
             return Ok(());
@@ -401,10 +401,12 @@ impl<'v> PathRestore<'v> {
         let record = require_restorable(volume, &root)?;
         match volume.replicator.fetch_all(&[root]) {
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {
-                self.skip(&entry.what, &error);
+                self.skip(&entry.display_path, &error);
                 return Ok(());
             }
-            fetched => fetched.map_err(|error| incomplete_content(root, &entry.what, error))?,
+            fetched => {
+                fetched.map_err(|error| incomplete_content(root, &entry.display_path, error))?
+            }
         };
 
         // Prefer a copy from a restore point, which has the attributes that the trash lacks.
@@ -418,7 +420,7 @@ impl<'v> PathRestore<'v> {
                     parent,
                     staging_name,
                     Some(old),
-                    &entry.what,
+                    &entry.display_path,
                 );
             };
             let view = &self.points[point_index];
@@ -435,7 +437,7 @@ impl<'v> PathRestore<'v> {
                     &mut |_| Ok(()),
                 )
             });
-            copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))
+            copied.map(drop).map_err(|error| vfs_failure(error, &entry.display_path))
         })?;
 
         self.report.files += 1;

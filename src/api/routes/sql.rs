@@ -9,7 +9,7 @@ use super::types::ProviderState;
 use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::JsonBody;
-use crate::api::limits::{SQL_ROWS, SQL_ROWS_MOST};
+use crate::api::limits::{MAX_SQL_ROWS, SQL_ROWS};
 use crate::protocol::operations::files::Found;
 use crate::protocol::operations::status::sql::RunQuery;
 
@@ -40,11 +40,8 @@ pub(super) async fn query(
 ) -> Result<Json<Found>, Problem> {
     caller.need(Role::Admin)?;
     let limit = limit.unwrap_or(SQL_ROWS);
-    if !(1..=SQL_ROWS_MOST).contains(&limit) {
-        return Err(Problem::new(
-            ProblemCode::Usage,
-            format!("limit must be 1 to {SQL_ROWS_MOST}"),
-        ));
+    if !(1..=MAX_SQL_ROWS).contains(&limit) {
+        return Err(Problem::new(ProblemCode::Usage, format!("limit must be 1 to {MAX_SQL_ROWS}")));
     }
     provider.call(RunQuery { sql, limit, seconds: TIMEOUT_S }).await.map(Json)
 }

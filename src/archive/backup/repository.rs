@@ -151,8 +151,8 @@ fn is_target(store: &dyn Store) -> Result<bool> {
 
 impl Repository {
     /// Returns whether a request has failed because its object is in an archive tier.
-    pub fn has_met_archived(&self) -> bool {
-        self.store.has_met_archived()
+    pub fn has_encountered_archived(&self) -> bool {
+        self.store.has_encountered_archived()
     }
 
     /// Objects in a provider's archive tier cannot be read, and so look damaged. If any were met,

@@ -41,7 +41,7 @@ pub(crate) struct Scheme {
     /// Default backend ID if the URL has no folder.
     pub id: &'static str,
     /// Error mapping and hints for this kind of server.
-    pub words: &'static ErrorHints,
+    pub hints: &'static ErrorHints,
     /// Header that carries the secret verbatim. If `None`, `Authorization` is used.
     pub key_header: Option<&'static str>,
 }
@@ -161,7 +161,7 @@ impl Address {
     }
 
     /// Returns whether both address the same folder on the same server.
-    pub fn is_same_place(&self, other: &Self) -> bool {
+    pub fn is_same_location(&self, other: &Self) -> bool {
         let is_same_host = self.canonical_host() == other.canonical_host();
         is_same_host
             && self.port == other.port
@@ -197,7 +197,7 @@ impl Address {
 
     /// Returns the error mapping and hints for this kind of server.
     pub(super) fn error_hints(&self) -> &'static ErrorHints {
-        self.scheme.words
+        self.scheme.hints
     }
 
     /// Returns the host name or IP address.
@@ -308,9 +308,9 @@ mod tests {
     #[test]
     fn equivalent_addresses_are_equal() {
         let one = address("ipfs://localhost:5001/x").unwrap();
-        assert!(one.is_same_place(&address("ipfs://127.0.0.1/x").unwrap()));
-        assert!(!one.is_same_place(&address("ipfs://127.0.0.1/y").unwrap()));
-        assert!(!one.is_same_place(&address("ipfs://127.0.0.1:5002/x").unwrap()));
+        assert!(one.is_same_location(&address("ipfs://127.0.0.1/x").unwrap()));
+        assert!(!one.is_same_location(&address("ipfs://127.0.0.1/y").unwrap()));
+        assert!(!one.is_same_location(&address("ipfs://127.0.0.1:5002/x").unwrap()));
         assert_eq!(one.failure_domain(), "host:localhost");
         assert!(address("ipfs://kubo.lan").unwrap().is_unencrypted());
         assert!(!one.is_unencrypted());

@@ -74,14 +74,14 @@ impl FreeSpace {
     }
 
     /// Replaces the estimate with a value reported by the backend.
-    pub fn found(&self, bytes: u64) {
+    pub fn set(&self, bytes: u64) {
         self.0.store(bytes, Ordering::Relaxed);
     }
 }
 
 /// Runs all futures, `concurrency` at a time, and then returns their results or the first error. A
 /// failure does not cancel the others, so a retry need not repeat their work.
-pub(crate) async fn all<T, Work>(
+pub(crate) async fn run_all<T, Work>(
     concurrency: usize,
     work: Vec<Work>,
 ) -> Result<Vec<T>, BackendError>

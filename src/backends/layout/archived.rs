@@ -21,7 +21,7 @@ use crate::types::{Suggestion, counted};
 const LISTING_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns whether any request of `backend` has met an archived object since it was opened.
-pub(crate) fn has_met_archived(backend: &dyn Backend) -> bool {
+pub(crate) fn has_encountered_archived(backend: &dyn Backend) -> bool {
     backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
 }
 

@@ -165,7 +165,7 @@ fn drill_backups(
         let drilled = with_progress(output, Some(&terminated), |progress| {
             drill(&target, manifest, scratch, progress)
         })?;
-        output.lines(&drilled, &text::describe_drill(&drilled, target.has_met_archived()));
+        output.lines(&drilled, &text::describe_drill(&drilled, target.has_encountered_archived()));
 
         // The result is recorded in the log of the volume that was backed up, if that is on this
         // machine. After a failed drill nothing more is recorded, so that the failure stays the
@@ -345,7 +345,7 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
             &restored,
             &manifest,
             &options.destination,
-            target.has_met_archived(),
+            target.has_encountered_archived(),
         ),
     );
 
@@ -403,7 +403,10 @@ fn change_backup(backup: &OneBackup, state: BackupChange, output: &Output) -> Re
 fn verify(target: &Repository, fraction: f64, output: &Output) -> Result<()> {
     let verified =
         with_progress(output, None, |progress| check::verify(target, fraction, progress))?;
-    output.lines(&verified, &text::describe_verification(&verified, target.has_met_archived()));
+    output.lines(
+        &verified,
+        &text::describe_verification(&verified, target.has_encountered_archived()),
+    );
     if verified.is_sound() {
         return Ok(());
     }

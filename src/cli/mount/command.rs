@@ -108,7 +108,7 @@ pub(crate) fn mount(request: &Mount, logging: LogOptions<'_>, output: &Output) -
             crate::cli::exit::exit_code(failure.code),
             encode_newlines(&failure.to_string())
         );
-        if let Err(error) = crate::daemon::tell(ready, &text) {
+        if let Err(error) = crate::daemon::notify_parent(ready, &text) {
             print_stderr(format_args!(
                 "cairn: cannot notify the process that started the mount: {error}"
             ));
@@ -363,9 +363,10 @@ fn notifier(ready: Option<PathBuf>) -> Arc<dyn Fn(&str) + Send + Sync> {
     Arc::new(move |notice| {
         let Some(ready) = &ready else { return print_stderr(format_args!("cairn: {notice}")) };
         tracing::warn!("{notice}");
-        if let Err(error) =
-            crate::daemon::tell(ready, &format!("{NOTICE_PREFIX} {}\n", encode_newlines(notice)))
-        {
+        if let Err(error) = crate::daemon::notify_parent(
+            ready,
+            &format!("{NOTICE_PREFIX} {}\n", encode_newlines(notice)),
+        ) {
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     })

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::save::TableFile;
-use crate::api::{SQL_ROWS, SQL_ROWS_MOST};
+use crate::api::{MAX_SQL_ROWS, SQL_ROWS};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
@@ -33,7 +33,7 @@ pub(in crate::cli) struct Query {
     #[command(flatten)]
     pub target: MountOrVolume,
     /// Maximum number of rows to return.
-    #[arg(long, value_name = "N", default_value_t = SQL_ROWS, value_parser = clap::value_parser!(u32).range(1..=i64::from(SQL_ROWS_MOST)))]
+    #[arg(long, value_name = "N", default_value_t = SQL_ROWS, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SQL_ROWS)))]
     pub limit: u32,
     /// Write every row to this file: CSV if its name ends in `.csv`, and else Parquet; `-` for CSV on
     /// standard output.

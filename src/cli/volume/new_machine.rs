@@ -112,7 +112,7 @@ fn folder_using(url: &str) -> Option<PathBuf> {
     let uses_backend = |folder: &Folder| {
         let settings = Settings::load(folder.target.volume());
         settings.is_ok_and(|settings| {
-            settings.backends.iter().any(|backend| backend.is_same_place(&spec))
+            settings.backends.iter().any(|backend| backend.is_same_location(&spec))
         })
     };
     own_folders().into_iter().find(uses_backend).map(|folder| folder.path)

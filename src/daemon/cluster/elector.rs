@@ -223,7 +223,7 @@ impl Elector {
 
         let view = node.view();
         if let Some(list) = registered_backends(&view, &volume) {
-            volume.learn_backends(list)?;
+            volume.merge_backend_list(list)?;
         }
         volume.registry.voting.note_reported_set(view.in_sync.as_ref());
 

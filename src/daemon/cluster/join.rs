@@ -251,12 +251,13 @@ impl Joining<'_> {
         let peer_url = url_of(&self.options.url.node_name()?);
         let peer_spec = BackendSpec::parse(&peer_url, &[]).map_err(usage)?;
         let previous_specs = Settings::load(self.dir).map_err(usage)?.config.backends;
-        if previous_specs.iter().any(|spec| spec.is_same_place(&peer_spec)) {
+        if previous_specs.iter().any(|spec| spec.is_same_location(&peer_spec)) {
             return Ok(None);
         }
 
         let mut specs = previous_specs.clone();
-        let is_store = |spec: &&mut BackendSpec| spec.is_same_place(store) && !spec.is_encrypted();
+        let is_store =
+            |spec: &&mut BackendSpec| spec.is_same_location(store) && !spec.is_encrypted();
         let Some(spec) = specs.iter_mut().find(is_store) else { return Ok(None) };
         *spec = spec.moved_to(&peer_spec);
         Config::set_backends(self.dir, &specs).map_err(failed)?;
@@ -269,10 +270,10 @@ impl Joining<'_> {
         let mut specs = Settings::load(self.dir).map_err(usage)?.config.backends;
         for supplied_spec in self.backends.iter().flat_map(|url| BackendSpec::parse(url, &[])) {
             if let Some(listed_spec) = listed_backends(&volume.list.backends)
-                .find(|spec| spec.is_same_place(&supplied_spec))
+                .find(|spec| spec.is_same_location(&supplied_spec))
                 && specs
                     .iter()
-                    .all(|own| own.id != listed_spec.id && !own.is_same_place(&listed_spec))
+                    .all(|own| own.id != listed_spec.id && !own.is_same_location(&listed_spec))
             {
                 specs.push(listed_spec);
                 Config::set_backends(self.dir, &specs).map_err(failed)?;
@@ -354,7 +355,7 @@ impl Joining<'_> {
         let supplied_specs: Vec<_> =
             urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
         for spec in listed_backends(&volume.list.backends) {
-            if !supplied_specs.iter().any(|own| own.is_same_place(&spec)) {
+            if !supplied_specs.iter().any(|own| own.is_same_location(&spec)) {
                 urls.push(spec.url);
             }
         }

@@ -206,8 +206,8 @@ impl Model {
     /// Runs the work that a mount's timers would do within one probe interval.
     fn probe(&mut self, folder: usize) {
         let Some(volume) = &self.folders[folder].volume else { return };
-        volume.replicator.look_at_space();
-        volume.replicator.ask_those_away();
+        volume.replicator.refresh_space_usage();
+        volume.replicator.probe_unreachable();
         volume.checkpointer.reconcile_all(Duration::from_secs(10));
         volume.replicator.rescan_all();
         await_repairs(volume);

@@ -27,9 +27,15 @@ pub(crate) use self::read::continued_checkpoint;
 pub(crate) use self::read::read_table_in_batches;
 pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};
 pub(crate) use self::sql::LoadedQuery;
-pub use self::sql::{Answer, IsOver, QUESTION_BYTES, SqlError, answer};
+pub use self::sql::{IsOver, QUESTION_BYTES, QueryResult, SqlError, run_query};
 pub use self::tables::Table;
 pub use self::write::{BaseWriter, DeltaWriter, WrittenFile};
+
+/// The released name of [`QueryResult`].
+pub use self::QueryResult as Answer;
+
+/// The released name of [`run_query`].
+pub use self::run_query as answer;
 
 #[cfg(test)]
 mod golden_tests;

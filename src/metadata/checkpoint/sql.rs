@@ -104,7 +104,7 @@ pub type IsOver = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The result of a query.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Answer {
+pub struct QueryResult {
     /// Column names.
     pub columns: Vec<String>,
     /// Rows of numbers, strings and nulls. Blobs are returned as strings, escaped if they are not
@@ -420,14 +420,14 @@ fn json_value(cell: ValueRef<'_>) -> Value {
 ///
 /// # Errors
 /// Fails with [`SqlError`].
-pub fn answer(
+pub fn run_query(
     namespace: &Namespace,
     query: &str,
     limit: usize,
     is_cancelled: &IsOver,
-) -> Result<Answer, SqlError> {
+) -> Result<QueryResult, SqlError> {
     let recorded = |copy: &CopyRecord| copy.state.as_str();
-    LoadedQuery::new(namespace, query, &recorded, is_cancelled)?.answer(limit)
+    LoadedQuery::new(namespace, query, &recorded, is_cancelled)?.run(limit)
 }
 
 /// A query, with a copy of the rows that it reads.
@@ -453,10 +453,10 @@ impl<'q> LoadedQuery<'q> {
     }
 
     /// Runs the query, and returns at most `limit` rows.
-    pub fn answer(&self, limit: usize) -> Result<Answer, SqlError> {
+    pub fn run(&self, limit: usize) -> Result<QueryResult, SqlError> {
         let mut statement = self.database.prepare(self.query)?;
         let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
-        let mut answer = Answer { columns, rows: Vec::new(), more: false };
+        let mut answer = QueryResult { columns, rows: Vec::new(), more: false };
 
         let mut rows = statement.query([])?;
         let mut bytes = 0;

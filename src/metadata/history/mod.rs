@@ -201,7 +201,7 @@ impl History {
     /// Returns the interval in seconds and the series of `metrics`, or of all metrics if it is
     /// empty. Uses the finest interval that covers the range within the point limit.
     #[must_use]
-    pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
+    pub fn query(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
         let series_by_key = self.series.lock();
         let level = finest_level(&series_by_key, query);
         let step = merged_step(&series_by_key, level, query);
@@ -226,6 +226,12 @@ impl History {
         }
         (step, selected)
     }
+
+    /// The released name of [`Self::query`].
+    #[must_use]
+    pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
+        self.query(metrics, query)
+    }
 }
 
 #[cfg(test)]
@@ -248,7 +254,7 @@ mod tests {
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/history-1.parquet");
         let dir = tempfile::tempdir().unwrap();
         std::fs::copy(golden, dir.path().join("history.parquet")).unwrap();
-        let (step, series) = History::open(dir.path()).ask(&[], &query(0, 180));
+        let (step, series) = History::open(dir.path()).query(&[], &query(0, 180));
         assert_eq!(step, 60);
 
         let shown: Vec<(Metric, &str, Vec<f64>)> = series
@@ -272,7 +278,7 @@ mod tests {
         }
 
         let ask = |days: i64| {
-            let (step, series) = history.ask(&[], &query(end - days * DAY, end));
+            let (step, series) = history.query(&[], &query(end - days * DAY, end));
             (step, series[0].points.clone())
         };
         assert_eq!(ask(1).0, 60);
@@ -286,10 +292,10 @@ mod tests {
         // The mean of 48 quarter-hour samples.
         assert!((points[0].1 - (300.0 * 96.0 + 23.5)).abs() < 1e-6, "{:?}", points[0]);
 
-        let (few, series) = history.ask(&[], &HistoryQuery { points: 10, ..query(0, end) });
+        let (few, series) = history.query(&[], &HistoryQuery { points: 10, ..query(0, end) });
         assert!(few % 43_200 == 0 && series[0].points.len() <= 11, "{few}");
         assert!((series[0].newest - 96_000.0).abs() < 1e-6, "{}", series[0].newest);
-        assert!(history.ask(&[Metric::Queue], &query(0, end)).1.is_empty());
+        assert!(history.query(&[Metric::Queue], &query(0, end)).1.is_empty());
 
         let kept: usize = history.series.lock().values().flatten().map(VecDeque::len).sum();
         assert!(kept <= RESOLUTIONS.iter().map(|resolution| resolution.max_points).sum());
@@ -311,7 +317,7 @@ mod tests {
 
         // New samples continue the interval that was saved.
         again.add(at(62), &[(Metric::Files, "", 63.0)]);
-        let (_, series) = again.ask(&[Metric::Files], &query(0, 100));
+        let (_, series) = again.query(&[Metric::Files], &query(0, 100));
         assert_eq!(series[0].points, [(0, 15.0), (60, 62.0)]);
         std::fs::write(dir.path().join(FILE), "nothing").unwrap();
         assert!(History::open(dir.path()).series.lock().is_empty());
@@ -324,7 +330,7 @@ mod tests {
         for second in [600, 660, 720, 610] {
             history.add(at(second), &[(Metric::Queue, "", 1.0)]);
         }
-        let (_, series) = history.ask(&[], &query(0, 1000));
+        let (_, series) = history.query(&[], &query(0, 1000));
         assert_eq!(series[0].points, [(600, 1.0)]);
     }
 }

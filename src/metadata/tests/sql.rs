@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::super::checkpoint::{Answer, IsOver, QUESTION_BYTES, SqlError, answer};
+use super::super::checkpoint::{IsOver, QUESTION_BYTES, QueryResult, SqlError, run_query};
 use super::super::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, Namespace, PinState, VerifyMethod,
 };
@@ -17,8 +17,8 @@ fn deadline_after(time: Duration) -> IsOver {
     Arc::new(move || Instant::now() >= until)
 }
 
-fn query(tree: &Namespace, sql: &str) -> Result<Answer, SqlError> {
-    answer(tree, sql, 100, &deadline_after(Duration::from_mins(1)))
+fn query(tree: &Namespace, sql: &str) -> Result<QueryResult, SqlError> {
+    run_query(tree, sql, 100, &deadline_after(Duration::from_mins(1)))
 }
 
 fn rows(tree: &Namespace, sql: &str) -> Value {
@@ -97,7 +97,7 @@ fn queries_return_namespace_rows() {
         assert_eq!(rows(tree, "SELECT 1.5, NULL, x'ff'"), json!([[1.5, null, "\\xff"]]));
 
         let limited =
-            answer(tree, "SELECT ino FROM inodes", 2, &deadline_after(Duration::from_mins(1)));
+            run_query(tree, "SELECT ino FROM inodes", 2, &deadline_after(Duration::from_mins(1)));
         let limited = limited.unwrap();
         assert_eq!(
             (limited.rows.len(), limited.more, limited.columns),
@@ -146,6 +146,6 @@ fn endless_query_times_out() {
     let tree = tree_over(std::sync::Arc::new(super::super::MemoryEngine::default()));
     let endless =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
-    let result = answer(&tree, endless, 1, &deadline_after(Duration::from_millis(50)));
+    let result = run_query(&tree, endless, 1, &deadline_after(Duration::from_millis(50)));
     assert!(matches!(result, Err(SqlError::TooLong)), "{result:?}");
 }

@@ -187,7 +187,7 @@ impl Alarms {
     }
 
     /// Records that a hook was notified of the alarm. Returns true the first time.
-    pub fn mark_told(&mut self, kind: AlarmKind, subject: &str) -> bool {
+    pub fn mark_notified(&mut self, kind: AlarmKind, subject: &str) -> bool {
         let Some(alarm) = self.active.get_mut(&AlarmKey::new(kind, subject)) else { return false };
         let is_first = !alarm.told;
         alarm.told = true;
@@ -463,9 +463,9 @@ mod tests {
         assert!(limit.offer(&fire("b", true), at(9999)).is_some());
         let mut alarms = Alarms::default();
         alarms.raise(AlarmKind::Cost, "volume", "x", at(0));
-        assert!(alarms.mark_told(AlarmKind::Cost, "volume"));
-        assert!(!alarms.mark_told(AlarmKind::Cost, "volume"));
-        assert!(!alarms.mark_told(AlarmKind::Cost, "another"));
+        assert!(alarms.mark_notified(AlarmKind::Cost, "volume"));
+        assert!(!alarms.mark_notified(AlarmKind::Cost, "volume"));
+        assert!(!alarms.mark_notified(AlarmKind::Cost, "another"));
     }
 
     #[test]

@@ -462,10 +462,10 @@ impl Events {
     }
 
     /// Records that a hook was notified of an alarm.
-    pub fn mark_told(&self, kind: AlarmKind, subject: &str) {
+    pub fn mark_notified(&self, kind: AlarmKind, subject: &str) {
         let Some(inner) = &self.inner else { return };
         let mut alarms = inner.alarms.lock();
-        if alarms.mark_told(kind, subject) {
+        if alarms.mark_notified(kind, subject) {
             inner.store(&alarms);
         }
     }

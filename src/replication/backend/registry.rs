@@ -400,7 +400,7 @@ impl Registry {
         self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
-            health.answered(bytes, latency, now);
+            health.record_read(bytes, latency, now);
             health.read_bytes = health.read_bytes.saturating_add(bytes);
         }
     }
@@ -554,11 +554,12 @@ impl Registry {
 
     /// Returns the number of distinct failure domains that accept writes, including the local store
     /// if it counts as a replica.
-    pub fn places_now(&self) -> usize {
+    pub fn writable_domain_count(&self) -> usize {
         self.locations().reachable(&DomainSet::default(), 0, &Policy::default())
     }
 
-    /// Like [`Self::places_now`], without the slow backends whose writes wait for a blockchain.
+    /// Like [`Self::writable_domain_count`], without the slow backends whose writes wait for a
+    /// blockchain.
     pub(crate) fn prompt_domain_count(&self) -> usize {
         let entries = self.entries.read();
         let slow = entries.iter().filter(|(_, entry)| entry.confirms_slowly);

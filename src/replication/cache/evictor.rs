@@ -174,7 +174,7 @@ impl Evictor {
     ///
     /// # Errors
     /// Fails if the metadata or the store cannot be read.
-    pub fn look(&self) -> Result<CacheState> {
+    pub fn scan_usage(&self) -> Result<CacheState> {
         let found = self.scan(None)?.state;
         let mut state = self.state.lock();
         *state = CacheState { stuck: state.stuck, ..found };
@@ -420,7 +420,7 @@ impl Evictor {
     /// Publishes the state after a pass, and wakes the threads that wait for space.
     fn finish_pass(&self, state: CacheState) {
         *self.state.lock() = state;
-        self.store.looked(state.stuck);
+        self.store.finish_eviction_pass(state.stuck);
     }
 
     /// Classifies the pins that have local blocks, or those of them that are in `only`.

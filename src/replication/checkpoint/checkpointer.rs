@@ -365,7 +365,7 @@ impl Checkpointer {
 
         let ticker = Arc::clone(&checkpointer);
         Worker::new("cairn-checkpoint").run(move || ticker.run_periodic())?;
-        checkpointer.serve_backends();
+        checkpointer.start_publishers();
         Ok(checkpointer)
     }
 
@@ -404,7 +404,7 @@ impl Checkpointer {
                 return;
             }
 
-            self.serve_backends();
+            self.start_publishers();
             let is_inherited = {
                 let mut state = self.state.lock();
                 // Backends have had a whole interval to receive the last change.
@@ -430,7 +430,7 @@ impl Checkpointer {
     }
 
     /// Starts a publisher thread for each backend that has none.
-    pub fn serve_backends(self: &Arc<Self>) {
+    pub fn start_publishers(self: &Arc<Self>) {
         if self.registry.is_passive() {
             return;
         }
@@ -455,7 +455,7 @@ impl Checkpointer {
     }
 
     /// Schedules a recheck of a backend that has returned, because it may be a different disk.
-    pub fn doubt(&self, id: &BackendId) {
+    pub fn schedule_recheck(&self, id: &BackendId) {
         self.remote_checks.check_soon(id);
         self.request_reconcile(id);
     }
@@ -555,7 +555,7 @@ impl Checkpointer {
     }
 
     /// Returns the last damaged file that was replaced by a new base since the volume was opened.
-    pub fn mended(&self) -> Option<PathBuf> {
+    pub fn last_repaired_file(&self) -> Option<PathBuf> {
         self.state.lock().last_damaged_file.clone()
     }
 
@@ -637,7 +637,7 @@ impl Checkpointer {
 
     /// Returns the sequence of the newest complete checkpoint that this session knows a backend to
     /// hold.
-    pub(crate) fn held_by(&self, id: &BackendId) -> u64 {
+    pub(crate) fn sequence_held_by(&self, id: &BackendId) -> u64 {
         self.state.lock().complete.get(id).copied().unwrap_or(0)
     }
 

@@ -248,8 +248,8 @@ impl Fetcher {
     }
 
     /// Returns whether the local store has space for `bytes` more.
-    pub fn has_room(&self, bytes: u64) -> bool {
-        self.store.has_room(bytes)
+    pub fn has_space_for(&self, bytes: u64) -> bool {
+        self.store.has_space_for(bytes)
     }
 
     /// Returns the block if its data is inline in the CID, or if it is intact in the local store.
@@ -359,7 +359,7 @@ impl Fetcher {
         }
 
         // A block that cannot be stored would be downloaded twice.
-        if self.calls.stop.is_cancelled() || !self.store.has_room(wanted.bytes) {
+        if self.calls.stop.is_cancelled() || !self.store.has_space_for(wanted.bytes) {
             return false;
         }
 

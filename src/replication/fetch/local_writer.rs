@@ -69,7 +69,7 @@ impl LocalWriter {
     /// Stores a verified block, or keeps it in memory if the store has no space for it.
     fn store_or_buffer(self: &Arc<Self>, block: &Block) {
         // The blocks in memory are needed only while the store is full.
-        if !self.unstored.is_empty() && self.store.has_room(Block::MAX_LEN as u64) {
+        if !self.unstored.is_empty() && self.store.has_space_for(Block::MAX_LEN as u64) {
             self.unstored.clear();
         }
 

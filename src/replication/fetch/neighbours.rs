@@ -31,7 +31,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
 
     // Another thread may download the same pack while this one waits for the lock.
     let _lock = fetcher.pack_locks.lock(pack);
-    if fetcher.is_here(root)? || !fetcher.has_room(TYPICAL_BYTES) {
+    if fetcher.is_here(root)? || !fetcher.has_space_for(TYPICAL_BYTES) {
         return Ok(());
     }
 

@@ -220,7 +220,7 @@ impl BackendCollector {
 
         // A backend that was just added must first be reconciled. Its publisher thread does that,
         // so start one for each backend that has none.
-        self.checkpointer.serve_backends();
+        self.checkpointer.start_publishers();
         pass.check_preconditions(mode)?;
         fetch_missing_roots(shared)?;
         if matches!(mode, CollectMode::Delete(_)) {
@@ -465,7 +465,7 @@ impl Pass<'_> {
             locations.get(self.id).is_some_and(|backend| backend.state == BackendState::Full)
                 && !self.checkpointer.is_using_reserve(self.id)
         };
-        let newest_stored_sequence = || self.checkpointer.held_by(self.id);
+        let newest_stored_sequence = || self.checkpointer.sequence_held_by(self.id);
 
         while newest_stored_sequence() < sequence && !is_full() {
             self.check_running()?;

@@ -44,7 +44,7 @@ impl BackendCollector {
         // compares the backend's history with the local one. Start that thread and wait for it, so
         // that the check below does not come too early. The check also runs if the wait fails or
         // times out.
-        self.checkpointer.serve_backends();
+        self.checkpointer.start_publishers();
         self.checkpointer.await_backend(id);
 
         self.checkpointer.verify_claim(id, &self.blocking_client(&backend))?;

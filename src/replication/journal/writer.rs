@@ -278,8 +278,11 @@ impl Journal {
             .sum();
         let locations = self.shared.registry.locations();
         let in_sync_stores = self.shared.registry.voting.in_sync().len() as u64;
-        let checkpoints: u64 =
-            locations.all.iter().map(|location| self.checkpointer.held_by(&location.id)).sum();
+        let checkpoints: u64 = locations
+            .all
+            .iter()
+            .map(|location| self.checkpointer.sequence_held_by(&location.id))
+            .sum();
         in_sync_stores + records + checkpoints
     }
 
@@ -299,7 +302,7 @@ impl Journal {
     /// Returns the last record that a recovery from a backend would apply.
     fn usable_record(&self, target: &Target) -> Option<u64> {
         let run = self.checkpointer.streams().run_at(target)?;
-        let checkpoint = self.checkpointer.held_by(&target.id);
+        let checkpoint = self.checkpointer.sequence_held_by(&target.id);
         (checkpoint > run.after && checkpoint >= run.anchor).then_some(run.stored)
     }
 
@@ -316,7 +319,7 @@ impl Journal {
         Some(Watermark {
             stream: self.stream_id(),
             record: record.max(self.acknowledged_record.load(Ordering::Acquire)),
-            checkpoint: stores.iter().map(|id| self.checkpointer.held_by(id)).min()?,
+            checkpoint: stores.iter().map(|id| self.checkpointer.sequence_held_by(id)).min()?,
             stores,
         })
     }
@@ -482,7 +485,7 @@ impl Journal {
         let namespace = &self.shared.namespace;
         let streams = self.checkpointer.streams();
         let oldest_checkpoint =
-            targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
+            targets.iter().map(|target| self.checkpointer.sequence_held_by(&target.id)).min();
 
         let mut pending = self.pending.lock();
         pending.captures += 1;
@@ -534,7 +537,7 @@ impl Journal {
     fn start_appender(&self, id: &BackendId) -> std::io::Result<()> {
         // A backend that was just added has no thread yet that uploads checkpoints to it. Start
         // one, because records are of no use without their anchor.
-        self.checkpointer.serve_backends();
+        self.checkpointer.start_publishers();
         let appender = Appender {
             shared: Arc::clone(&self.shared),
             checkpointer: Arc::clone(&self.checkpointer),
@@ -637,7 +640,7 @@ impl Journal {
         let mut holders = Holders::default();
         for target in self.targets() {
             let run = self.checkpointer.streams().run_at(&target);
-            if ticket.is_stored(run, self.checkpointer.held_by(&target.id)) {
+            if ticket.is_stored(run, self.checkpointer.sequence_held_by(&target.id)) {
                 holders.stored.push(target);
             } else if run.is_some_and(|run| ticket.is_within(&run)) {
                 holders.expected.push(target);
@@ -660,7 +663,7 @@ impl Journal {
         let anchor = self.acknowledged_anchor.load(Ordering::Acquire);
         let target = self.targets().into_iter().find(|target| target.id == *id);
         let run = target.as_ref().and_then(|target| self.checkpointer.streams().run_at(target));
-        let checkpoint = self.checkpointer.held_by(id);
+        let checkpoint = self.checkpointer.sequence_held_by(id);
 
         let applied = target.and_then(|target| self.usable_record(&target));
         let metadata_position = checkpoint.max(applied.unwrap_or(0));
@@ -701,7 +704,7 @@ impl Journal {
 
     /// Returns the age of the oldest change to the tree that no backend has.
     pub fn lag(&self) -> Duration {
-        let held = |id: &BackendId| self.checkpointer.held_by(id);
+        let held = |id: &BackendId| self.checkpointer.sequence_held_by(id);
         let checkpoints =
             self.shared.registry.locations().all.iter().map(|location| held(&location.id)).max();
         let records = self.targets().iter().filter_map(|target| self.usable_record(target)).max();

@@ -544,7 +544,7 @@ impl Machine {
         let mut verified = DomainSet::default();
         for copy in record.copies.iter().filter(|copy| copy.backend != *lost) {
             if let Some((number, Standing::Good)) = locations.standing(copy)
-                && copy.is_proven()
+                && copy.is_fully_verified()
             {
                 verified.insert(locations.domain(number, policy.distinct));
             }

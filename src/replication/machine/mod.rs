@@ -37,7 +37,7 @@ mod sweep;
 mod time;
 mod verification;
 
-pub use self::backend::health::{BUCKETS, Health, HealthChange, MOST_ANSWERS};
+pub use self::backend::health::{BUCKETS, Health, HealthChange, MAX_PROBES_TO_RECOVER};
 pub use self::backend::member::{Facts, Member};
 pub use self::backend::monthly_usage::{MonthlyUsage, month_of};
 pub use self::backend::read_order::{Holds, Source, order};
@@ -74,8 +74,8 @@ pub use self::time::{apart, plus, since};
 // The names under which earlier releases exported these types.
 pub use self::{
     BackendQueues as Lanes, BackendTable as Fleet, DeletionCheck as LetGo, Locations as Places,
-    MonthlyUsage as Spent, PenaltyScore as Doubt, ReadFault as Misled, SurveyCounts as Ailing,
-    Tick as Turn, VerificationCounts as Proven,
+    MAX_PROBES_TO_RECOVER as MOST_ANSWERS, MonthlyUsage as Spent, PenaltyScore as Doubt,
+    ReadFault as Misled, SurveyCounts as Ailing, Tick as Turn, VerificationCounts as Proven,
 };
 
 #[cfg(test)]

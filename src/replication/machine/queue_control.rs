@@ -113,7 +113,7 @@ impl Machine {
     /// content is busy or a backend is paused; the caller should retry later. With `watch`, the
     /// outcomes are kept until [`Machine::unwatch`].
     #[must_use]
-    pub fn ask_for_proofs(
+    pub fn request_verification(
         &self,
         ids: &[BackendId],
         job: Job,
@@ -142,7 +142,7 @@ impl Machine {
     }
 
     /// Queues a full verification of the replica on `id`, without watching its outcome. Returns
-    /// false in the same cases as [`Machine::ask_for_proofs`].
+    /// false in the same cases as [`Machine::request_verification`].
     pub(crate) fn assign_verification(
         &self,
         id: &BackendId,
@@ -150,7 +150,7 @@ impl Machine {
         record: &ContentRecord,
     ) -> bool {
         let watch = false;
-        self.ask_for_proofs(std::slice::from_ref(id), Job::Verify, (root, record), watch)
+        self.request_verification(std::slice::from_ref(id), Job::Verify, (root, record), watch)
     }
 
     /// Returns the latest outcome at each location for a watched content.

@@ -75,7 +75,7 @@ fn is_recently_verified(
     moment: &Moment<'_>,
 ) -> bool {
     matches!(moment.places.standing(copy), Some((_, Standing::Good)))
-        && copy.is_proven()
+        && copy.is_fully_verified()
         && apart(copy.at, moment.now) < max_verification_age
 }
 
@@ -318,7 +318,7 @@ impl Machine {
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
         let jobs: Vec<_> = content
-            .proofs_to_evict(&self.moment(&locations))
+            .backends_to_verify_for_eviction(&self.moment(&locations))
             .into_iter()
             .map(|id| (id, Job::Verify))
             .collect();
@@ -353,7 +353,7 @@ impl Machine {
     fn scan(&self, scan: Scan) -> Result<ScanResult, MetadataError> {
         let Scan { full, hurry } = scan;
         let locations = self.locations();
-        let budget = self.queues.lock().room();
+        let budget = self.queues.lock().scan_limit();
         let now = self.clock.now();
         let moment = self.moment(&locations);
         let mut scanned = ScanResult::default();
@@ -499,7 +499,7 @@ impl Machine {
 
         let mut backend_table = self.backend_table.write();
         for (id, time) in newest {
-            backend_table.proven(id, time);
+            backend_table.record_verification(id, time);
         }
     }
 
@@ -610,7 +610,7 @@ impl Machine {
     /// has read a replica there.
     fn update_health(&self, id: &BackendId, outcomes: &[(Cid, Outcome)], now: Timestamp) {
         let mut backend_table = self.backend_table.write();
-        backend_table.proven(id, now);
+        backend_table.record_verification(id, now);
         let was_read = |(_, outcome): &(Cid, Outcome)| {
             matches!(outcome, Outcome::Verified(_) | Outcome::Audited | Outcome::Bad(_))
         };

@@ -4,7 +4,7 @@
 //! release. A *scan* reads the durable queue for work that is due, and a *sweep* replans all
 //! contents.
 //!
-//! An *executor*, which does the actual I/O, drives the [`Machine`]. It calls [`Machine::turn`] to
+//! An *executor*, which does the actual I/O, drives the [`Machine`]. It calls [`Machine::tick`] to
 //! plan the work that is due, takes tasks with [`Machine::take`], and reports their outcomes with
 //! [`Machine::record`]. The sibling modules add the operations on the queue, on verification and on
 //! migrations.
@@ -129,7 +129,7 @@ pub struct Machine {
     pub(super) stepping: Mutex<()>,
     /// The seeded source of backoff jitter and samples.
     pub(super) random: Mutex<fastrand::Rng>,
-    /// Contents passed to [`Machine::ask_for`] since they were last planned.
+    /// Contents passed to [`Machine::submit_and_audit`] since they were last planned.
     pub(super) requested: Mutex<HashSet<Cid>>,
     /// When each location's next random sample of replicas is to be verified.
     pub(super) samples: Mutex<SampleSchedule>,
@@ -259,7 +259,7 @@ impl Machine {
 
     /// Submits contents that were just written or that a caller is waiting for. Their replicas are
     /// audited if they have not been checked recently.
-    pub fn ask_for(&self, roots: &[Cid]) {
+    pub fn submit_and_audit(&self, roots: &[Cid]) {
         {
             let mut requested = self.requested.lock();
             let capacity = MAX_REQUESTED.saturating_sub(requested.len());
@@ -278,7 +278,7 @@ impl Machine {
     ///
     /// # Errors
     /// Fails on a metadata error; the work remains due.
-    pub fn turn(&self) -> Result<Tick, MetadataError> {
+    pub fn tick(&self) -> Result<Tick, MetadataError> {
         let now = self.clock.now();
         let held = self.namespace.holdings.stored_per_backend();
         let mut backend_table = self.backend_table.write();

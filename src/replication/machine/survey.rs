@@ -187,7 +187,7 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn proven_at(&self, id: &BackendId) -> Result<VerificationCounts, MetadataError> {
+    pub fn verification_counts(&self, id: &BackendId) -> Result<VerificationCounts, MetadataError> {
         let locations = self.locations();
         let mut counts = VerificationCounts::default();
         let mut after = None;

@@ -64,7 +64,7 @@ pub(crate) fn due<'r>(
 impl Machine {
     /// Takes up to `limit` replicas from the verification queue.
     #[must_use]
-    pub fn take_proofs(&self, limit: usize) -> Vec<(BackendId, Cid)> {
+    pub fn take_verifications(&self, limit: usize) -> Vec<(BackendId, Cid)> {
         self.verifications.lock().take(limit)
     }
 
@@ -98,7 +98,7 @@ impl Machine {
     }
 
     /// Returns unprocessed replicas to the front of the queue.
-    pub fn put_back_proofs(&self, copies: Vec<(BackendId, Cid)>) {
+    pub fn put_back_verifications(&self, copies: Vec<(BackendId, Cid)>) {
         let mut verifications = self.verifications.lock();
         for (id, root) in copies.into_iter().rev() {
             verifications.put_back(id, root);
@@ -106,7 +106,7 @@ impl Machine {
     }
 
     /// Requeues, at the back, replicas that could not be read.
-    pub fn look_again<'r>(&self, id: &BackendId, roots: impl IntoIterator<Item = &'r Cid>) {
+    pub fn retry_verification<'r>(&self, id: &BackendId, roots: impl IntoIterator<Item = &'r Cid>) {
         let mut verifications = self.verifications.lock();
         for root in roots {
             verifications.add(id, root);
@@ -115,7 +115,7 @@ impl Machine {
 
     /// Returns the number of replicas queued for verification. More may be due.
     #[must_use]
-    pub fn proofs_waiting(&self) -> usize {
+    pub fn queued_verifications(&self) -> usize {
         self.verifications.lock().due.len()
     }
 

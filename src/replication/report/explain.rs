@@ -24,7 +24,7 @@ use crate::types::{BackendId, Cid, Timestamp};
 
 /// The placement decision for one location.
 #[derive(Debug, Clone, Serialize)]
-pub struct ExplainedPlace {
+pub struct ExplainedLocation {
     /// Backend ID, or `local` for the local store.
     pub id: BackendId,
     /// Health state; `None` for the local store.
@@ -86,7 +86,7 @@ pub struct ExplainedCost {
 #[derive(Debug, Clone, Serialize)]
 pub struct Explanation {
     /// All locations, starting with the local store.
-    pub places: Vec<ExplainedPlace>,
+    pub places: Vec<ExplainedLocation>,
     /// Backends that the policy names but the volume does not have.
     pub unknown: Vec<BackendId>,
     /// The durability requirement of `fsync`.
@@ -211,7 +211,7 @@ fn explain_location(
     predicted: &Forecast,
     distinct: Domain,
     effective: &Policy,
-) -> ExplainedPlace {
+) -> ExplainedLocation {
     let gets_copy = predicted.record.good_copies().any(|copy| copy.backend == location.id);
     let steps = predicted
         .steps
@@ -220,7 +220,7 @@ fn explain_location(
         .map(|step| ExplainedStep { round: step.round, job: step.job.as_str() })
         .collect();
 
-    ExplainedPlace {
+    ExplainedLocation {
         id: location.id.clone(),
         state: (!location.id.is_local()).then_some(location.state),
         domain: location.domains[distinct as usize].clone(),

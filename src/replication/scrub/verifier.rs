@@ -133,7 +133,7 @@ fn verify_slice(
     pacing.deferred = false;
 
     // Take replicas from the verification queue, and group them by location.
-    let mut batch = shared.machine.take_proofs(BATCH_LEN);
+    let mut batch = shared.machine.take_verifications(BATCH_LEN);
     batch.sort_by(|(a, _), (b, _)| a.cmp(b));
 
     let mut slice =
@@ -153,7 +153,7 @@ fn verify_slice(
         shared.options.events.emit_many(EventKind::ScrubMismatch, id, bad, "");
     }
 
-    shared.machine.put_back_proofs(slice.postponed);
+    shared.machine.put_back_verifications(slice.postponed);
     Ok(slice.totals)
 }
 
@@ -188,7 +188,7 @@ impl Slice<'_> {
             }
             if self.must_defer(root)? {
                 // Move the replica to the back of the verification queue.
-                shared.machine.look_again(id, [root]);
+                shared.machine.retry_verification(id, [root]);
                 self.pacing.deferred = true;
                 continue;
             }
@@ -201,7 +201,7 @@ impl Slice<'_> {
                 let Some(verification) = verify_remote(shared, id, &backend, root)? else {
                     // The call failed. Requeue the remaining replicas instead of requesting a full
                     // scan, which would be too costly for a backend that fails every second.
-                    shared.machine.look_again(id, remaining.iter().map(|(_, root)| root));
+                    shared.machine.retry_verification(id, remaining.iter().map(|(_, root)| root));
                     break;
                 };
                 verification

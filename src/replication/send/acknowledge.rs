@@ -117,7 +117,7 @@ pub(crate) async fn wait(
         if first_needs_delayed_backends || is_retry_due {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.queues().lock().hurry_where_needed(&root, needs_delayed_backends);
-            shared.ask_for(&[root]);
+            shared.submit_and_audit(&[root]);
             shared.wake_workers();
         }
         polls += 1;

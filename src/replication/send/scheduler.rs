@@ -36,7 +36,7 @@ fn run_scheduler(shared: &Arc<Shared>) {
         let generation = shared.scheduler.generation();
         start_workers(shared, &slots);
         verify_suspects(shared);
-        let has_more_work = match shared.machine.turn() {
+        let has_more_work = match shared.machine.tick() {
             Ok(tick) => {
                 // A backend has become usable, or is now presumed lost. Either can change the
                 // result for a caller that waits for replicas.

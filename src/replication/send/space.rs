@@ -117,8 +117,8 @@ impl Voters {
 pub(crate) struct VoterSpace {
     registry: Arc<Registry>,
     uploads: Mutex<BTreeMap<BackendId, Uploads>>,
-    /// The last result of [`Self::room`], or `u64::MAX` if there is no limit. It spares most writes
-    /// that computation.
+    /// The last result of [`Self::free_space`], or `u64::MAX` if there is no limit. It spares most
+    /// writes that computation.
     last_free_bytes: AtomicU64,
 }
 
@@ -151,7 +151,7 @@ impl VoterSpace {
     }
 
     /// Returns how many more bytes can be written, if there are voters.
-    pub fn room(&self) -> Option<u64> {
+    pub fn free_space(&self) -> Option<u64> {
         let room = self.voters().map(|voters| voters.space_for_writes());
         self.last_free_bytes.store(room.unwrap_or(u64::MAX), Ordering::Relaxed);
         room
@@ -160,7 +160,7 @@ impl VoterSpace {
     /// Returns whether a write of `bytes` leaves the reserve alone.
     pub fn admits(&self, bytes: u64) -> bool {
         self.last_free_bytes.load(Ordering::Relaxed) >= bytes
-            || self.room().is_none_or(|room| room >= bytes)
+            || self.free_space().is_none_or(|room| room >= bytes)
     }
 
     /// Returns whether too few voters hold a content of `bytes` or have space for it.
@@ -253,7 +253,7 @@ impl VoterSpace {
     fn update_uploads(&self, id: &BackendId, change: impl FnOnce(&mut Uploads)) {
         change(self.uploads.lock().entry(id.clone()).or_default());
         // Refreshes the cached value.
-        self.room();
+        self.free_space();
     }
 
     /// Returns the middleware for uploads of file data to `id`, if that is in the in-sync set. A

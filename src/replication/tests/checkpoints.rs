@@ -198,7 +198,7 @@ fn damaged_delta_is_never_treated_as_complete() {
     fs::write(&path, bytes(1, usize::try_from(length).unwrap())).unwrap();
 
     let new_backend = world.add_memory("b");
-    session.checkpointer.serve_backends();
+    session.checkpointer.start_publishers();
     eventually("the new backend has a checkpoint", || {
         !newest_name(&world, &new_backend).is_empty()
     });
@@ -279,7 +279,7 @@ fn lost_remote_checkpoint_is_uploaded_again() {
 
     // The disk is replaced, and the checkpointer is notified.
     remote.lose_all();
-    session.checkpointer.doubt(&id);
+    session.checkpointer.schedule_recheck(&id);
     eventually("the checkpoint is uploaded again", is_recoverable);
 
     // Only the checkpoint's files are lost, without notice. The next periodic check detects it.
@@ -324,7 +324,7 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     assert!(!stored.iter().any(is_good));
 
     // An explicit verification repairs the damage immediately.
-    assert_eq!(session.checkpointer.prove(&id).unwrap(), stored.len() as u64);
+    assert_eq!(session.checkpointer.verify_and_repair(&id).unwrap(), stored.len() as u64);
     assert!(stored.iter().all(is_good));
 
     corrupt_all();
@@ -439,7 +439,7 @@ fn block_corrupted_in_transit_is_kept_and_used() {
     session.checkpointer.checkpoint(true).unwrap();
 
     backends[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
-    assert_eq!(session.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
+    assert_eq!(session.checkpointer.verify_and_repair(&"a".parse().unwrap()).unwrap(), 0);
     assert_eq!(backends[0].calls(Operation::Delete), 0);
 
     backends[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);

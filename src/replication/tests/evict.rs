@@ -69,7 +69,7 @@ fn cached_content_does_not_count_as_a_copy() {
     let record = world.record(&root);
     assert_eq!((record.copies.len(), record.pin), (1, PinState::BelowMin));
 
-    eventually("b is down", || world.registry.places_now() == 1);
+    eventually("b is down", || world.registry.writable_domain_count() == 1);
     let reached = world.replicator().wait(&root, &queueing).unwrap();
     assert_eq!(reached, WriteResult::BelowQuorum);
 
@@ -567,7 +567,7 @@ fn unreadable_block_marks_copy_bad() {
     let machine = world.replicator().machine();
     let a = [BackendId::from_str("a").unwrap()];
     eventually("verification is requested", || {
-        machine.ask_for_proofs(&a, Job::Verify, (&root, &world.record(&root)), false)
+        machine.request_verification(&a, Job::Verify, (&root, &world.record(&root)), false)
     });
     eventually("the replica is marked corrupt", || {
         world.state_at(&root, "a") == Some(CopyState::Corrupt)

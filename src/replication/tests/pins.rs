@@ -177,7 +177,12 @@ fn requested_verification_repairs_bad_copy() {
     let machine = world.replicator().machine();
     let record = world.record(&root);
     let request_verification = || {
-        machine.ask_for_proofs(&["local", "a", "b"].map(id), Job::Verify, (&root, &record), true)
+        machine.request_verification(
+            &["local", "a", "b"].map(id),
+            Job::Verify,
+            (&root, &record),
+            true,
+        )
     };
     eventually("the request is accepted", request_verification);
     assert!(!request_verification(), "a request is already pending");

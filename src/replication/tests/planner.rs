@@ -102,10 +102,10 @@ fn verification_overflow_is_covered_by_another_pass() {
     // Nothing is verified here, so a search that restarted would keep finding the same replicas.
     let mut found = std::collections::HashSet::new();
     for _ in 0..2 * COUNT / 1000 {
-        while machine.turn().unwrap().more {}
-        found.extend(machine.take_proofs(1000));
+        while machine.tick().unwrap().more {}
+        found.extend(machine.take_verifications(1000));
     }
-    assert_eq!((found.len() as u64, machine.proofs_waiting()), (COUNT, 0));
+    assert_eq!((found.len() as u64, machine.queued_verifications()), (COUNT, 0));
 }
 
 #[expect(clippy::cast_precision_loss, reason = "figures for people")]
@@ -152,7 +152,7 @@ fn full_survey_queues_under_replicated_pins() {
     machine.request_sweep();
     let started = Instant::now();
     while !machine.is_swept() {
-        machine.turn().unwrap();
+        machine.tick().unwrap();
     }
 
     let elapsed = started.elapsed();

@@ -56,7 +56,7 @@ impl Fill {
         }
 
         // First pass. Begin by starting the thread that uploads checkpoints to the store.
-        self.checkpointer.serve_backends();
+        self.checkpointer.start_publishers();
         self.await_checkpoint()?;
         self.replicator.rescan_all();
         self.await_contents()?;
@@ -126,7 +126,8 @@ impl Fill {
         let checkpointer = &self.checkpointer;
         let sequence = checkpointer.write_local()?;
         self.wait_until(|| {
-            Ok(checkpointer.is_reconciled(&self.id) && checkpointer.held_by(&self.id) >= sequence)
+            Ok(checkpointer.is_reconciled(&self.id)
+                && checkpointer.sequence_held_by(&self.id) >= sequence)
         })
     }
 

@@ -103,7 +103,7 @@ impl Heartbeat {
             Err(_) => return false,
         };
 
-        voting.liveness.answered(&self.id, sent_at);
+        voting.liveness.record_response(&self.id, sent_at);
         voting.note_reported_set(vote.in_sync.as_ref());
         // Only a leader has a roster. A store that refuses its term has seen another leader.
         if voting.roster().is_some_and(|roster| !vote.admits(&roster.term)) {

@@ -53,7 +53,7 @@ impl Liveness {
     }
 
     /// Notes the response to the heartbeat that was sent at `sent_at`.
-    pub(super) fn answered(&self, id: &BackendId, sent_at: Instant) {
+    pub(super) fn record_response(&self, id: &BackendId, sent_at: Instant) {
         let mut heartbeats = self.heartbeats.lock();
         heartbeats.pending.insert(id.clone(), None);
         heartbeats.newest_answered = heartbeats.newest_answered.max(Some(sent_at));
@@ -133,7 +133,7 @@ mod tests {
         clock.advance(HEARTBEAT_TIMEOUT / 2);
         assert!(liveness.is_silent(&id("a")));
 
-        liveness.answered(&id("a"), second);
+        liveness.record_response(&id("a"), second);
         clock.advance(HEARTBEAT_TIMEOUT);
         assert!(!liveness.is_silent(&id("a")));
     }
@@ -147,11 +147,11 @@ mod tests {
         liveness.sent(&id("b"), start);
 
         clock.advance(MAX_LAG);
-        liveness.answered(&id("b"), start);
+        liveness.record_response(&id("b"), start);
         assert!(!liveness.is_silent(&id("a")), "a late response alone singles out no store");
 
         liveness.sent(&id("b"), clock.instant());
-        liveness.answered(&id("b"), clock.instant());
+        liveness.record_response(&id("b"), clock.instant());
         assert!(liveness.is_silent(&id("a")));
         assert!(!liveness.is_silent(&id("b")));
     }

@@ -133,13 +133,18 @@ impl LocalStore {
     }
 
     /// Returns whether `bytes` more bytes would be admitted now. Never waits for eviction.
-    pub fn has_room(&self, bytes: u64) -> bool {
+    pub fn has_space_for(&self, bytes: u64) -> bool {
         let is_within_budget = self.budget.as_ref().is_none_or(|budget| {
             self.used_bytes()
                 .is_ok_and(|used| used.saturating_add(bytes) <= budget.effective_bytes())
         });
         let owed = 0;
         is_within_budget && self.admit(bytes, owed).is_ok()
+    }
+
+    /// The released name of [`Self::has_space_for`].
+    pub fn has_room(&self, bytes: u64) -> bool {
+        self.has_space_for(bytes)
     }
 
     /// Returns the number of bytes to evict: 0 for a full replica or a cache within its budget.
@@ -188,9 +193,14 @@ impl LocalStore {
 
     /// Ends an eviction pass and wakes the threads waiting for space. `stuck` means that the pass
     /// found nothing to evict.
-    pub fn looked(&self, stuck: bool) {
+    pub fn finish_eviction_pass(&self, stuck: bool) {
         let Some(budget) = &self.budget else { return };
         budget.finish_eviction(stuck);
+    }
+
+    /// The released name of [`Self::finish_eviction_pass`].
+    pub fn looked(&self, stuck: bool) {
+        self.finish_eviction_pass(stuck);
     }
 
     /// Makes all fetched blocks durable, so that they can be evicted.
@@ -290,7 +300,7 @@ mod tests {
         let report =
             collection.run(&|cid| !may(cid), &|| Ok(HashSet::new()), &mut || Ok(())).unwrap();
         store.recount().unwrap();
-        store.looked(report.blocks_removed == 0);
+        store.finish_eviction_pass(report.blocks_removed == 0);
         report.bytes_freed
     }
 
@@ -300,7 +310,7 @@ mod tests {
         let index = Arc::new(MemoryIndex::default());
         let store = open(dir.path(), &index, 16 << 20);
         // Report the evictor as stuck, so that `keep` does not wait.
-        store.looked(true);
+        store.finish_eviction_pass(true);
         let kept: Vec<Kept> = (0..24).map(|n| store.keep(&block(n, 1 << 20)).unwrap()).collect();
         let cached = kept.iter().filter(|kept| **kept == Kept::Cached).count();
         assert!((12..=16).contains(&cached), "{kept:?}");
@@ -326,7 +336,7 @@ mod tests {
     fn parallel_downloads_stay_within_budget() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path(), &Arc::default(), 16 << 20);
-        store.looked(true);
+        store.finish_eviction_pass(true);
         let blocks: Vec<Block> = (0..40).map(|n| block(n, 1 << 20)).collect();
 
         // Each download finds room or gives up before the first one is stored.

@@ -104,7 +104,7 @@ pub(super) enum Query {
         caller: Caller,
     },
     ListXattrs(Ino),
-    /// Reads file data. With `accepts_cid`, the leader may send [`Answer::Sealed`] instead.
+    /// Reads file data. With `accepts_cid`, the leader may send [`Reply::Sealed`] instead.
     Read {
         at: Position,
         len: usize,
@@ -384,7 +384,7 @@ impl Call {
 
 /// The leader's response to a call that has succeeded.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(super) enum Reply {
     Done,
     Entry(Box<Entry>),
     Opened {
@@ -434,7 +434,7 @@ pub(super) enum Answer {
     NotApplied,
 }
 
-/// The reason why a call has no [`Answer`].
+/// The reason why a call has no [`Reply`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Fault {
     /// The call has failed with this errno.
@@ -458,25 +458,25 @@ impl From<VfsError> for Fault {
 }
 
 /// The result of sending a call once.
-pub(super) type Outcome<T = Answer> = Result<T, Fault>;
+pub(super) type Outcome<T = Reply> = Result<T, Fault>;
 
 /// Returns EIO with a cause for the log.
 pub(super) fn io_error(cause: &str) -> VfsError {
     VfsError::Replication(std::io::Error::other(cause).into())
 }
 
-/// Returns the error for an [`Answer`] whose variant does not fit the call.
-pub(super) fn unexpected_answer() -> VfsError {
+/// Returns the error for a [`Reply`] whose variant does not fit the call.
+pub(super) fn unexpected_reply() -> VfsError {
     io_error("the leader sent the wrong kind of answer")
 }
 
-/// Returns a closure that takes the value out of the expected kind of [`Answer`], and fails for any
-/// other kind. For example, `extract!(Answer::Number(offset) => offset)`.
+/// Returns a closure that takes the value out of the expected kind of [`Reply`], and fails for any
+/// other kind. For example, `extract!(Reply::Number(offset) => offset)`.
 macro_rules! extract {
     ($pattern:pat => $value:expr) => {
         |answer| match answer {
             $pattern => Ok($value),
-            _ => Err($crate::vfs::forward::call::unexpected_answer()),
+            _ => Err($crate::vfs::forward::call::unexpected_reply()),
         }
     };
 }

@@ -25,8 +25,8 @@ use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
 use super::call::{
-    Answer, Attempt, Call, CallNumber, Creation, Edit, Fault, OpenTarget, Outcome, Query, Request,
-    io_error, unexpected_answer,
+    Attempt, Call, CallNumber, Creation, Edit, Fault, OpenTarget, Outcome, Query, Reply, Request,
+    io_error, unexpected_reply,
 };
 use super::files::{DirtyHandle, OpenFile, OpenFiles};
 use super::held_locks::HeldLocks;
@@ -237,14 +237,14 @@ impl Client {
     /// Answers `stat` and `statfs` of the mountpoint from this node's own tree. A node that is
     /// becoming the leader examines the mountpoint when it opens a directory backend, and would
     /// otherwise wait for itself.
-    async fn answer_without_leader(&self, call: &Call) -> Outcome {
+    async fn respond_without_leader(&self, call: &Call) -> Outcome {
         match call {
             Call::Query(Query::Attributes(Ino::ROOT)) => {
                 let entry = resolve(self.own_vfs.attributes(Ino::ROOT)).await?;
-                Ok(Answer::Entry(Box::new(Entry { times: CacheTimes::default(), ..entry })))
+                Ok(Reply::Entry(Box::new(Entry { times: CacheTimes::default(), ..entry })))
             }
             Call::Query(Query::StatFs(Ino::ROOT)) => {
-                Ok(Answer::StatFs(resolve(self.own_vfs.stat_fs(Ino::ROOT)).await?))
+                Ok(Reply::StatFs(resolve(self.own_vfs.stat_fs(Ino::ROOT)).await?))
             }
             _ => Err(Fault::NotRun),
         }
@@ -268,7 +268,7 @@ impl Client {
     ) -> Outcome {
         let Request { mut call, number } = request;
         if !self.is_usable(link, &call) {
-            return self.answer_without_leader(&call).await;
+            return self.respond_without_leader(&call).await;
         }
         let changed = call.changed();
         if changed.is_some() && self.held_locks.may_rely_on_lost_lock(thread) {
@@ -303,8 +303,8 @@ impl Client {
     }
 
     /// Notes the attributes in an answer, and sets how long the kernel may cache them.
-    fn apply_cache_times(&self, mut answer: Answer, sent_at: Instant) -> Answer {
-        let (Answer::Entry(entry) | Answer::Opened { entry, .. } | Answer::Created(entry)) =
+    fn apply_cache_times(&self, mut answer: Reply, sent_at: Instant) -> Reply {
+        let (Reply::Entry(entry) | Reply::Opened { entry, .. } | Reply::Created(entry)) =
             &mut answer
         else {
             return answer;
@@ -331,7 +331,7 @@ impl Client {
     }
 
     /// Runs a call at the leader on behalf of `thread`, and returns its answer.
-    pub async fn call(&self, mut call: Call, thread: u32) -> Result<Answer> {
+    pub async fn call(&self, mut call: Call, thread: u32) -> Result<Reply> {
         let handles = call.handles().into_iter().map(|id| self.files.get(*id));
         let mut files = handles.collect::<Result<Vec<_>>>()?;
         if call.changed().is_none() {
@@ -373,12 +373,7 @@ impl Client {
     }
 
     /// Makes a change that stays in the file's log until a sync.
-    async fn change_logged(
-        &self,
-        call: &Call,
-        file: &Arc<OpenFile>,
-        thread: u32,
-    ) -> Result<Answer> {
+    async fn change_logged(&self, call: &Call, file: &Arc<OpenFile>, thread: u32) -> Result<Reply> {
         let log = &file.log;
         let _change_guard = log.change_lock.lock().await;
         let _in_flight = InFlight { log };
@@ -448,7 +443,7 @@ impl Client {
         call: &Call,
         files: &[Arc<OpenFile>],
         thread: u32,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         // The last of `files` is the one that the call writes to, as a copy does.
         let target = files.last();
         let _change_guard = match target {
@@ -513,11 +508,11 @@ impl Client {
         let call = Call::Open { id: binding.id, target: target.clone(), options };
         let answer = self.send_once(&link, Request { call, number }, &[], thread).await?;
 
-        let is_new = matches!(answer, Answer::Created(_));
+        let is_new = matches!(answer, Reply::Created(_));
         let (entry, is_append_only) = match answer {
-            Answer::Created(entry) => (*entry, false),
-            Answer::Opened { entry, is_append_only } => (*entry, is_append_only),
-            _ => return Err(unexpected_answer().into()),
+            Reply::Created(entry) => (*entry, false),
+            Reply::Opened { entry, is_append_only } => (*entry, is_append_only),
+            _ => return Err(unexpected_reply().into()),
         };
         let file = self.files.insert(entry.ino, options, binding);
 
@@ -570,8 +565,8 @@ impl Client {
         let last_serial = file.log.last_serial();
 
         let call = if is_fsync { Call::Fsync(id) } else { Call::Flush(id) };
-        let Answer::Synced(is_durable) = self.call(call, NO_THREAD).await? else {
-            return Err(unexpected_answer());
+        let Reply::Synced(is_durable) = self.call(call, NO_THREAD).await? else {
+            return Err(unexpected_reply());
         };
         if is_durable {
             file.note_durable(changes);
@@ -598,8 +593,8 @@ impl Client {
         let mut content = file.committed.current(generation);
         if content.is_none() && may_cache {
             let answer = self.read_from_leader(&miss, Accept::DataOrCid).await?;
-            let Answer::Sealed { cid, size } = answer else {
-                return self.data_from_answer(&miss, answer);
+            let Reply::Sealed { cid, size } = answer else {
+                return self.data_from_reply(&miss, answer);
             };
             let record = self.own_vfs.get().namespace().content(&cid)?;
             let is_on_backend = record.is_some_and(|record| record.is_elsewhere());
@@ -622,10 +617,10 @@ impl Client {
         }
 
         let answer = self.read_from_leader(&miss, Accept::Data).await?;
-        self.data_from_answer(&miss, answer)
+        self.data_from_reply(&miss, answer)
     }
 
-    async fn read_from_leader(&self, miss: &ReadMiss, accept: Accept) -> Result<Answer> {
+    async fn read_from_leader(&self, miss: &ReadMiss, accept: Accept) -> Result<Reply> {
         let len = self.read_windows.request_len(miss.position, miss.len);
         let query =
             Query::Read { at: miss.position, len, accepts_cid: accept == Accept::DataOrCid };
@@ -634,9 +629,9 @@ impl Client {
 
     /// Returns the bytes of a read from the leader's answer. The answer may have more than the read
     /// needs, which the handle's window keeps for the next ones.
-    fn data_from_answer(&self, miss: &ReadMiss, answer: Answer) -> Result<Bytes> {
+    fn data_from_reply(&self, miss: &ReadMiss, answer: Reply) -> Result<Bytes> {
         let ReadMiss { position, len, generation, requested_at, may_cache } = *miss;
-        let Answer::Data(data) = answer else { return Err(unexpected_answer()) };
+        let Reply::Data(data) = answer else { return Err(unexpected_reply()) };
         let data = data.into_bytes();
 
         let bytes = data.slice(..len.min(data.len()));

@@ -166,7 +166,7 @@ impl Connection {
         while decoder.fill(&mut input).await? {
             self.state.lock().last_received = Instant::now();
             while let Some(message) = decoder.take()? {
-                let FromLeader::Answer(id, outcome) = message else {
+                let FromLeader::Reply(id, outcome) = message else {
                     self.state.lock().is_drained = true;
                     return Ok(());
                 };

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::call::{Answer, Call, Data, Edit, MAX_DATA_BYTES, OpenTarget, Query, io_error};
+use super::call::{Call, Data, Edit, MAX_DATA_BYTES, OpenTarget, Query, Reply, io_error};
 use super::lock_table::{Lock, LockMode, RELEASE_DELAY, session_of_client};
 use super::resume::durability::TemporaryHandle;
 use super::resume::term::Term;
@@ -263,7 +263,7 @@ impl Executor {
     }
 
     /// Runs a call that names the node's handles.
-    pub async fn run(&self, mut call: Call) -> Result<Answer> {
+    pub async fn run(&self, mut call: Call) -> Result<Reply> {
         for id in call.handles() {
             *id = self.handles.lock().get(id).ok_or(Errno::BADF)?.id;
         }
@@ -285,7 +285,7 @@ impl Executor {
     }
 
     /// Runs a call that names the leader's own handles.
-    pub async fn dispatch(&self, call: Call) -> Result<Answer> {
+    pub async fn dispatch(&self, call: Call) -> Result<Reply> {
         let fs = &self.fs;
         match call {
             Call::Query(query) => return Box::pin(self.query(query)).await,
@@ -311,7 +311,7 @@ impl Executor {
                 resolve(fs.fallocate(at, len, mode, caller)).await?;
             }
             Call::Copy { from, to, len, caller } => {
-                return resolve(fs.copy(from, to, len, caller)).await.map(Answer::Number);
+                return resolve(fs.copy(from, to, len, caller)).await.map(Reply::Number);
             }
             Call::Flush(id) => {
                 let node = Arc::clone(&self.vfs().shared.handles.get(id)?.node);
@@ -319,11 +319,9 @@ impl Executor {
                     node.row().nlink > 0 && self.vfs().syncs.waits_on_close(node.ino)?;
                 // The node releases the caller's locks with calls of their own.
                 let lock_owner = 0;
-                return resolve(fs.flush(id, lock_owner))
-                    .await
-                    .map(|()| Answer::Synced(is_durable));
+                return resolve(fs.flush(id, lock_owner)).await.map(|()| Reply::Synced(is_durable));
             }
-            Call::Fsync(id) => return resolve(fs.fsync(id)).await.map(|()| Answer::Synced(true)),
+            Call::Fsync(id) => return resolve(fs.fsync(id)).await.map(|()| Reply::Synced(true)),
             Call::SyncDirectory(ino) => resolve(fs.sync_directory(ino)).await?,
             Call::SetLock { lock, ticket } => return Box::pin(self.set_lock(lock, ticket)).await,
             Call::MayUnlock(lock) => self.term.locks.lock().note_close(self.lock_owner(), lock),
@@ -331,12 +329,12 @@ impl Executor {
             Call::Reclaim(_) => return Err(Errno::INVAL.into()),
         }
 
-        Ok(Answer::Done)
+        Ok(Reply::Done)
     }
 
     /// Takes or releases a lock. Without a `ticket`, it waits only for a `flock` whose descriptor
     /// is being closed.
-    async fn set_lock(&self, lock: Lock, ticket: Option<u64>) -> Result<Answer> {
+    async fn set_lock(&self, lock: Lock, ticket: Option<u64>) -> Result<Reply> {
         let owner = self.lock_owner();
         let start = Instant::now();
         while ticket.is_none()
@@ -367,7 +365,7 @@ impl Executor {
         }
 
         let locks = self.term.locks.lock();
-        Ok(Answer::Locked { holds: locks.holds(owner, lock), order: locks.changes })
+        Ok(Reply::Locked { holds: locks.holds(owner, lock), order: locks.changes })
     }
 
     /// Returns the file's path if this is the lock that `SQLite` takes when it starts to use a WAL
@@ -392,7 +390,7 @@ impl Executor {
 
     /// Returns the answer that names the CID of a handle's file, if the node should read the data
     /// from the stores.
-    fn cid_answer(&self, id: HandleId) -> Option<Answer> {
+    fn cid_reply(&self, id: HandleId) -> Option<Reply> {
         let handle = self.vfs().shared.handles.get(id).ok()?;
         let state = handle.node.state.try_read()?;
         let size = state.record().size;
@@ -400,46 +398,46 @@ impl Executor {
         let is_stored =
             !state.is_dirty() && handle.rebuilt.is_none() && size >= self.min_cid_read_bytes;
         let cid = state.record().content?;
-        is_stored.then_some(Answer::Sealed { cid, size })
+        is_stored.then_some(Reply::Sealed { cid, size })
     }
 
-    async fn query(&self, query: Query) -> Result<Answer> {
+    async fn query(&self, query: Query) -> Result<Reply> {
         let fs = &self.fs;
-        let data = |bytes: Vec<u8>| Answer::Data(Data(bytes.into()));
+        let data = |bytes: Vec<u8>| Reply::Data(Data(bytes.into()));
         Ok(match query {
-            Query::Lookup { parent, name } => Answer::Entry(self.lookup(parent, &name).await?),
-            Query::Attributes(ino) => Answer::Entry(Box::new(resolve(fs.attributes(ino)).await?)),
-            Query::Flags(ino) => Answer::Flags(resolve(fs.flags(ino)).await?),
+            Query::Lookup { parent, name } => Reply::Entry(self.lookup(parent, &name).await?),
+            Query::Attributes(ino) => Reply::Entry(Box::new(resolve(fs.attributes(ino)).await?)),
+            Query::Flags(ino) => Reply::Flags(resolve(fs.flags(ino)).await?),
             Query::ReadLink(ino) => data(resolve(fs.read_link(ino)).await?),
             Query::List { ino, cookie } => {
-                Answer::Listing(self.vfs().read_directory(ino, cookie, LISTING_ENTRIES)?)
+                Reply::Listing(self.vfs().read_directory(ino, cookie, LISTING_ENTRIES)?)
             }
-            Query::StatFs(ino) => Answer::StatFs(resolve(fs.stat_fs(ino)).await?),
+            Query::StatFs(ino) => Reply::StatFs(resolve(fs.stat_fs(ino)).await?),
             Query::GetXattr { ino, name, caller } => {
                 data(resolve(fs.get_xattr(ino, &name, caller)).await?)
             }
-            Query::ListXattrs(ino) => Answer::Names(resolve(fs.list_xattrs(ino)).await?),
+            Query::ListXattrs(ino) => Reply::Names(resolve(fs.list_xattrs(ino)).await?),
             Query::Read { len, .. } if len > MAX_DATA_BYTES => return Err(Errno::INVAL.into()),
             Query::Read { at, len, accepts_cid } => {
-                if accepts_cid && let Some(answer) = self.cid_answer(at.handle) {
+                if accepts_cid && let Some(answer) = self.cid_reply(at.handle) {
                     answer
                 } else {
-                    Answer::Data(Data(resolve(fs.read(at, len)).await?))
+                    Reply::Data(Data(resolve(fs.read(at, len)).await?))
                 }
             }
-            Query::Seek { from, to_hole } => Answer::Number(resolve(fs.seek(from, to_hole)).await?),
+            Query::Seek { from, to_hole } => Reply::Number(resolve(fs.seek(from, to_hole)).await?),
             Query::TestLock(lock) => {
-                Answer::Conflict(self.term.locks.lock().test(self.lock_owner(), lock))
+                Reply::Conflict(self.term.locks.lock().test(self.lock_owner(), lock))
             }
         })
     }
 
-    async fn edit(&self, ino: Ino, edit: Edit) -> Result<Answer> {
+    async fn edit(&self, ino: Ino, edit: Edit) -> Result<Reply> {
         let fs = &self.fs;
-        let entry_answer = |entry| Answer::Entry(self.hold_reference(entry));
+        let entry_answer = |entry| Reply::Entry(self.hold_reference(entry));
         let response = match edit {
             Edit::SetAttributes(set) => {
-                return Ok(Answer::Entry(Box::new(resolve(fs.set_attributes(ino, set)).await?)));
+                return Ok(Reply::Entry(Box::new(resolve(fs.set_attributes(ino, set)).await?)));
             }
             Edit::Make { name, node } => {
                 return resolve(fs.make(ino, &name, node)).await.map(entry_answer);
@@ -458,13 +456,13 @@ impl Executor {
                 fs.rename(old_parent, old_name, ino, name, mode)
             }
         };
-        resolve(response).await.map(|()| Answer::Done)
+        resolve(response).await.map(|()| Reply::Done)
     }
 
     /// Applies an edit and waits until it is durable, or leaves that to the close of `writer`. The
     /// calling program outlives this leader, so it must not build on a change that a failover would
     /// undo.
-    async fn edit_durably(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Result<Answer> {
+    async fn edit_durably(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Result<Reply> {
         let vfs = self.vfs();
         let truncates = matches!(&edit, Edit::SetAttributes(set) if set.size.is_some());
         // An edit waits for durability only where the file's policy makes a close wait for it.
@@ -520,7 +518,7 @@ impl Executor {
     }
 
     /// Opens or creates a file under the node's handle number `id`.
-    async fn open(&self, id: HandleId, target: OpenTarget, options: OpenOptions) -> Result<Answer> {
+    async fn open(&self, id: HandleId, target: OpenTarget, options: OpenOptions) -> Result<Reply> {
         if self.handles.lock().len() >= MAX_HANDLES {
             return Err(Errno::NFILE.into());
         }
@@ -564,8 +562,8 @@ impl Executor {
 
         let entry = Box::new(resolve(fs.attributes(ino)).await?);
         if is_new {
-            return Ok(Answer::Created(entry));
+            return Ok(Reply::Created(entry));
         }
-        Ok(Answer::Opened { entry, is_append_only: vfs.base.inodes.flags(ino)?.append_only })
+        Ok(Reply::Opened { entry, is_append_only: vfs.base.inodes.flags(ino)?.append_only })
     }
 }

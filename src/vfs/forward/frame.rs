@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::call::{Answer, Call, CallNumber, MAX_DATA_BYTES, Outcome};
+use super::call::{Call, CallNumber, MAX_DATA_BYTES, Outcome, Reply};
 use crate::runtime::buffers::Buffer;
 
 /// The version of the forwarding protocol that this release speaks.
@@ -46,7 +46,7 @@ pub(super) enum ToLeader {
 #[derive(Serialize, Deserialize)]
 pub(super) enum FromLeader {
     /// The outcome of the call with this ID.
-    Answer(u64, Outcome),
+    Reply(u64, Outcome),
     /// The session has ended cleanly: its changes are durable, and no unanswered call has run.
     Drained,
 }
@@ -67,7 +67,7 @@ impl Message for ToLeader {
 
 impl Message for FromLeader {
     fn payload(&mut self) -> Option<&mut Bytes> {
-        let Self::Answer(_, Ok(Answer::Data(data))) = self else { return None };
+        let Self::Reply(_, Ok(Reply::Data(data))) = self else { return None };
         Some(data.bytes_mut())
     }
 }
@@ -253,8 +253,7 @@ mod tests {
     fn messages_survive_any_split() {
         let payload = |id: u64| (0..id).map(|byte| byte as u8).collect::<Bytes>();
         let frames = (0..300).map(|id| {
-            let frame =
-                encode(FromLeader::Answer(id, Ok(Answer::Data(Data(payload(id)))))).unwrap();
+            let frame = encode(FromLeader::Reply(id, Ok(Reply::Data(Data(payload(id)))))).unwrap();
             [&frame.head[..], &frame.payload, &[0; 4]].concat()
         });
         let stream: Vec<u8> = frames.flatten().collect();
@@ -263,7 +262,7 @@ mod tests {
             let mut ids = Vec::new();
             for chunk in stream.chunks(size) {
                 decoder.input = Bytes::copy_from_slice(chunk);
-                while let Some(FromLeader::Answer(id, Ok(Answer::Data(data)))) =
+                while let Some(FromLeader::Reply(id, Ok(Reply::Data(data)))) =
                     decoder.take().unwrap()
                 {
                     assert_eq!(data.0, payload(id));

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::call::{Answer, Call, Fault, Outcome, io_error, unexpected_answer};
+use super::call::{Call, Fault, Outcome, Reply, io_error, unexpected_reply};
 use super::client::{Client, RETRY_DELAY, Repetition, SyncKind};
 use super::files::DirtyHandle;
 use super::held_locks::LockHolder;
@@ -97,8 +97,8 @@ impl LockRequest {
             answer = link.call(Call::SetLock { lock, ticket }) => answer?,
             never = self.cancel_on_signal(&link) => match never {},
         };
-        let Answer::Locked { holds, order } = answer else {
-            return Err(unexpected_answer().into());
+        let Reply::Locked { holds, order } = answer else {
+            return Err(unexpected_reply().into());
         };
 
         self.client.held_locks.update(LockHolder { lock, handle, order, is_lost: false }, holds);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::call::{Answer, Call, Data, Edit, OpenTarget, Query, extract};
+use super::call::{Call, Data, Edit, OpenTarget, Query, Reply, extract};
 use super::client::{Client, SyncKind};
 use super::link::Link;
 use super::lock_table::Lock;
@@ -121,7 +121,7 @@ impl ForwardingVfs {
 
     /// Forwards a call, and converts its answer with `convert`. A change first waits for space in
     /// the write logs.
-    fn call<T: 'static>(&self, call: Call, convert: fn(Answer) -> Result<T>) -> Response<T> {
+    fn call<T: 'static>(&self, call: Call, convert: fn(Reply) -> Result<T>) -> Response<T> {
         let disk_use = match &call {
             // A virtual attribute (`user.cairn.*`) is computed on request instead of being stored.
             Call::Query(Query::GetXattr { name, .. }) if name.starts_with(VIRTUAL_PREFIX) => {
@@ -140,17 +140,17 @@ impl ForwardingVfs {
         })
     }
 
-    fn query<T: 'static>(&self, query: Query, convert: fn(Answer) -> Result<T>) -> Response<T> {
+    fn query<T: 'static>(&self, query: Query, convert: fn(Reply) -> Result<T>) -> Response<T> {
         self.call(Call::Query(query), convert)
     }
 
     fn edit(&self, ino: Ino, edit: Edit) -> Response<()> {
-        self.call(Call::Edit { ino, edit, writer: None }, extract!(Answer::Done => ()))
+        self.call(Call::Edit { ino, edit, writer: None }, extract!(Reply::Done => ()))
     }
 
     /// Forwards an edit whose answer has the attributes of an inode.
     fn edit_entry(&self, ino: Ino, edit: Edit) -> Response<Entry> {
-        self.call(Call::Edit { ino, edit, writer: None }, extract!(Answer::Entry(entry) => *entry))
+        self.call(Call::Edit { ino, edit, writer: None }, extract!(Reply::Entry(entry) => *entry))
     }
 
     fn create_and_open(&self, target: OpenTarget, options: OpenOptions) -> Response<OpenedEntry> {
@@ -161,12 +161,12 @@ impl ForwardingVfs {
 
     /// Returns some of the entries after `cookie`, or none at the end.
     pub fn list(&self, ino: Ino, cookie: u64) -> Response<Vec<DirEntry>> {
-        self.query(Query::List { ino, cookie }, extract!(Answer::Listing(entries) => entries))
+        self.query(Query::List { ino, cookie }, extract!(Reply::Listing(entries) => entries))
     }
 
     /// Returns a lock that would block `lock`, if any.
     pub fn test_lock(&self, lock: Lock) -> Response<Option<Lock>> {
-        self.query(Query::TestLock(lock), extract!(Answer::Conflict(found) => found))
+        self.query(Query::TestLock(lock), extract!(Reply::Conflict(found) => found))
     }
 
     /// Takes or releases a lock. A wait for it ends early only if [`Self::interrupt`] is called
@@ -209,7 +209,7 @@ impl Operations for ForwardingVfs {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
         self.query(
             Query::Lookup { parent, name: name.to_vec() },
-            extract!(Answer::Entry(entry) => Lookup::Found(*entry)),
+            extract!(Reply::Entry(entry) => Lookup::Found(*entry)),
         )
     }
 
@@ -219,13 +219,13 @@ impl Operations for ForwardingVfs {
     fn forget_all(&self) {}
 
     fn attributes(&self, ino: Ino) -> Response<Entry> {
-        self.query(Query::Attributes(ino), extract!(Answer::Entry(entry) => *entry))
+        self.query(Query::Attributes(ino), extract!(Reply::Entry(entry) => *entry))
     }
 
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
         self.run(DiskUse::NoSync, |client, thread| async move {
             let answer = client.call(Call::Query(Query::Attributes(ino)), thread).await;
-            let entry = answer.and_then(extract!(Answer::Entry(entry) => *entry))?;
+            let entry = answer.and_then(extract!(Reply::Entry(entry) => *entry))?;
             if !client.mtime_may_hide_change(&entry) {
                 return Ok(entry);
             }
@@ -241,11 +241,11 @@ impl Operations for ForwardingVfs {
         // A truncation through a handle becomes durable with that handle's close.
         let writer = if set.size.is_some() { set.handle } else { None };
         let edit = Edit::SetAttributes(SetAttr { handle: None, ..set });
-        self.call(Call::Edit { ino, edit, writer }, extract!(Answer::Entry(entry) => *entry))
+        self.call(Call::Edit { ino, edit, writer }, extract!(Reply::Entry(entry) => *entry))
     }
 
     fn flags(&self, ino: Ino) -> Response<InodeFlags> {
-        self.query(Query::Flags(ino), extract!(Answer::Flags(flags) => flags))
+        self.query(Query::Flags(ino), extract!(Reply::Flags(flags) => flags))
     }
 
     fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()> {
@@ -255,7 +255,7 @@ impl Operations for ForwardingVfs {
     fn read_link(&self, ino: Ino) -> Response<Vec<u8>> {
         self.query(
             Query::ReadLink(ino),
-            extract!(Answer::Data(target) => target.into_bytes().into()),
+            extract!(Reply::Data(target) => target.into_bytes().into()),
         )
     }
 
@@ -328,22 +328,22 @@ impl Operations for ForwardingVfs {
 
     fn write(&self, position: Position, data: &[u8], mode: WriteMode) -> Response<()> {
         let call = Call::Write { at: position, data: Data::copy_of(data), mode };
-        self.call(call, extract!(Answer::Done | Answer::Written { .. } => ()))
+        self.call(call, extract!(Reply::Done | Reply::Written { .. } => ()))
     }
 
     fn fallocate(&self, position: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
         let call = Call::Allocate { at: position, len, mode, caller: caller.resolved() };
-        self.call(call, extract!(Answer::Done | Answer::Written { .. } => ()))
+        self.call(call, extract!(Reply::Done | Reply::Written { .. } => ()))
     }
 
     fn seek(&self, from: Position, to_hole: bool) -> Response<u64> {
-        self.query(Query::Seek { from, to_hole }, extract!(Answer::Number(offset) => offset))
+        self.query(Query::Seek { from, to_hole }, extract!(Reply::Number(offset) => offset))
     }
 
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64> {
         self.call(
             Call::Copy { from, to, len, caller: caller.resolved() },
-            extract!(Answer::Number(copied) => copied),
+            extract!(Reply::Number(copied) => copied),
         )
     }
 
@@ -393,11 +393,11 @@ impl Operations for ForwardingVfs {
     }
 
     fn sync_directory(&self, ino: Ino) -> Response<()> {
-        self.call(Call::SyncDirectory(ino), extract!(Answer::Done => ()))
+        self.call(Call::SyncDirectory(ino), extract!(Reply::Done => ()))
     }
 
     fn stat_fs(&self, ino: Ino) -> Response<StatFs> {
-        self.query(Query::StatFs(ino), extract!(Answer::StatFs(stat) => stat))
+        self.query(Query::StatFs(ino), extract!(Reply::StatFs(stat) => stat))
     }
 
     fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
@@ -414,7 +414,7 @@ impl Operations for ForwardingVfs {
         let caller = if is_virtual { caller.resolved() } else { caller };
         self.query(
             Query::GetXattr { ino, name: name.to_vec(), caller },
-            extract!(Answer::Data(value) => value.into_bytes().into()),
+            extract!(Reply::Data(value) => value.into_bytes().into()),
         )
     }
 
@@ -433,7 +433,7 @@ impl Operations for ForwardingVfs {
         if self.client.xattrs.has_none(ino) {
             return Response::Ready(Ok(Vec::new()));
         }
-        self.query(Query::ListXattrs(ino), extract!(Answer::Names(names) => names))
+        self.query(Query::ListXattrs(ino), extract!(Reply::Names(names) => names))
     }
 
     fn remove_xattr(&self, ino: Ino, name: Vec<u8>) -> Response<()> {

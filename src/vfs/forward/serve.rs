@@ -150,8 +150,8 @@ impl Server {
         self.tasks.spawn(async move {
             let outcome = work.await.unwrap_or(Err(Fault::Unknown));
             // An answer that cannot be encoded is replaced by `E2BIG`.
-            let frame = encode(FromLeader::Answer(id, outcome))
-                .or_else(|_| encode(FromLeader::Answer(id, Err(Errno::TOOBIG.into()))))?;
+            let frame = encode(FromLeader::Reply(id, outcome))
+                .or_else(|_| encode(FromLeader::Reply(id, Err(Errno::TOOBIG.into()))))?;
             sender
                 .send(QueuedFrame::weighted(frame, permit))
                 .map_err(|_| io::ErrorKind::BrokenPipe)?;

@@ -19,7 +19,7 @@ use std::time::Instant;
 use parking_lot::RwLock;
 use rustix::io::Errno;
 
-use super::call::{Answer, Fault, Outcome, Request};
+use super::call::{Fault, Outcome, Reply, Request};
 use super::executor::Executor;
 use super::resume::sequencer::Sequencer;
 use super::resume::term::{Term, Validity};
@@ -161,7 +161,7 @@ impl Session {
 
     /// Runs a request, and checks before each poll that the session still lasts. The outer result
     /// is a fault if the session ends before the call does.
-    async fn run_until_ended(&self, request: Request) -> Outcome<Result<Answer>> {
+    async fn run_until_ended(&self, request: Request) -> Outcome<Result<Reply>> {
         let mut work = Box::pin(self.sequencer.run(request));
         let mut ended = std::pin::pin!(self.ended.cancelled());
         // Until its first poll, the call has certainly not run. After that, it may have.

@@ -394,7 +394,7 @@ impl Attributes {
             None
         };
 
-        match self.replicator.voter_space().room() {
+        match self.replicator.voter_space().free_space() {
             Some(free) if free < free_on_backends.unwrap_or(free_locally) => Some(free),
             _ => free_on_backends,
         }

@@ -209,7 +209,7 @@ fn wait_for_eviction_outlasts_a_commit_that_starts_late() {
     let commit_blocker = node.state.read();
     for _ in 0..100 {
         assert!(vfs.write.backpressure.awaits_eviction(1 << 60).unwrap());
-        vfs.shared.store.looked(true);
+        vfs.shared.store.finish_eviction_pass(true);
     }
 
     drop(commit_blocker);

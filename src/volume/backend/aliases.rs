@@ -33,7 +33,7 @@ pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<
     if foreign_layout || first.id() != second.id() {
         return Some(false);
     }
-    if first_spec.is_same_place(second_spec) || is_same_directory(first_spec, second_spec) {
+    if first_spec.is_same_location(second_spec) || is_same_directory(first_spec, second_spec) {
         return Some(true);
     }
     if first.id().is_none() {

@@ -94,10 +94,10 @@ pub(crate) fn set_credentials<'u>(
         let given = BackendSpec::parse(url, &[]).map_err(usage)?;
         let id = BackendSpec::given_id(url).map_err(usage)?;
         let is_addressed =
-            |spec: &BackendSpec| spec.is_same_place(&given) || Some(&spec.id) == id.as_ref();
+            |spec: &BackendSpec| spec.is_same_location(&given) || Some(&spec.id) == id.as_ref();
         match specs.iter_mut().find(|spec| is_addressed(spec)) {
             // Only the id matches, so the URL is the backend's new address.
-            Some(configured) if !configured.is_same_place(&given) => {
+            Some(configured) if !configured.is_same_location(&given) => {
                 *configured = configured.moved_to(&given);
             }
             // A URL without credentials keeps those that the folder has.

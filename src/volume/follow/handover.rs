@@ -261,7 +261,8 @@ impl Volume {
         let sequence = self.checkpointer.write_local().map_err(failed)?;
         let as_base = false;
         self.checkpointer.checkpoint_within(as_base, UPLOAD_DEADLINE).map_err(failed)?;
-        let has_checkpoint = |spec: &BackendSpec| self.checkpointer.held_by(&spec.id) >= sequence;
+        let has_checkpoint =
+            |spec: &BackendSpec| self.checkpointer.sequence_held_by(&spec.id) >= sequence;
         if !self.registry.specs().iter().any(has_checkpoint) {
             return Err(refusal_to_hand_over("no backend has its last checkpoint"));
         }

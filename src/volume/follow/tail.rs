@@ -200,7 +200,7 @@ impl Volume {
     fn attach_backend(&self, spec: BackendSpec) {
         let id = spec.id.clone();
         let not_open = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
-        if self.registry.specs().iter().any(|own| own.id == id && !own.is_same_place(&spec)) {
+        if self.registry.specs().iter().any(|own| own.id == id && !own.is_same_location(&spec)) {
             // The address has changed. `Registry::change` would keep using the connection to the
             // old address until the new one opens.
             self.registry.remove(&id);
@@ -226,7 +226,7 @@ impl Volume {
 
     /// Adds the backends in `list` that this node has missed, and replaces those whose ids were
     /// reused. The writer's next checkpoint removes the obsolete ones.
-    pub(crate) fn learn_backends(&self, list: &BackendList) -> Result<()> {
+    pub(crate) fn merge_backend_list(&self, list: &BackendList) -> Result<()> {
         let _membership_lock = self.registry.arrange();
         let newest_seen = self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed);
         if newest_seen > list.sequence {
@@ -251,7 +251,7 @@ impl Volume {
                 _ => false,
             };
             let mut specs = self.registry.specs();
-            specs.retain(|own| !is_reused || own.id != listed.id || own.is_same_place(&listed));
+            specs.retain(|own| !is_reused || own.id != listed.id || own.is_same_location(&listed));
             if specs.iter().all(|own| own.id != listed.id && !own.is_same_backend(&listed)) {
                 tracing::info!(backend = %listed.id, "the volume has a new backend");
                 specs.push(listed.clone());
@@ -267,7 +267,7 @@ impl Volume {
     /// replaced the removed one.
     pub(super) fn leave_removed(&self, id: &BackendId, tombstone: &Tombstone) -> Result<()> {
         if self.is_before(tombstone.remaining.sequence) {
-            return self.learn_backends(&tombstone.remaining);
+            return self.merge_backend_list(&tombstone.remaining);
         }
 
         // This tree already has a checkpoint from after the removal. If that lists the id at a new
@@ -278,8 +278,8 @@ impl Volume {
         let mut specs = self.registry.specs();
         if let Some(listed) = listed_backends(&manifest.backends).find(|spec| spec.id == *id)
             && let Some(own) = specs.iter_mut().find(|spec| spec.id == *id)
-            && !listed.is_same_place(&removed)
-            && !listed.is_same_place(own)
+            && !listed.is_same_location(&removed)
+            && !listed.is_same_location(own)
         {
             own.clone_from(&listed);
             Config::set_backends(&self.dir, &specs).map_err(failed)?;

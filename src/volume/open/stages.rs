@@ -191,7 +191,7 @@ impl Stages<'_> {
         let table = self.registry.backend_table();
         table.write().set_paused(None, paused);
         table.write().set_local_cache(is_cache);
-        table.write().set_newest_proofs(self.namespace.stats().newest);
+        table.write().set_latest_verifications(self.namespace.stats().newest);
         if !self.registry.is_passive() {
             // Check a backend as a whole when it returns after the grace period. A passive session
             // leaves the backends to the leader.

@@ -44,19 +44,19 @@ impl KnownBackends {
         let mut dropped_aliases = Vec::new();
         let given_id = BackendSpec::given_id(url).map_err(usage)?;
         let by_id = specs.iter().position(|known| Some(&known.id) == given_id.as_ref());
-        let by_address = || specs.iter().position(|known| known.is_same_place(named));
+        let by_address = || specs.iter().position(|known| known.is_same_location(named));
         let relocated =
             || specs.iter().position(|known| by_marker(known) == MarkerMatch::Relocated);
         if let Some(index) = by_id.or_else(by_address).or_else(relocated) {
             let known = &mut specs[index];
-            if known.is_same_place(named) {
+            if known.is_same_location(named) {
                 *known = known.with_auth_of(named);
             } else {
                 // The backend has moved. Any other entry for its new address is an alias of it.
                 let id = known.id.clone();
                 *known = known.moved_to(named);
                 let aliases =
-                    specs.iter().filter(|alias| alias.is_same_place(named) && alias.id != id);
+                    specs.iter().filter(|alias| alias.is_same_location(named) && alias.id != id);
                 dropped_aliases.extend(aliases.map(|alias| alias.id.clone()));
                 specs.retain(|spec| !dropped_aliases.contains(&spec.id));
                 moved = Some(id);
@@ -75,7 +75,7 @@ impl KnownBackends {
 
         // The backend may have been encrypted after the checkpoint was written.
         for spec in &mut specs {
-            if named.is_encrypted() && spec.is_same_place(named) {
+            if named.is_encrypted() && spec.is_same_location(named) {
                 *spec = spec.encrypted();
             }
         }

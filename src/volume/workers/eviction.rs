@@ -102,7 +102,7 @@ impl EvictionWorker {
                     tracing::warn!(%error, "cache eviction failed; retrying");
                     // Wake the writers that wait for space, and let them know that none was freed.
                     let is_stuck = true;
-                    self.store.looked(is_stuck);
+                    self.store.finish_eviction_pass(is_stuck);
                     backoff.advance();
                     backoff.delay()
                 }
@@ -120,7 +120,7 @@ impl EvictionWorker {
         }
 
         let start = Instant::now();
-        if let Err(error) = self.evictor.look() {
+        if let Err(error) = self.evictor.scan_usage() {
             tracing::warn!(%error, "cannot refresh the cache statistics");
         }
         *last = Some(Refresh { ended: Instant::now(), duration: start.elapsed() });

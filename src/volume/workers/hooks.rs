@@ -349,7 +349,7 @@ impl Hooks {
             let Some(Target { hook, limit }) = self.targets.get_mut(target_index) else { continue };
             let alarm = &fire.alarm;
             if result.outcome == HookOutcome::Ok {
-                self.events.mark_told(alarm.kind, &alarm.subject);
+                self.events.mark_notified(alarm.kind, &alarm.subject);
                 continue;
             }
 

@@ -63,7 +63,8 @@ impl IdleDetector {
 
     /// Returns whether a requested replication sweep is unfinished, or replicas await verification.
     fn has_replication_work(&self) -> bool {
-        !self.replicator.machine().is_swept() || self.replicator.machine().proofs_waiting() > 0
+        !self.replicator.machine().is_swept()
+            || self.replicator.machine().queued_verifications() > 0
     }
 }
 

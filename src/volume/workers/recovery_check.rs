@@ -307,8 +307,8 @@ impl RecoveryCheck {
             return Ok(());
         }
 
-        self.checkpointer.doubt(&spec.id);
+        self.checkpointer.schedule_recheck(&spec.id);
         self.checkpointer.reconcile_all(CALL_DEADLINE);
-        self.checkpointer.prove(&spec.id).map(drop)
+        self.checkpointer.verify_and_repair(&spec.id).map(drop)
     }
 }

@@ -194,7 +194,7 @@ impl BackendStore {
     /// Downloads and verifies a block. One that is missing or corrupt is reported as `Damaged`.
     async fn fetch_block(&self, cid: Cid) -> Result<Bytes> {
         let block = match self.backend.get(&cid, None).await {
-            Err(error) if error.kind == ErrorKind::NotFound && self.has_met_archived() => {
+            Err(error) if error.kind == ErrorKind::NotFound && self.has_encountered_archived() => {
                 return Err(BackupError::Damaged(format!("block {cid} is archived or missing")));
             }
             Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
@@ -369,12 +369,12 @@ impl Store for BackendStore {
         Ok(unavailable)
     }
 
-    fn has_met_archived(&self) -> bool {
-        backends::has_met_archived(&*self.backend)
+    fn has_encountered_archived(&self) -> bool {
+        backends::has_encountered_archived(&*self.backend)
     }
 
     fn archived_error(&self) -> Option<Error> {
-        if !self.has_met_archived() {
+        if !self.has_encountered_archived() {
             return None;
         }
         Some(backends::archived_error(ErrorCode::Damaged, &self.spec, &*self.backend))

@@ -63,7 +63,7 @@ pub(crate) trait Store: Send + Sync {
     }
 
     /// Returns whether a request has met an archived object, which then counted as damaged.
-    fn has_met_archived(&self) -> bool {
+    fn has_encountered_archived(&self) -> bool {
         false
     }
 
@@ -97,7 +97,7 @@ pub(crate) trait Store: Send + Sync {
     /// Stores `marker` to record that an object is damaged. Nothing is recorded if the store is
     /// read-only or full, or if the object may merely be in an archive tier.
     fn remember_damage(&self, marker: &str) {
-        if !self.has_met_archived()
+        if !self.has_encountered_archived()
             && let Err(error) = self.put_marker(marker)
         {
             tracing::debug!(%error, marker, "cannot record damage in the backup target");

@@ -32,7 +32,7 @@ static CLUSTER: Scheme = Scheme {
     root: "/",
     usage: "write ipfs-cluster://HOST:9094, the address of a cluster peer's REST API",
     id: "cluster",
-    words: &HINTS,
+    hints: &HINTS,
     key_header: None,
 };
 
@@ -275,7 +275,9 @@ impl BackendConfig for ClusterSettings {
     }
 
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.address.is_same_place(&other.address))
+        other
+            .downcast_ref::<Self>()
+            .is_some_and(|other| self.address.is_same_location(&other.address))
     }
 
     fn remote_host(&self) -> Option<String> {

@@ -22,7 +22,7 @@ use crate::backends::backend::Presence;
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::error::is_absent;
-use crate::backends::ipfs::admission::all;
+use crate::backends::ipfs::admission::run_all;
 use crate::backends::ipfs::car::{form, generations};
 use crate::backends::ipfs::listing::{LENGTH, Pin};
 use crate::types::{Block, Cid, cid};
@@ -72,7 +72,7 @@ impl ClusterBackend {
 
             self.refuse_beyond_capacity(&missing).await?;
             let uploads: Vec<_> = missing.iter().map(|block| self.upload(block)).collect();
-            let holders = all(UPLOAD_CONCURRENCY, uploads).await?;
+            let holders = run_all(UPLOAD_CONCURRENCY, uploads).await?;
             self.wait_until_pinned(&holders).await?;
         }
 
@@ -91,7 +91,7 @@ impl ClusterBackend {
                 self.prepare_upload(block, statuses.get(holder).unwrap_or(&no_status))
             })
             .collect();
-        let missing: Vec<Option<&Block>> = all(CONCURRENCY, probes).await?;
+        let missing: Vec<Option<&Block>> = run_all(CONCURRENCY, probes).await?;
         Ok(missing.into_iter().flatten().collect())
     }
 
@@ -253,7 +253,7 @@ impl ClusterBackend {
             .zip(&holders)
             .map(|(id, holder)| self.presence_of(id, statuses.get(holder).unwrap_or(&no_status)))
             .collect();
-        all(CONCURRENCY, probes).await
+        run_all(CONCURRENCY, probes).await
     }
 
     /// Determines a block's presence. It is present if at least one peer reports it as pinned and
@@ -309,7 +309,7 @@ impl ClusterBackend {
         let distinct: Vec<Cid> =
             holders.into_iter().filter(|holder| seen.insert(*holder)).collect();
         let removals: Vec<_> = distinct.iter().map(|holder| self.remove_pin(holder)).collect();
-        let were_pinned: Vec<bool> = all(CONCURRENCY, removals).await?;
+        let were_pinned: Vec<bool> = run_all(CONCURRENCY, removals).await?;
         let removed: Vec<Cid> = distinct
             .into_iter()
             .zip(were_pinned)

@@ -79,7 +79,7 @@ impl ClusterBackend {
             _ => free.len(),
         };
         let available = (!free.is_empty()).then(|| usable_bytes(free, copies));
-        self.free_space.found(available.unwrap_or(NO_LIMIT));
+        self.free_space.set(available.unwrap_or(NO_LIMIT));
 
         let capacity_bytes = self.options.capacity;
         let available_bytes = available.map(|bytes| bytes.min(capacity_bytes.unwrap_or(NO_LIMIT)));

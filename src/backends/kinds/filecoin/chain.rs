@@ -44,7 +44,7 @@ pub(super) static SCHEME: Scheme = Scheme {
     root: "/",
     usage: "write rpc=https://HOST/rpc/v1",
     id: "rpc",
-    words: &HINTS,
+    hints: &HINTS,
     key_header: None,
 };
 

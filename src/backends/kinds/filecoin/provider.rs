@@ -36,7 +36,7 @@ pub(super) static SCHEME: Scheme = Scheme {
     root: "/",
     usage: "write filecoin://PROVIDER/FOLDER, where FOLDER is a name for the data set",
     id: "filecoin",
-    words: &HINTS,
+    hints: &HINTS,
     key_header: None,
 };
 

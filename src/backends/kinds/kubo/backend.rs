@@ -294,7 +294,7 @@ impl KuboBackend {
         let max = self.options.capacity.unwrap_or(stat.storage_max);
         let capacity = (max < NO_LIMIT).then_some(max);
         let available = capacity.map(|capacity| capacity.saturating_sub(stat.repo_size));
-        self.free_space.found(available.unwrap_or(NO_LIMIT));
+        self.free_space.set(available.unwrap_or(NO_LIMIT));
         // The repo may also hold the user's own data, so Cairn's share comes from the replica
         // records instead.
         Ok(Usage { used_bytes: None, capacity_bytes: capacity, available_bytes: available })

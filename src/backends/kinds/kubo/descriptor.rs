@@ -55,7 +55,9 @@ impl BackendConfig for KuboConfig {
     }
 
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.address.is_same_place(&other.address))
+        other
+            .downcast_ref::<Self>()
+            .is_some_and(|other| self.address.is_same_location(&other.address))
     }
 
     fn remote_host(&self) -> Option<String> {

@@ -11,6 +11,6 @@ pub(crate) static KUBO: Scheme = Scheme {
     root: "/api/v0/",
     usage: "write ipfs://HOST:5001, the address of Kubo's RPC",
     id: "kubo",
-    words: &error::HINTS,
+    hints: &error::HINTS,
     key_header: None,
 };

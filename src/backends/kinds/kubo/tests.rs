@@ -331,6 +331,6 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
     assert!(!spec.without_auth().url.contains("auth"));
 
     let without_secret = BackendSpec::parse(&server.url(), &[]).unwrap();
-    assert!(without_secret.is_same_place(&spec));
+    assert!(without_secret.is_same_location(&spec));
     assert_eq!(without_secret.with_auth_of(&spec).url, spec.url);
 }

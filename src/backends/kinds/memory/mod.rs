@@ -130,7 +130,7 @@ impl MemoryBackend {
 
     /// Returns the free space in bytes, or `None` if the capacity is unlimited.
     #[cfg(test)]
-    pub(crate) fn room(&self) -> Option<u64> {
+    pub(crate) fn free_space(&self) -> Option<u64> {
         let state = self.state.lock();
         state.capacity.map(|capacity| capacity.saturating_sub(state.used_bytes()))
     }

@@ -38,7 +38,7 @@ fn parses_s3_url() {
         assert_eq!((parsed.id.as_str(), parsed.url.as_str()), (id, url));
         assert_eq!(spec(&parsed.url).url, url, "the stored URL round-trips");
         assert!(
-            parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
+            parsed.is_same_location(&spec(same_location)) && parsed.path().is_none(),
             "{same_location}"
         );
     }
@@ -102,7 +102,7 @@ fn parses_azure_and_gcs_urls() {
         assert_eq!(parsed.id.as_str(), id, "{text}");
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(
-            parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
+            parsed.is_same_location(&spec(same_location)) && parsed.path().is_none(),
             "{same_location}"
         );
     }
@@ -177,7 +177,7 @@ fn recovered_backend_uses_local_credentials() {
     let recorded =
         spec("s3://b00/p?endpoint=http://h&auth=file:/old&region=a&tier=cloud&domain=x&id=k");
     let local = spec("s3://b00/p?endpoint=http://h&auth=file:/new&style=path&domain=y");
-    assert!(recorded.is_same_place(&local) && !recorded.is_same_place(&spec("s3://b00/p")));
+    assert!(recorded.is_same_location(&local) && !recorded.is_same_location(&spec("s3://b00/p")));
 
     let merged = recorded.with_auth_of(&local);
     assert_eq!(merged.id.as_str(), "k");

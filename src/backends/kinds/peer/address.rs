@@ -70,7 +70,7 @@ impl Address {
     }
 
     /// Returns whether both addresses refer to the same node.
-    pub fn is_same_place(&self, other: &Self) -> bool {
+    pub fn is_same_location(&self, other: &Self) -> bool {
         self.is_member == other.is_member
             && self.machine() == other.machine()
             && self.port == other.port
@@ -149,8 +149,8 @@ mod tests {
         assert!(message.contains("auth=file:") && !message.contains("hidden"), "{message}");
 
         let one = address("cairn://localhost").unwrap();
-        assert!(one.is_same_place(&address("cairn://127.0.0.1:7180").unwrap()));
-        assert!(!one.is_same_place(&address("cairn://127.0.0.1:7181").unwrap()));
+        assert!(one.is_same_location(&address("cairn://127.0.0.1:7180").unwrap()));
+        assert!(!one.is_same_location(&address("cairn://127.0.0.1:7181").unwrap()));
         assert!(!one.is_unencrypted() && address("cairn://nas").unwrap().is_unencrypted());
     }
 }

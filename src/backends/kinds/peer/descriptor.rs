@@ -44,7 +44,7 @@ impl BackendConfig for Address {
     }
 
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.is_same_place(other))
+        other.downcast_ref::<Self>().is_some_and(|other| self.is_same_location(other))
     }
 
     fn remote_host(&self) -> Option<String> {

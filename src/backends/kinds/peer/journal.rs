@@ -10,7 +10,7 @@ use bytes::Bytes;
 use reqwest::Method;
 use serde_json::json;
 
-use super::wire::ASKED_MAX;
+use super::wire::MAX_CIDS_PER_REQUEST;
 use super::{PeerBackend, RequestBody};
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::journal::vote::{InSyncSet, Term, Vote, Voter};
@@ -59,7 +59,7 @@ impl JournalStore for PeerBackend {
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
-        for batch in names.chunks(ASKED_MAX) {
+        for batch in names.chunks(MAX_CIDS_PER_REQUEST) {
             self.call(Method::POST, "v1/trim", RequestBody::text(batch.join("\n").into())).await?;
         }
         Ok(())

@@ -29,8 +29,8 @@ use self::address::Address;
 pub use self::address::PORT;
 use self::members::Endpoint;
 use self::wire::{
-    ASKED_MAX, BODY_MAX, CAR, Description, ErrorBody, FORMAT, JournalSupport, Page, Role, STORE,
-    Stored,
+    BODY_MAX, CAR, Description, ErrorBody, FORMAT, JournalSupport, MAX_CIDS_PER_REQUEST, Page,
+    Role, STORE, Stored,
 };
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
@@ -439,7 +439,7 @@ fn cid_lines<'c>(cids: impl IntoIterator<Item = &'c Cid>) -> Bytes {
 fn next_upload_count(blocks: &[Block]) -> usize {
     let mut count = 0;
     let mut bytes = 0;
-    for block in blocks.iter().take(ASKED_MAX) {
+    for block in blocks.iter().take(MAX_CIDS_PER_REQUEST) {
         bytes += block.data.len() + SECTION_OVERHEAD;
         if bytes > BYTES_PER_REQUEST {
             break;
@@ -532,7 +532,7 @@ impl Backend for PeerBackend {
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut presences = Vec::with_capacity(cids.len());
-        for batch in cids.chunks(ASKED_MAX) {
+        for batch in cids.chunks(MAX_CIDS_PER_REQUEST) {
             let body =
                 self.call(Method::POST, "v1/has", RequestBody::text(cid_lines(batch))).await?;
             let text = String::from_utf8_lossy(&body);
@@ -556,14 +556,14 @@ impl Backend for PeerBackend {
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
-        for batch in cids.chunks(ASKED_MAX) {
+        for batch in cids.chunks(MAX_CIDS_PER_REQUEST) {
             self.call(Method::POST, "v1/delete", RequestBody::text(cid_lines(batch))).await?;
         }
         Ok(())
     }
 
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
-        let mut path = format!("v1/blocks?limit={}", limit.clamp(1, ASKED_MAX));
+        let mut path = format!("v1/blocks?limit={}", limit.clamp(1, MAX_CIDS_PER_REQUEST));
         if let Some(from) = from {
             let encoded: String = url::form_urlencoded::byte_serialize(from.as_bytes()).collect();
             path.push_str("&from=");

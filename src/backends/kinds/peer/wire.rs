@@ -16,7 +16,9 @@ pub const STORE: &str = "cairn-store";
 /// Maximum request body size in bytes. Clients upload CAR archives of about half this size.
 pub const BODY_MAX: usize = 16 << 20;
 /// Maximum number of CIDs per request.
-pub const ASKED_MAX: usize = 10_000;
+pub const MAX_CIDS_PER_REQUEST: usize = 10_000;
+/// The released name of [`MAX_CIDS_PER_REQUEST`].
+pub const ASKED_MAX: usize = MAX_CIDS_PER_REQUEST;
 /// Media type of a CAR archive.
 pub const CAR: &str = "application/vnd.ipld.car";
 /// Media type of a raw block.

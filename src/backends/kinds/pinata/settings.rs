@@ -35,7 +35,7 @@ const fn scheme(
         root: "/",
         usage,
         id: "pinata",
-        words: hints,
+        hints,
         key_header,
     }
 }
@@ -170,9 +170,9 @@ impl BackendConfig for PinataSettings {
     /// The account behind a token is unknown, so folders in different accounts need different
     /// names.
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other
-            .downcast_ref::<Self>()
-            .is_some_and(|other| self.folder == other.folder && self.api.is_same_place(&other.api))
+        other.downcast_ref::<Self>().is_some_and(|other| {
+            self.folder == other.folder && self.api.is_same_location(&other.api)
+        })
     }
 
     fn remote_host(&self) -> Option<String> {

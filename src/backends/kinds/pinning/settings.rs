@@ -28,7 +28,7 @@ static SERVICE: Scheme = Scheme {
     root: "/",
     usage: "write pinning+https://HOST/ROOT, the base URL of the `pins` endpoint",
     id: "pinning",
-    words: &HINTS,
+    hints: &HINTS,
     key_header: None,
 };
 
@@ -40,7 +40,7 @@ static GATEWAY: Scheme = Scheme {
     root: "/",
     usage: "write gateway=https://HOST, a gateway that serves /ipfs/",
     id: "gateway",
-    words: &GATEWAY_HINTS,
+    hints: &GATEWAY_HINTS,
     key_header: None,
 };
 
@@ -129,7 +129,9 @@ impl BackendConfig for PinningSettings {
     }
 
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        other.downcast_ref::<Self>().is_some_and(|other| self.address.is_same_place(&other.address))
+        other
+            .downcast_ref::<Self>()
+            .is_some_and(|other| self.address.is_same_location(&other.address))
     }
 
     fn remote_host(&self) -> Option<String> {

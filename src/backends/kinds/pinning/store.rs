@@ -22,7 +22,7 @@ use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::printable_excerpt;
 use crate::backends::http::error::is_absent;
-use crate::backends::ipfs::admission::all;
+use crate::backends::ipfs::admission::run_all;
 use crate::backends::ipfs::car::generations;
 use crate::runtime::progress::restart_deadline;
 use crate::types::{Backoff, Block, Cid, cid};
@@ -149,7 +149,7 @@ impl PinningBackend {
                 self.ensure_requested(holder, block.data.len() as u64, most_advanced(existing))
             })
             .collect();
-        let requests = all(CONCURRENCY, submissions).await?;
+        let requests = run_all(CONCURRENCY, submissions).await?;
         self.connect_delegates(&requests).await;
 
         let block_lens: HashMap<Cid, u64> =
@@ -338,7 +338,7 @@ impl PinningBackend {
             let request = by_holder.get(holder).and_then(|requests| most_advanced(requests));
             probes.push(self.presence_of(id, request));
         }
-        all(CONCURRENCY, probes).await
+        run_all(CONCURRENCY, probes).await
     }
 
     async fn presence_of(&self, id: &Cid, existing: Option<&Request>) -> Result<Presence> {
@@ -389,7 +389,7 @@ impl PinningBackend {
 
             existed = true;
             let deletions = requests.into_iter().map(|request| self.delete_request(request));
-            all(CONCURRENCY, deletions.collect()).await?;
+            run_all(CONCURRENCY, deletions.collect()).await?;
             if started.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: {} pins did not complete in time",

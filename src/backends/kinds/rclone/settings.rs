@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(drive.fs(), "drive:Backups/cairn");
 
         let spec = |url| BackendSpec::parse(url, &[]).unwrap();
-        assert!(!spec("gdrive://a").is_same_place(&spec("gdrive://a?account=work")));
+        assert!(!spec("gdrive://a").is_same_location(&spec("gdrive://a?account=work")));
         assert_eq!(spec("rclone://a/b?program=/x&config=/y").without_auth().url, "rclone://a/b");
     }
 

@@ -17,14 +17,14 @@ fn parses_sftp_url() {
         assert_eq!(parsed.id.as_str(), id, "{text}");
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(
-            parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
+            parsed.is_same_location(&spec(same_location)) && parsed.path().is_none(),
             "{same_location}"
         );
     }
 
     let first_home = spec("sftp://one@nas/~/x");
     let second_home = spec("sftp://two@nas/~/x");
-    assert!(!first_home.is_same_place(&second_home));
+    assert!(!first_home.is_same_location(&second_home));
 
     // Key and configuration paths are local to a machine and must not be taken from a manifest.
     let recorded_spec = spec("sftp://h/x?identity=/evil&config=/evil&known_hosts=/evil&tier=t");

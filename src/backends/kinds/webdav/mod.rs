@@ -241,7 +241,7 @@ mod tests {
             let parsed = spec(text);
             assert_eq!((parsed.id.as_str(), kind_of(&parsed.url)), (id, "webdav"), "{text}");
             assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
-            assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
+            assert!(parsed.is_same_location(&spec(place)) && parsed.path().is_none(), "{place}");
         }
 
         for (url, hint) in [

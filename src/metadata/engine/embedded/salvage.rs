@@ -26,7 +26,7 @@ enum Part {
 
 impl EmbeddedEngine {
     /// Returns whether a read has met damage in the closed engine in `dir`.
-    pub(crate) fn has_met_damage(dir: &Path) -> bool {
+    pub(crate) fn has_detected_damage(dir: &Path) -> bool {
         dir.join(super::damage_note::FILE).exists()
     }
 

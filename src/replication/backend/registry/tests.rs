@@ -46,11 +46,11 @@ fn breaker_opens_on_failures_and_closes_on_success() {
     assert!(registry.get(&id).is_some());
     assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Down);
     assert!(registry.get(&id).is_none());
-    assert_eq!(registry.places_now(), 1);
+    assert_eq!(registry.writable_domain_count(), 1);
 
     let epoch = epoch_of(&registry);
     assert!(registry.succeeded(&id, None));
-    assert!(epoch_of(&registry) > epoch && registry.places_now() == 2);
+    assert!(epoch_of(&registry) > epoch && registry.writable_domain_count() == 2);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn read_only_backend_is_still_read() {
     let (registry, id, memory) = registry_with_one_backend();
     memory.set_read_only(true);
     assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
-    assert!(registry.get(&id).is_some() && registry.places_now() == 1);
+    assert!(registry.get(&id).is_some() && registry.writable_domain_count() == 1);
     assert!(!registry.succeeded(&id, None), "a probe does not make it writable");
 
     memory.set_read_only(false);

@@ -116,7 +116,8 @@ impl Checkpointer {
 
                 // A cluster's *voting stores* are its nodes' own disks. Those that are recorded as
                 // up to date must have the checkpoint too.
-                let is_in_sync = voters.is_met(|id| this.held_by(id) >= sequence, is_late)?;
+                let is_in_sync =
+                    voters.is_met(|id| this.sequence_held_by(id) >= sequence, is_late)?;
                 let decision =
                     if is_in_sync { waiter.decide(&[level, quorum]) } else { Decision::Wait };
                 let outcome = match decision {
@@ -205,7 +206,7 @@ impl Checkpointer {
             return 0;
         }
 
-        let locations = self.registry.places_now().max(1);
+        let locations = self.registry.writable_domain_count().max(1);
         let local_counts = !self.registry.is_local_cache();
         match policy.level {
             Level::LocalDurability => usize::from(local_counts),

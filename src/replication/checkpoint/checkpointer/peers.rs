@@ -145,7 +145,7 @@ impl Checkpointer {
 
     /// Deletes the segments that a backend's checkpoint has made obsolete.
     pub(crate) fn trim_journal(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
-        let Some(trim) = self.trim_for(self.held_by(id)) else { return Ok(()) };
+        let Some(trim) = self.trim_for(self.sequence_held_by(id)) else { return Ok(()) };
         self.trim(id, source, trim)
     }
 
@@ -313,7 +313,7 @@ impl Checkpointer {
         if self.registry.access() == BackendAccess::Write {
             for id in self.backend_ids() {
                 if let Some(backend) = self.registry.get(&id) {
-                    let trim = self.trim_for(self.held_by(&id));
+                    let trim = self.trim_for(self.sequence_held_by(&id));
                     held.push(HeldClaim { id, backend, trim });
                 }
             }

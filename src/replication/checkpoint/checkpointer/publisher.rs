@@ -238,7 +238,7 @@ impl<'c> Publisher<'c> {
         let checkpointer = self.checkpointer;
         let id = self.id;
         let Some((manifest, cid)) = checkpointer.newest() else { return Ok(false) };
-        let held_sequence = checkpointer.held_by(id);
+        let held_sequence = checkpointer.sequence_held_by(id);
         if manifest.sequence > held_sequence && !manifest.base.files.is_empty() {
             if self.should_defer_upload(source, held_sequence) {
                 return Ok(false);
@@ -250,7 +250,7 @@ impl<'c> Publisher<'c> {
                 let trim = checkpointer.trim_for(manifest.sequence);
                 self.publish(source, Head { cid, bytes, manifest, journal: None }, held_sequence)?;
                 if let Some(trim) = trim
-                    && checkpointer.held_by(id) == sequence
+                    && checkpointer.sequence_held_by(id) == sequence
                 {
                     unless_deletion_is_refused(checkpointer.trim(id, source, trim))?;
                 }
@@ -412,7 +412,7 @@ impl<'c> Publisher<'c> {
         let Some(spec) = spec else { return false };
         // Equal URLs are tested first, because `is_same_place` needs a known kind of backend, and
         // a custom backend that a program has supplied has none.
-        url != spec.url && !spec.is_same_place(&BackendSpec { id: self.id.clone(), url })
+        url != spec.url && !spec.is_same_location(&BackendSpec { id: self.id.clone(), url })
     }
 
     /// Claims a backend that has no claim of this session, unless its owner is running. Returns

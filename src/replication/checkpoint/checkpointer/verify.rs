@@ -28,7 +28,7 @@ impl Checkpointer {
     /// # Errors
     /// Returns `Backend` if the backend does not respond, or if re-uploaded blocks are still
     /// damaged.
-    pub fn prove(&self, id: &BackendId) -> Result<u64> {
+    pub fn verify_and_repair(&self, id: &BackendId) -> Result<u64> {
         let mut repaired = 0;
         for _ in 0..ROUNDS {
             self.wait_until_complete(id)?;

@@ -36,7 +36,7 @@ const FLAP_WINDOW: Duration = Duration::from_mins(15);
 const VERIFY_FAILURE_GAP: Duration = Duration::from_hours(1);
 /// Maximum successful probes required to return, so that a backend that occasionally rejects a
 /// request stays usable.
-pub const MOST_ANSWERS: u32 = 4;
+pub const MAX_PROBES_TO_RECOVER: u32 = 4;
 /// Number of latency histogram buckets. Their upper bounds are 1, 2, 4, ... milliseconds; the last
 /// bucket is unbounded.
 pub const BUCKETS: usize = 18;
@@ -195,8 +195,8 @@ impl Health {
     }
 
     /// Records a successful read of `bytes` bytes.
-    pub fn answered(&mut self, bytes: u64, took: Duration, now: Timestamp) {
-        self.speed.answered(bytes, took, now);
+    pub fn record_read(&mut self, bytes: u64, took: Duration, now: Timestamp) {
+        self.speed.record_read(bytes, took, now);
         self.latency = moving_average(self.latency, took);
         self.record_latency(took);
         if self.state == BackendState::Degraded {
@@ -359,7 +359,7 @@ impl Health {
         let previous_state = self.state;
         if previous_state == BackendState::Down {
             self.successes = self.successes.saturating_add(1);
-            if self.successes < self.answers_to_return() {
+            if self.successes < self.probes_to_recover() {
                 return None;
             }
             self.away_since = None;
@@ -421,9 +421,9 @@ impl Health {
 
     /// Returns the number of successful probes needed to leave the `down` state.
     #[must_use]
-    pub fn answers_to_return(&self) -> u32 {
+    pub fn probes_to_recover(&self) -> u32 {
         // The number doubles with each flap. Limiting the shift prevents an overflow.
-        (1 << self.flaps.min(8)).min(MOST_ANSWERS)
+        (1 << self.flaps.min(8)).min(MAX_PROBES_TO_RECOVER)
     }
 
     /// Marks the backend as presumed lost if its grace period has expired.
@@ -452,7 +452,7 @@ impl Health {
     }
 
     /// Records that a replica was verified at `at`.
-    pub fn proven(&mut self, at: Timestamp) {
+    pub fn record_verification(&mut self, at: Timestamp) {
         self.newest_proof = self.newest_proof.max(at);
     }
 }
@@ -485,7 +485,7 @@ mod tests {
         assert_eq!(health.tick(GRACE, at(909)), None);
         assert_eq!(health.tick(GRACE, at(910)), Some(HealthChange::GivenUp));
         assert_eq!(health.tick(GRACE, at(2000)), None, "the transition is reported once");
-        health.proven(at(5000));
+        health.record_verification(at(5000));
         assert_eq!(health.reached(BackendState::Up, at(2001)), Some(HealthChange::Back));
         assert!(health.trusted_since > at(5000), "future-dated verifications do not count");
         assert!(!health.given_up && health.away_since.is_none());
@@ -511,7 +511,7 @@ mod tests {
         assert_eq!(health.latencies[3], 1, "the latency is recorded");
 
         // Read measurements take precedence over probes.
-        health.answered(100, Duration::from_millis(2), at(1));
+        health.record_read(100, Duration::from_millis(2), at(1));
         let read = health.latency;
         health.probed(Duration::from_secs(9));
         assert_eq!(health.latency, read);
@@ -521,7 +521,7 @@ mod tests {
     fn unreadable_backend_expires_despite_probes() {
         let mut health = up();
         let back = |health: &mut Health, seconds| {
-            for answer in 1..=u64::from(MOST_ANSWERS) {
+            for answer in 1..=u64::from(MAX_PROBES_TO_RECOVER) {
                 health.reached(BackendState::Up, at(seconds + answer));
             }
             assert_eq!(health.state, BackendState::Up);
@@ -555,7 +555,7 @@ mod tests {
         for seconds in (0..9000).step_by(300) {
             fail(&mut health, ErrorKind::Unavailable, seconds);
             assert_eq!(health.tick(GRACE, at(seconds + 1)), None);
-            for answer in 1..=u64::from(MOST_ANSWERS) {
+            for answer in 1..=u64::from(MAX_PROBES_TO_RECOVER) {
                 health.reached(BackendState::Up, at(seconds + answer));
             }
         }
@@ -583,7 +583,7 @@ mod tests {
         for (round, wanted) in [1, 2, 4, 4, 4].into_iter().enumerate() {
             let now = 100 * round as u64;
             fail(&mut health, ErrorKind::Unavailable, now);
-            assert_eq!(health.answers_to_return(), wanted);
+            assert_eq!(health.probes_to_recover(), wanted);
             for _ in 1..wanted {
                 assert_eq!(health.reached(BackendState::Up, at(now + 1)), None);
             }
@@ -591,7 +591,7 @@ mod tests {
         }
 
         fail(&mut health, ErrorKind::Unavailable, 10_000);
-        assert_eq!(health.answers_to_return(), 1, "a stable period resets the threshold");
+        assert_eq!(health.probes_to_recover(), 1, "a stable period resets the threshold");
     }
 
     #[test]
@@ -606,12 +606,12 @@ mod tests {
 
         fail(&mut health, ErrorKind::Unavailable, 40);
         health.tick(GRACE, at(5000));
-        health.proven(at(9000));
+        health.record_verification(at(9000));
         health.recovered(BackendState::Up, at(6000));
         assert!(health.trusted_since > at(9000), "future-dated verifications do not count");
         assert!(!health.given_up && health.away_since.is_none());
         fail(&mut health, ErrorKind::Unavailable, 6001);
-        assert_eq!(health.answers_to_return(), 1, "recovery resets the threshold");
+        assert_eq!(health.probes_to_recover(), 1, "recovery resets the threshold");
     }
 
     #[test]
@@ -638,7 +638,7 @@ mod tests {
             assert_eq!(health.state, BackendState::Degraded);
         }
 
-        health.answered(10, Duration::from_millis(3), at(2));
+        health.record_read(10, Duration::from_millis(3), at(2));
         assert_eq!(health.state, BackendState::Up);
         assert_eq!(health.latencies[2], 1);
 

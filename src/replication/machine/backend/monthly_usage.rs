@@ -57,7 +57,7 @@ pub fn month_of(at: Timestamp) -> i64 {
 
 impl MonthlyUsage {
     /// Resets the counters if `now` is in a different month, including after a clock change.
-    pub fn turn(&mut self, now: Timestamp) {
+    pub fn roll_over(&mut self, now: Timestamp) {
         let month = month_of(now);
         if month != self.month {
             *self = Self { month, ..Self::default() };
@@ -115,7 +115,7 @@ mod tests {
         let price = Price { gb_out: Micros(90_000), request: Micros(5), ..Price::default() };
         let mut spent = MonthlyUsage::default();
         let middle = at("2026-11-16T00:00:00Z");
-        spent.turn(middle);
+        spent.roll_over(middle);
         (spent.bytes_out, spent.requests) = (2_000_000_000, 1000);
         assert_eq!(spent.cost(&price), Micros(185_000));
         assert_eq!(spent.forecast(&price, middle), Micros(370_000));
@@ -123,12 +123,12 @@ mod tests {
         assert_eq!(spent.forecast(&price, at("2026-11-01T00:00:01Z")), Micros(30 * 185_000));
 
         let last = at("2026-11-30T23:59:59Z");
-        spent.turn(last);
+        spent.roll_over(last);
         assert_eq!(spent.requests, 1000);
 
         let next = at("2026-12-01T00:00:00Z");
         assert_eq!(spent.forecast(&price, next), Micros(0));
-        spent.turn(next);
+        spent.roll_over(next);
         assert_eq!((spent.requests, spent.bytes_out), (0, 0));
     }
 }

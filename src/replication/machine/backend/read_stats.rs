@@ -61,7 +61,7 @@ fn moving_average(from: u64, to: u64) -> u64 {
 
 impl Speed {
     /// Records that a block of `bytes` bytes was read in `took`.
-    pub fn answered(&mut self, bytes: u64, took: Duration, now: Timestamp) {
+    pub fn record_read(&mut self, bytes: u64, took: Duration, now: Timestamp) {
         let took = micros(took).max(1);
         let expected = self.expected_us(bytes);
         self.deviation_us = match expected {
@@ -94,7 +94,7 @@ impl Speed {
     /// twice as long.
     pub fn late(&mut self, bytes: u64, waited: Duration, now: Timestamp) {
         if self.expected(bytes).is_none_or(|expected| waited > expected) {
-            self.answered(bytes, waited.saturating_mul(2), now);
+            self.record_read(bytes, waited.saturating_mul(2), now);
         }
     }
 
@@ -151,7 +151,7 @@ impl Speed {
 
     /// Returns the number of reads measured.
     #[must_use]
-    pub fn answers(&self) -> u64 {
+    pub fn read_count(&self) -> u64 {
         self.samples
     }
 }
@@ -240,8 +240,8 @@ mod tests {
         let mut speed = Speed::default();
         assert_eq!((speed.expected(MIB), speed.hedge_after(MIB)), (None, DEFAULT_HEDGE_DELAY));
         for _ in 0..40 {
-            speed.answered(4096, MS(20), at(0));
-            speed.answered(MIB, MS(120), at(0));
+            speed.record_read(4096, MS(20), at(0));
+            speed.record_read(MIB, MS(120), at(0));
         }
 
         let near = |bytes, ms: u64| {
@@ -260,9 +260,9 @@ mod tests {
         let mut uneven = Speed::default();
         let mut slow = Speed::default();
         for n in 0..100 {
-            even.answered(MIB, Duration::from_micros(900), at(0));
-            uneven.answered(MIB, MS(if n % 2 == 0 { 10 } else { 110 }), at(0));
-            slow.answered(MIB, Duration::from_secs(3), at(0));
+            even.record_read(MIB, Duration::from_micros(900), at(0));
+            uneven.record_read(MIB, MS(if n % 2 == 0 { 10 } else { 110 }), at(0));
+            slow.record_read(MIB, Duration::from_secs(3), at(0));
         }
         assert_eq!(even.hedge_after(MIB), MIN_HEDGE_DELAY);
 
@@ -277,13 +277,13 @@ mod tests {
     #[test]
     fn overtaken_backend_is_temporarily_slow() {
         let mut speed = Speed::default();
-        speed.answered(MIB, MS(2), at(0));
+        speed.record_read(MIB, MS(2), at(0));
         speed.late(MIB, Duration::from_secs(1), at(0));
         let slow = speed.expected_now(MIB, at(1)).unwrap();
         assert!(slow > MS(400), "{slow:?}");
         assert!(speed.expected_now(MIB, at(61)).unwrap() < MS(1), "the slowdown expires");
         speed.late(MIB, MS(1), at(61));
-        assert_eq!(speed.answers(), 2, "an on-time request adds no sample");
+        assert_eq!(speed.read_count(), 2, "an on-time request adds no sample");
     }
 
     #[test]

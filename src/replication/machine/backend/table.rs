@@ -196,7 +196,7 @@ impl BackendTable {
 
     /// Sets each backend's latest verification time from earlier sessions. When a backend added
     /// after this call is distrusted, the cutoff is later than that time.
-    pub fn set_newest_proofs(&mut self, newest: BTreeMap<BackendId, Timestamp>) {
+    pub fn set_latest_verifications(&mut self, newest: BTreeMap<BackendId, Timestamp>) {
         self.newest_verifications = newest;
     }
 
@@ -219,7 +219,7 @@ impl BackendTable {
         let kind = kind_of(&url).to_owned();
         let mut health = Health::unknown(&record, now);
         health.return_check = self.initial_return_check;
-        health.proven(self.newest_verifications.get(&id).copied().unwrap_or_default());
+        health.record_verification(self.newest_verifications.get(&id).copied().unwrap_or_default());
 
         let mut member = Member {
             url: String::new(),
@@ -467,9 +467,9 @@ impl BackendTable {
     }
 
     /// Records that a replica on `id` was verified at `at`.
-    pub fn proven(&mut self, id: &BackendId, at: Timestamp) {
+    pub fn record_verification(&mut self, id: &BackendId, at: Timestamp) {
         if let Some(member) = self.members.get_mut(id) {
-            member.health.proven(at);
+            member.health.record_verification(at);
         }
     }
 
@@ -625,7 +625,7 @@ impl BackendTable {
     pub fn spend(&mut self, used: &[(BackendId, (u64, u64))], now: Timestamp) {
         let exceeded_ceiling = self.exceeds_cost_ceiling();
         for member in self.members.values_mut() {
-            member.spent.turn(now);
+            member.spent.roll_over(now);
         }
 
         for (id, (requests, bytes_out)) in used {
@@ -652,7 +652,7 @@ impl BackendTable {
             if let Some(saved) = spent.get(id) {
                 member.spent = *saved;
             }
-            member.spent.turn(now);
+            member.spent.roll_over(now);
         }
         self.invalidate();
     }

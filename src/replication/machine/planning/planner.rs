@@ -203,7 +203,7 @@ impl<'c> Content<'c> {
     /// Returns whether `copy` is readable and verified recently enough to justify a release.
     fn is_fresh_verification(copy: &CopyRecord, location: &Candidate, moment: &Moment<'_>) -> bool {
         let fresh = location.id.is_local() || apart(copy.at, moment.now) <= moment.proof_age;
-        copy.is_proven() && fresh && location.readable
+        copy.is_fully_verified() && fresh && location.readable
     }
 
     /// Returns the domains with a fresh verification, ignoring the locations in `ignored`.

@@ -262,7 +262,7 @@ impl BackendQueues {
     /// Returns how many rows a scan should enqueue: the free slots of the emptiest queue, with a
     /// floor so that riskier rows can displace queued ones.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn scan_limit(&self) -> usize {
         let shortest = self.by_backend.values().map(BackendQueue::len).min().unwrap_or(0);
         MAX_QUEUE_LEN - shortest.min(MAX_QUEUE_LEN - MIN_SCAN_ROWS)
     }
@@ -553,7 +553,7 @@ impl BackendQueues {
 
     /// Returns a backend's queued tasks, queued bytes and bytes per second (0 if unknown).
     #[must_use]
-    pub fn lane(&self, id: &BackendId) -> (usize, u64, f64) {
+    pub fn backlog_of(&self, id: &BackendId) -> (usize, u64, f64) {
         self.by_backend
             .get(id)
             .map_or((0, 0, 0.0), |queue| (queue.len(), queue.queued_bytes, queue.worker_rate))

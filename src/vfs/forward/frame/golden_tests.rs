@@ -18,8 +18,8 @@ use crate::types::cid::of_raw;
 use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::caller::Caller;
 use crate::vfs::forward::call::{
-    Answer, Attempt, Call, CallNumber, Continuity, Creation, Data, Edit, Fault, OpenTarget, Query,
-    Reclaim,
+    Attempt, Call, CallNumber, Continuity, Creation, Data, Edit, Fault, OpenTarget, Query, Reclaim,
+    Reply,
 };
 use crate::vfs::forward::lock_table::{Lock, LockMode};
 use crate::vfs::interface::{CacheTimes, Entry, Position, WriteMode};
@@ -59,12 +59,12 @@ impl Frames {
         self.call(name, Call::Edit { ino: INO, edit, writer: Some(HANDLE) });
     }
 
-    fn answer(&mut self, name: &str, answer: Answer) {
-        self.add(&format!("answer {name}"), FromLeader::Answer(CALL_ID, Ok(answer)));
+    fn answer(&mut self, name: &str, answer: Reply) {
+        self.add(&format!("answer {name}"), FromLeader::Reply(CALL_ID, Ok(answer)));
     }
 
     fn fault(&mut self, name: &str, fault: Fault) {
-        self.add(&format!("fault {name}"), FromLeader::Answer(CALL_ID, Err(fault)));
+        self.add(&format!("fault {name}"), FromLeader::Reply(CALL_ID, Err(fault)));
     }
 }
 
@@ -206,17 +206,17 @@ fn add_file_calls(frames: &mut Frames) {
 }
 
 fn add_answers(frames: &mut Frames) {
-    frames.answer("done", Answer::Done);
-    frames.answer("entry", Answer::Entry(Box::new(entry())));
-    frames.answer("opened", Answer::Opened { entry: Box::new(entry()), is_append_only: true });
-    frames.answer("flags", Answer::Flags(FLAGS));
-    frames.answer("data", Answer::Data(Data::copy_of(b"data")));
-    frames.answer("sealed", Answer::Sealed { cid: of_raw(b"content"), size: 7 });
-    frames.answer("number", Answer::Number(u64::MAX));
-    frames.answer("names", Answer::Names(vec!["one".into(), "two".into()]));
-    frames.answer("synced", Answer::Synced(true));
-    frames.answer("locked", Answer::Locked { holds: true, order: 5 });
-    frames.answer("conflict", Answer::Conflict(Some(lock(LockMode::Shared))));
+    frames.answer("done", Reply::Done);
+    frames.answer("entry", Reply::Entry(Box::new(entry())));
+    frames.answer("opened", Reply::Opened { entry: Box::new(entry()), is_append_only: true });
+    frames.answer("flags", Reply::Flags(FLAGS));
+    frames.answer("data", Reply::Data(Data::copy_of(b"data")));
+    frames.answer("sealed", Reply::Sealed { cid: of_raw(b"content"), size: 7 });
+    frames.answer("number", Reply::Number(u64::MAX));
+    frames.answer("names", Reply::Names(vec!["one".into(), "two".into()]));
+    frames.answer("synced", Reply::Synced(true));
+    frames.answer("locked", Reply::Locked { holds: true, order: 5 });
+    frames.answer("conflict", Reply::Conflict(Some(lock(LockMode::Shared))));
 
     let kinds = [
         FileKind::File,
@@ -228,10 +228,10 @@ fn add_answers(frames: &mut Frames) {
         FileKind::BlockDevice,
     ];
     let entries = kinds.map(|kind| DirEntry { name: "name".into(), ino: INO, kind, cookie: 16 });
-    frames.answer("listing", Answer::Listing(entries.into()));
+    frames.answer("listing", Reply::Listing(entries.into()));
 
     let space = StatFs { capacity: 9, free: 8, available: 7, inodes: 6, free_inodes: 5 };
-    frames.answer("statfs", Answer::StatFs(space));
+    frames.answer("statfs", Reply::StatFs(space));
 
     frames.fault("failed", Fault::Failed(28));
     frames.fault("not run", Fault::NotRun);
@@ -259,12 +259,12 @@ fn add_resumption(frames: &mut Frames) {
     frames.call("reclaim end", Call::Reclaim(Reclaim::End));
 
     for continuity in [Continuity::Lost, Continuity::SameTerm, Continuity::NewTerm] {
-        frames.answer(&format!("resumed {continuity:?}"), Answer::Resumed { client, continuity });
+        frames.answer(&format!("resumed {continuity:?}"), Reply::Resumed { client, continuity });
     }
-    frames.answer("refused", Answer::Refused(vec![lock(LockMode::Shared)]));
-    frames.answer("created", Answer::Created(Box::new(entry())));
-    frames.answer("written", Answer::Written { size_before: 7, appends: true, mtime: time(10) });
-    frames.answer("not applied", Answer::NotApplied);
+    frames.answer("refused", Reply::Refused(vec![lock(LockMode::Shared)]));
+    frames.answer("created", Reply::Created(Box::new(entry())));
+    frames.answer("written", Reply::Written { size_before: 7, appends: true, mtime: time(10) });
+    frames.answer("not applied", Reply::NotApplied);
 }
 
 #[test]

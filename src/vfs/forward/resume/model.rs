@@ -16,7 +16,7 @@ use super::shared_files::Tenure;
 use super::write_log::{Replay, UnansweredChange, WriteLog, WriteLogs};
 use crate::metadata::{ClientId, Intent, WriteMark};
 use crate::types::{Ino, Timestamp};
-use crate::vfs::forward::call::{Answer, Attempt, Call, CallNumber, Data, Edit, Fault};
+use crate::vfs::forward::call::{Attempt, Call, CallNumber, Data, Edit, Fault, Reply};
 use crate::vfs::forward::lock_table::{Lock, LockMode, LockTable};
 use crate::vfs::handle::HandleId;
 use crate::vfs::interface::{Position, WriteMode};
@@ -252,7 +252,7 @@ impl Model {
         call: &Call,
         number: CallNumber,
         progress: Progress,
-    ) -> Result<Answer, String> {
+    ) -> Result<Reply, String> {
         if number.attempt == Attempt::First {
             self.prepare_for_writer(Some(node));
         }
@@ -270,9 +270,9 @@ impl Model {
             (Verdict::Apply, _) => None,
             (Verdict::Rewrite { offset }, _) => Some(offset),
             (Verdict::Skip, _) => {
-                return Ok(Answer::Written { size_before: 0, appends: false, mtime });
+                return Ok(Reply::Written { size_before: 0, appends: false, mtime });
             }
-            (Verdict::NotApplied, _) => return Ok(Answer::NotApplied),
+            (Verdict::NotApplied, _) => return Ok(Reply::NotApplied),
             (Verdict::Gap, _) => return Err("a replay has failed".to_owned()),
         };
         let size_before = if is_replay { size } else { offset.unwrap_or(size) };
@@ -291,7 +291,7 @@ impl Model {
             self.tenure = Some(Tenure { client, serial: number.serial, is_synced: false });
             self.add_to_history(node, number.serial, call);
         }
-        Ok(Answer::Written { size_before, appends, mtime })
+        Ok(Reply::Written { size_before, appends, mtime })
     }
 
     /// Appends a change to the history, unless an earlier attempt has done so.
@@ -370,7 +370,7 @@ impl Model {
         if let Some(UnansweredChange { serial, call }) = log.unanswered() {
             let number = CallNumber::logged(serial, Attempt::Repeat);
             match self.serve(node, &call, number, Progress::Finished)? {
-                Answer::NotApplied => {
+                Reply::NotApplied => {
                     // The program sends it again, so the file must not have it.
                     self.history.retain(|change| !change.is(node, serial));
                     log.resolve(serial, &call, Err(Fault::NotRun));

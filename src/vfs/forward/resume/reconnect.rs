@@ -17,8 +17,8 @@ use rustix::io::Errno;
 use super::write_log::{Replay, UnansweredChange, WriteLog};
 use crate::types::Ino;
 use crate::vfs::forward::call::{
-    Answer, Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Request,
-    unexpected_answer,
+    Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Reply, Request,
+    unexpected_reply,
 };
 use crate::vfs::forward::client::{Client, MAX_ERRNO};
 use crate::vfs::forward::files::OpenFile;
@@ -91,8 +91,8 @@ impl Reconnection<'_> {
     async fn handshake(self) -> Outcome<Continuity> {
         let previous_id = *self.client.id.lock();
         let answer = self.reclaim(Reclaim::Begin(previous_id)).await?;
-        let Answer::Resumed { client: id, continuity } = answer else {
-            return Err(unexpected_answer().into());
+        let Reply::Resumed { client: id, continuity } = answer else {
+            return Err(unexpected_reply().into());
         };
 
         if continuity == Continuity::Lost {
@@ -121,7 +121,7 @@ impl Reconnection<'_> {
     async fn reclaim_locks(self) -> Outcome<()> {
         let held_locks = &self.client.held_locks;
         let answer = self.reclaim(Reclaim::Locks(held_locks.begin_reclaim())).await?;
-        let Answer::Refused(refused) = answer else { return Err(unexpected_answer().into()) };
+        let Reply::Refused(refused) = answer else { return Err(unexpected_reply().into()) };
         held_locks.mark_lost(&refused);
         Ok(())
     }
@@ -222,7 +222,7 @@ impl Reconnection<'_> {
 
         let number = Some(CallNumber::logged(serial, Attempt::Repeat));
         let outcome = match self.link.send(Request { call, number }).await {
-            Ok(Answer::NotApplied) => Err(Fault::NotRun),
+            Ok(Reply::NotApplied) => Err(Fault::NotRun),
             Err(fault @ (Fault::NotRun | Fault::Unknown)) => return Err(fault),
             outcome => outcome,
         };

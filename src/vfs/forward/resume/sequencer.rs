@@ -46,7 +46,7 @@ use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::Result;
 use crate::vfs::filesystem::Vfs;
 use crate::vfs::forward::call::{
-    Answer, Attempt, Call, CallNumber, Continuity, Creation, Edit, OpenTarget, Query, Reclaim,
+    Attempt, Call, CallNumber, Continuity, Creation, Edit, OpenTarget, Query, Reclaim, Reply,
     Request, io_error,
 };
 use crate::vfs::forward::executor::Executor;
@@ -150,7 +150,7 @@ impl Sequencer {
     }
 
     /// Runs a request, with the bookkeeping that its kind of call needs.
-    pub async fn run(&self, request: Request) -> Result<Answer> {
+    pub async fn run(&self, request: Request) -> Result<Reply> {
         let Request { call, number } = request;
         let client = self.executor.client();
         let change_id = match (client, number) {
@@ -206,7 +206,7 @@ impl Sequencer {
         ino: Ino,
         call: Call,
         change_id: Option<ChangeId>,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let permit = self.term.files.acquire(ino).await;
         let Some(change) = change_id else {
             prepare_for_writer(&self.term, &permit, None).await?;
@@ -220,8 +220,8 @@ impl Sequencer {
         let rows = self.term.client_rows()?;
         let plan = match self.decide_logged(&rows, &permit, &call, change)? {
             Decision::Apply(plan) => plan,
-            Decision::Skip => return self.rebuild_answer(ino, &call, ReceiptResult::EMPTY).await,
-            Decision::NotApplied => return Ok(Answer::NotApplied),
+            Decision::Skip => return self.rebuild_reply(ino, &call, ReceiptResult::EMPTY).await,
+            Decision::NotApplied => return Ok(Reply::NotApplied),
         };
         Self::record_plan(&rows, &permit, client, &plan)?;
 
@@ -233,7 +233,7 @@ impl Sequencer {
             return Ok(answer);
         }
         let mtime = self.executor.vfs().attributes(ino)?.mtime;
-        Ok(Answer::Written { size_before: plan.size_before, appends: plan.appends, mtime })
+        Ok(Reply::Written { size_before: plan.size_before, appends: plan.appends, mtime })
     }
 
     /// Decides whether and how a logged change is applied. Fails if the file has lost a change
@@ -306,7 +306,7 @@ impl Sequencer {
         call: Call,
         attempt: Attempt,
         rewrite_at: Option<u64>,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let result = if matches!(attempt, Attempt::Replay { .. }) || rewrite_at.is_some() {
             as_replay(self.apply_again(ino, call, rewrite_at)).await
         } else {
@@ -316,21 +316,21 @@ impl Sequencer {
         match result {
             // The first attempt has removed the attribute.
             Err(error) if attempt != Attempt::First && error.has_errno(Errno::NODATA) => {
-                Ok(Answer::Done)
+                Ok(Reply::Done)
             }
             result => result,
         }
     }
 
     /// Applies a change that was permitted before. The handle that it came through may be closed.
-    async fn apply_again(&self, ino: Ino, call: Call, offset: Option<u64>) -> Result<Answer> {
+    async fn apply_again(&self, ino: Ino, call: Call, offset: Option<u64>) -> Result<Reply> {
         let options = OpenOptions { write: true, append: true, ..OpenOptions::default() };
         let file = TemporaryHandle::open(self.term.writable_vfs()?, ino, options)?;
 
         let call = match call {
             Call::Write { at, data, mode } => {
                 let at = Position { ino, handle: file.id, offset: offset.unwrap_or(at.offset) };
-                return self.executor.overwrite(at, &data, mode).await.map(|()| Answer::Done);
+                return self.executor.overwrite(at, &data, mode).await.map(|()| Reply::Done);
             }
             Call::Allocate { at, len, mode, caller } => {
                 Call::Allocate { at: Position { handle: file.id, ..at }, len, mode, caller }
@@ -342,16 +342,16 @@ impl Sequencer {
     }
 
     /// Builds the answer to a call that has taken effect already.
-    async fn rebuild_answer(&self, ino: Ino, call: &Call, result: ReceiptResult) -> Result<Answer> {
+    async fn rebuild_reply(&self, ino: Ino, call: &Call, result: ReceiptResult) -> Result<Reply> {
         let answer_ino = match call {
             Call::Write { .. } | Call::Allocate { .. } => {
                 let mtime = self.executor.vfs().attributes(ino)?.mtime;
-                return Ok(Answer::Written { size_before: 0, appends: false, mtime });
+                return Ok(Reply::Written { size_before: 0, appends: false, mtime });
             }
-            Call::Copy { .. } => return Ok(Answer::Number(result.bytes_copied())),
+            Call::Copy { .. } => return Ok(Reply::Number(result.bytes_copied())),
             Call::Edit { edit: Edit::SetAttributes(_), .. } => ino,
             Call::Edit { edit: Edit::Make { .. } | Edit::Link { .. }, .. } => result.inode(),
-            _ => return Ok(Answer::Done),
+            _ => return Ok(Reply::Done),
         };
         self.executor.run(Call::Query(Query::Attributes(answer_ino))).await
     }
@@ -386,7 +386,7 @@ impl Sequencer {
         ino: Ino,
         name: Option<&Name>,
         change_id: Option<ChangeId>,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let mut work = Box::pin(self.executor.run(call));
         let Some(ChangeId { client, number }) = change_id else { return work.await };
 
@@ -409,9 +409,9 @@ impl Sequencer {
         ino: Ino,
         call: Call,
         change_id: Option<ChangeId>,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         if let Some(result) = self.earlier_result(ino, change_id).await? {
-            return self.rebuild_answer(ino, &call, result).await;
+            return self.rebuild_reply(ino, &call, result).await;
         }
         // A copy is the only change that gets here and is not an edit.
         let Call::Edit { edit, .. } = &call else { return self.copy(ino, call, change_id).await };
@@ -438,13 +438,13 @@ impl Sequencer {
 
     /// Runs a copy between files, and syncs it at once. A copy cannot be replayed, because its
     /// source may change.
-    async fn copy(&self, ino: Ino, call: Call, change_id: Option<ChangeId>) -> Result<Answer> {
+    async fn copy(&self, ino: Ino, call: Call, change_id: Option<ChangeId>) -> Result<Reply> {
         let permit = self.term.files.acquire(ino).await;
         prepare_for_writer(&self.term, &permit, change_id.map(|change| change.client)).await?;
         let answer = self.executor.run(call).await?;
 
         if change_id.is_some()
-            && let Answer::Number(copied) = &answer
+            && let Reply::Number(copied) = &answer
         {
             make_durable(&self.term, ino).await?;
             mark_log_obsolete(&self.term, &permit)?;
@@ -462,7 +462,7 @@ impl Sequencer {
         name: &Name,
         call: Call,
         change_id: Option<ChangeId>,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let vfs = self.executor.vfs();
         let NamedFiles { moved, removed } = Self::files_named_by(&vfs, &call, parent, name);
 
@@ -532,7 +532,7 @@ impl Sequencer {
     }
 
     /// Opens an existing file. One that has just lost its last name is made durable for the client.
-    async fn open(&self, id: HandleId, ino: Ino, options: OpenOptions) -> Result<Answer> {
+    async fn open(&self, id: HandleId, ino: Ino, options: OpenOptions) -> Result<Reply> {
         let call = Call::Open { id, target: OpenTarget::Existing(ino), options };
         if self.executor.client().is_none() {
             return self.executor.run(call).await;
@@ -541,7 +541,7 @@ impl Sequencer {
         let answer = self.executor.run(call).await?;
 
         // The file was deleted after the caller's lookup.
-        if matches!(&answer, Answer::Opened { entry, .. } if entry.record.nlink == 0)
+        if matches!(&answer, Reply::Opened { entry, .. } if entry.record.nlink == 0)
             && let Err(error) = make_durable(&self.term, ino).await
         {
             tracing::warn!(%error, %ino, "a deleted open file will not outlast a failover");
@@ -556,7 +556,7 @@ impl Sequencer {
         target: OpenTarget,
         options: OpenOptions,
         change_id: Option<ChangeId>,
-    ) -> Result<Answer> {
+    ) -> Result<Reply> {
         let OpenTarget::New { parent, name, .. } = target.clone() else {
             return Err(Errno::INVAL.into());
         };
@@ -574,23 +574,23 @@ impl Sequencer {
         let answer = self.run_with_receipt(call, parent, name.as_ref(), receipt_id).await?;
 
         match (answer, change_id) {
-            (Answer::Created(entry), Some(ChangeId { client, number })) => {
+            (Reply::Created(entry), Some(ChangeId { client, number })) => {
                 let permit = self.term.files.acquire(entry.ino).await;
                 prepare_for_writer(&self.term, &permit, Some(client)).await?;
                 permit.note_change(client, number.serial);
-                Ok(Answer::Created(entry))
+                Ok(Reply::Created(entry))
             }
-            (Answer::Created(entry), None) => Ok(Answer::Opened { entry, is_append_only: false }),
+            (Reply::Created(entry), None) => Ok(Reply::Opened { entry, is_append_only: false }),
             // Another node has created the file since the caller's lookup.
-            (Answer::Opened { entry, is_append_only }, _) if truncates => {
+            (Reply::Opened { entry, is_append_only }, _) if truncates => {
                 let ino = entry.ino;
                 let edit = Edit::SetAttributes(SetAttr { size: Some(0), ..SetAttr::default() });
                 let truncation = Call::Edit { ino, edit, writer: None };
-                let Answer::Entry(entry) = self.change_durably(ino, truncation, None).await? else {
+                let Reply::Entry(entry) = self.change_durably(ino, truncation, None).await? else {
                     return Err(Errno::IO.into());
                 };
                 self.add_receipt(change_id, ReceiptResult::from_inode(ino))?;
-                Ok(Answer::Opened { entry, is_append_only })
+                Ok(Reply::Opened { entry, is_append_only })
             }
             (answer, _) => Ok(answer),
         }
@@ -598,7 +598,7 @@ impl Sequencer {
 
     /// Runs a flush or an `fsync`. If it is answered as synced, the client drops its log of the
     /// file.
-    async fn sync(&self, id: HandleId, call: Call) -> Result<Answer> {
+    async fn sync(&self, id: HandleId, call: Call) -> Result<Reply> {
         let handle = self.executor.handle(id)?;
         let ino = handle.node.ino;
         let tenure_before = self.term.files.tenure(ino);
@@ -614,9 +614,9 @@ impl Sequencer {
         // clients have the file open, because this client drops its log with its last close.
         if is_nameless && (is_fsync || self.term.files.clients_of(ino).len() > 1) {
             make_durable(&self.term, ino).await?;
-            return Ok(Answer::Synced(true));
+            return Ok(Reply::Synced(true));
         }
-        if matches!(answer, Answer::Synced(true))
+        if matches!(answer, Reply::Synced(true))
             && let Some(tenure) = tenure_before
         {
             self.term.files.note_synced(ino, tenure);
@@ -625,7 +625,7 @@ impl Sequencer {
     }
 
     /// Runs one step with which a client restores its state.
-    async fn reclaim(&self, step: Reclaim) -> Result<Answer> {
+    async fn reclaim(&self, step: Reclaim) -> Result<Reply> {
         if let Reclaim::Begin(previous_id) = step {
             let Connected { client, continuity } =
                 self.term.connect(previous_id, &self.node, self.session)?;
@@ -633,7 +633,7 @@ impl Sequencer {
             if continuity == Continuity::Lost {
                 self.term.try_to_publish().await;
             }
-            return Ok(Answer::Resumed { client, continuity });
+            return Ok(Reply::Resumed { client, continuity });
         }
 
         let client = self.executor.client().ok_or(Errno::INVAL)?;
@@ -647,10 +647,10 @@ impl Sequencer {
                 if let Some(serial) = serial {
                     permit.note_change(client, serial);
                 }
-                Ok(Answer::Done)
+                Ok(Reply::Done)
             }
-            Reclaim::Locks(locks) => Ok(Answer::Refused(self.reclaim_locks(client, locks))),
-            Reclaim::End => self.end_reclaim(client).map(|()| Answer::Done),
+            Reclaim::Locks(locks) => Ok(Reply::Refused(self.reclaim_locks(client, locks))),
+            Reclaim::End => self.end_reclaim(client).map(|()| Reply::Done),
         }
     }
 

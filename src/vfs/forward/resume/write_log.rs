@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use crate::types::{Ino, Timestamp};
-use crate::vfs::forward::call::{Answer, Call, Creation, Edit, Outcome};
+use crate::vfs::forward::call::{Call, Creation, Edit, Outcome, Reply};
 use crate::vfs::handle::HandleId;
 use crate::vfs::ops::attr::SetAttr;
 
@@ -120,7 +120,7 @@ impl WriteLog {
     }
 
     /// Appends a change that has succeeded, unless the log already lacks an earlier one.
-    fn push(&self, state: &mut State, serial: u64, mut call: Call, answer: &Answer) {
+    fn push(&self, state: &mut State, serial: u64, mut call: Call, answer: &Reply) {
         debug_assert!(
             state.changes.back().is_none_or(|last| last.serial < serial),
             "the serial numbers of a log do not rise"
@@ -135,15 +135,15 @@ impl WriteLog {
         // file since the last sync.
         let previous_mtime = if state.changes.is_empty() { None } else { state.mtime };
         state.mtime = match answer {
-            Answer::Written { mtime, .. } => Some(*mtime),
-            Answer::Entry(entry) => Some(entry.record.mtime),
+            Reply::Written { mtime, .. } => Some(*mtime),
+            Reply::Entry(entry) => Some(entry.record.mtime),
             _ => previous_mtime,
         };
 
         // An append is logged with the offset that the leader has chosen for it.
         let mut size = 0;
         if let Call::Write { at, .. } = &mut call
-            && let Answer::Written { size_before, appends, .. } = answer
+            && let Reply::Written { size_before, appends, .. } = answer
         {
             size = *size_before;
             if *appends {

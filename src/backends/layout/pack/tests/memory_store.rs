@@ -158,7 +158,7 @@ impl PackStore for MemoryStore {
     }
 
     async fn refuse_beyond_capacity(&self, more: u64) -> Result<(), BackendError> {
-        if self.fixture.room().is_none_or(|room| room >= more) {
+        if self.fixture.free_space().is_none_or(|room| room >= more) {
             return Ok(());
         }
         Err(BackendError::new(ErrorKind::Full, "there is no room"))

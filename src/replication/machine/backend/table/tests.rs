@@ -123,7 +123,7 @@ fn locations_track_the_backend_table() {
             5 => {
                 let latency = Duration::from_millis(random.u64(..100));
                 if let Some(health) = backend_table.health_mut(id) {
-                    health.answered(1 << 20, latency, now);
+                    health.record_read(1 << 20, latency, now);
                 }
             }
             6 | 7 => {
@@ -200,7 +200,7 @@ fn clock_rollback_invalidates_earlier_verifications() {
     let timestamp = |seconds| Timestamp { seconds, nanoseconds: 0 };
     let a: BackendId = "a".parse().unwrap();
     let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
-    backend_table.set_newest_proofs([(a.clone(), timestamp(9000))].into());
+    backend_table.set_latest_verifications([(a.clone(), timestamp(9000))].into());
 
     let record = BackendRecord {
         away_since: Some(timestamp(10)),

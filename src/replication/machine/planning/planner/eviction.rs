@@ -38,7 +38,7 @@ impl Content<'_> {
     /// Returns the fewest backends to verify so that this content can be evicted, lowest latency
     /// first.
     #[must_use]
-    pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
+    pub fn backends_to_verify_for_eviction(&self, moment: &Moment<'_>) -> Vec<BackendId> {
         let classified = self.classify(moment);
         let required = self.replicas_required_to_evict(&classified, moment.places);
         let mut covered = self.verified_domains(&classified, &[], moment);

@@ -57,10 +57,10 @@ fn full_queue_defers_least_urgent_to_scan() {
 
     queues.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
     assert!(!queues.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root), "the least urgent task is dropped");
-    assert_eq!(queues.lane(&id).0, MAX_QUEUE_LEN);
-    assert_eq!(queues.lane(&id).1, 3 * MAX_QUEUE_LEN as u64);
+    assert_eq!(queues.backlog_of(&id).0, MAX_QUEUE_LEN);
+    assert_eq!(queues.backlog_of(&id).1, 3 * MAX_QUEUE_LEN as u64);
     assert_eq!(take(&mut queues, &id, 0)[0].root, task(MAX_QUEUE_LEN + 1, 0).root);
-    assert!(queues.room() > 0, "a scan can still add more urgent tasks");
+    assert!(queues.scan_limit() > 0, "a scan can still add more urgent tasks");
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn eta_is_backlog_over_throughput() {
 
     queues.withdraw(&roots[2]);
     assert_eq!(etas(&queues)[2], None);
-    assert_eq!(queues.lane(&id).1, 0, "no bytes are queued");
+    assert_eq!(queues.backlog_of(&id).1, 0, "no bytes are queued");
 
     queues.done(&id, &roots[1..2]);
     assert!(queues.busy.is_empty());
