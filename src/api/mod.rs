@@ -14,9 +14,6 @@ mod drain_body;
 mod error;
 mod event_watch;
 mod extract;
-/// The released name of [`MAX_SQL_ROWS`].
-pub use self::MAX_SQL_ROWS as SQL_ROWS_MOST;
-
 #[cfg(test)]
 mod fuzz;
 mod jobs;
@@ -48,3 +45,6 @@ pub use crate::protocol::released::pins::{PinCommand, QueueCommand};
 pub use crate::protocol::released::snapshots::SnapshotCommand;
 pub use crate::protocol::socket::{connect, connect_stream, serve};
 pub use crate::types::error::{ErrorCode, Failure};
+
+/// The released name of [`MAX_SQL_ROWS`].
+pub const SQL_ROWS_MOST: u32 = MAX_SQL_ROWS;

@@ -101,7 +101,7 @@ impl Machine {
         self.submit_and_audit(roots);
     }
 
-    /// The released name of [`Self::request_verification`].
+    /// The released name of [`Self::request_jobs`].
     #[must_use]
     pub fn ask_for_proofs(
         &self,
@@ -110,7 +110,7 @@ impl Machine {
         content: (&Cid, &ContentRecord),
         watch: bool,
     ) -> bool {
-        self.request_verification(ids, job, content, watch)
+        self.request_jobs(ids, job, content, watch)
     }
 
     /// The released name of [`Self::retry_verification`].

@@ -93,12 +93,8 @@ impl PendingContent {
             let backends = std::slice::from_ref(&copy.backend);
             let machine = volume.replicator.machine();
             let watches_outcome = false;
-            let is_requested = machine.request_verification(
-                backends,
-                Job::Verify,
-                (&self.root, &record),
-                watches_outcome,
-            );
+            let is_requested =
+                machine.request_jobs(backends, Job::Verify, (&self.root, &record), watches_outcome);
             self.verifications += u32::from(is_requested);
         }
 

@@ -98,7 +98,7 @@ impl Placement<'_> {
             let ids = std::slice::from_ref(id);
             let watches_outcome = false;
             let machine = volume.replicator.machine();
-            if machine.request_verification(ids, Job::Send, (&root, record), watches_outcome) {
+            if machine.request_jobs(ids, Job::Send, (&root, record), watches_outcome) {
                 break;
             }
             self.poll(progress)?;

@@ -186,7 +186,7 @@ impl Verification<'_> {
         }
 
         let machine = volume.replicator.machine();
-        while !machine.request_verification(&backends, self.job, (&root, record), self.wait) {
+        while !machine.request_jobs(&backends, self.job, (&root, record), self.wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
             self.reap_finished()?;
             sleep_unless_closing(volume, self.client)?;

@@ -109,11 +109,11 @@ impl Machine {
         Ok(cancelled)
     }
 
-    /// Queues `job` to check the replicas on `ids`, behind riskier work. Returns false if the
-    /// content is busy or a backend is paused; the caller should retry later. With `watch`, the
-    /// outcomes are kept until [`Machine::unwatch`].
+    /// Queues `job`, an upload or a check of the replica, on each of `ids`, behind riskier work.
+    /// Returns false if the content is busy or a backend is paused; the caller should retry later.
+    /// With `watch`, the outcomes are kept until [`Machine::unwatch`].
     #[must_use]
-    pub fn request_verification(
+    pub fn request_jobs(
         &self,
         ids: &[BackendId],
         job: Job,
@@ -142,7 +142,7 @@ impl Machine {
     }
 
     /// Queues a full verification of the replica on `id`, without watching its outcome. Returns
-    /// false in the same cases as [`Machine::request_verification`].
+    /// false in the same cases as [`Machine::request_jobs`].
     pub(crate) fn assign_verification(
         &self,
         id: &BackendId,
@@ -150,7 +150,7 @@ impl Machine {
         record: &ContentRecord,
     ) -> bool {
         let watch = false;
-        self.request_verification(std::slice::from_ref(id), Job::Verify, (root, record), watch)
+        self.request_jobs(std::slice::from_ref(id), Job::Verify, (root, record), watch)
     }
 
     /// Returns the latest outcome at each location for a watched content.

@@ -166,8 +166,8 @@ impl Machine {
     /// Plans a content and enqueues its tasks. Returns true if the plan has no jobs, in which case
     /// the caller must reconcile the content. A deleted or cancelled content is skipped.
     ///
-    /// Backends in retry backoff are skipped. A content requested through `ask_for` ignores the
-    /// backoff and has its aged replicas audited.
+    /// Backends in retry backoff are skipped. A content requested through `submit_and_audit`
+    /// ignores the backoff and has its aged replicas audited.
     fn plan_one(&self, root: &Cid, locations: &Locations) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(false) };
         if record.refs == 0 {
@@ -259,8 +259,8 @@ impl Machine {
         (until > now && since(now, until) <= longest_backoff).then_some(until)
     }
 
-    /// Consumes a pending `ask_for` request for the content. A busy content keeps its request until
-    /// it is replanned.
+    /// Consumes a pending `submit_and_audit` request for the content. A busy content keeps its
+    /// request until it is replanned.
     fn take_request(&self, root: &Cid) -> bool {
         let mut requested = self.requested.lock();
         let has_tasks = || self.queues.lock().in_hand(root) > 0;

@@ -31,7 +31,8 @@ use crate::replication::policy::book::PolicyBook;
 use crate::runtime::Clock;
 use crate::types::{BackendId, Cid};
 
-/// Maximum pending `ask_for` requests. A caller that waits for a content repeats its request.
+/// Maximum pending `submit_and_audit` requests. A caller that waits for a content repeats its
+/// request.
 const MAX_REQUESTED: usize = 16_384;
 
 /// Limit on the exponent of the retry backoff, which keeps its factor from overflowing.

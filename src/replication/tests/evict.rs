@@ -567,7 +567,7 @@ fn unreadable_block_marks_copy_bad() {
     let machine = world.replicator().machine();
     let a = [BackendId::from_str("a").unwrap()];
     eventually("verification is requested", || {
-        machine.request_verification(&a, Job::Verify, (&root, &world.record(&root)), false)
+        machine.request_jobs(&a, Job::Verify, (&root, &world.record(&root)), false)
     });
     eventually("the replica is marked corrupt", || {
         world.state_at(&root, "a") == Some(CopyState::Corrupt)

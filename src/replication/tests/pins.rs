@@ -176,14 +176,8 @@ fn requested_verification_repairs_bad_copy() {
 
     let machine = world.replicator().machine();
     let record = world.record(&root);
-    let request_verification = || {
-        machine.request_verification(
-            &["local", "a", "b"].map(id),
-            Job::Verify,
-            (&root, &record),
-            true,
-        )
-    };
+    let request_verification =
+        || machine.request_jobs(&["local", "a", "b"].map(id), Job::Verify, (&root, &record), true);
     eventually("the request is accepted", request_verification);
     assert!(!request_verification(), "a request is already pending");
 

@@ -15,7 +15,7 @@ pub const FORMAT: u32 = 1;
 pub const STORE: &str = "cairn-store";
 /// Maximum request body size in bytes. Clients upload CAR archives of about half this size.
 pub const BODY_MAX: usize = 16 << 20;
-/// Maximum number of CIDs per request.
+/// Maximum number of CIDs per request. It also limits a list of journal segments.
 pub const MAX_CIDS_PER_REQUEST: usize = 10_000;
 /// The released name of [`MAX_CIDS_PER_REQUEST`].
 pub const ASKED_MAX: usize = MAX_CIDS_PER_REQUEST;

@@ -410,8 +410,8 @@ impl<'c> Publisher<'c> {
         let old_url = std::mem::replace(&mut note.url, spec.as_ref().map(|spec| spec.url.clone()));
         let Some(url) = old_url else { return false };
         let Some(spec) = spec else { return false };
-        // Equal URLs are tested first, because `is_same_place` needs a known kind of backend, and
-        // a custom backend that a program has supplied has none.
+        // Equal URLs are tested first, because `is_same_location` needs a known kind of backend,
+        // and a custom backend that a program has supplied has none.
         url != spec.url && !spec.is_same_location(&BackendSpec { id: self.id.clone(), url })
     }
 
