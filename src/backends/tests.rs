@@ -628,7 +628,7 @@ fn a_bad_url_says_what_to_write_on_one_line_and_without_secrets() {
         ("dav://key:secret@host/x", "not a kind of backend"),
         ("ipfs://user:secret@host", "auth=file:"),
         ("s3://key:secret/secret@bucket", "s3://***@bucket"),
-        ("s3://key:/secret@bucket/x", "s3://***@bucket/x"),
+        ("s3://key:secret//secret@bucket/x", "s3://***@bucket/x"),
         ("webdav://key:secret#secret@host", "webdav://***@host"),
         ("webdav://key:secret?secret@host?id=a", "webdav://***@host?id=a"),
         ("webdav://key:secret@secret/secret@host", "webdav://***@host"),
