@@ -43,7 +43,7 @@ use super::local_manifests::{highest_local, newest_local};
 use super::remote_check::RemoteChecks;
 use super::transfer::Source;
 use crate::backends::BackendSpec;
-use crate::metadata::checkpoint::Manifest;
+use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::metadata::{JournalCover, Namespace, Note};
 use crate::replication::alerts::events::Events;
 use crate::replication::backend::registry::Registry;
@@ -460,8 +460,16 @@ impl Checkpointer {
         self.request_reconcile(id);
     }
 
-    /// Writes a new base to replace a damaged local file of `manifest`, unless a newer base exists.
-    fn replace_damaged(&self, path: PathBuf, manifest: &Manifest) -> Result<()> {
+    /// Writes a new base to replace a missing or damaged local `file` of `manifest`, unless a newer
+    /// checkpoint does not need that file.
+    fn replace_unusable(&self, file: &FileEntry, manifest: &Manifest) -> Result<()> {
+        let is_superseded =
+            self.newest().is_some_and(|(newest, _)| newest.files().all(|listed| listed != file));
+        if is_superseded {
+            return Ok(());
+        }
+
+        let path = self.options.dir.join(Manifest::local_name(file));
         tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
         let is_replaced = {
             let mut state = self.state.lock();

@@ -4,7 +4,8 @@
 //! yet. A local file may also be damaged. In both cases the upload is abandoned, and the caller
 //! continues with the newer checkpoint.
 
-use super::Checkpointer;
+use std::path::Path;
+
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::checkpoint::transfer::{Source, is_missing, upload, upload_missing};
 use crate::replication::error::Result;
@@ -18,10 +19,10 @@ pub(super) struct FileUpload<'m> {
     pub is_repair: bool,
 }
 
-impl FileUpload<'_> {
-    /// Uploads the files. Returns false if one is missing or damaged locally, in which case a newer
-    /// checkpoint replaces this one.
-    pub fn run(&self, checkpointer: &Checkpointer, source: &Source<'_>) -> Result<bool> {
+impl<'m> FileUpload<'m> {
+    /// Uploads the files from the local folder `dir`. Stops at the first one that is missing or
+    /// damaged there, and returns it.
+    pub fn run(&self, dir: &Path, source: &Source<'_>) -> Result<Option<&'m FileEntry>> {
         let manifest = self.manifest;
         let backend = source.backend;
 
@@ -34,24 +35,14 @@ impl FileUpload<'_> {
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
         for file in files.filter(|file| file.sequence > self.held_sequence) {
-            let path = checkpointer.options.dir.join(Manifest::local_name(file));
+            let path = dir.join(Manifest::local_name(file));
             match upload_file(source.bridge, backend, &path) {
-                Ok(id) if id.to_string() == file.cid => continue,
+                Ok(id) if id.to_string() == file.cid => {}
                 Err(error) if !is_missing(&error) => return Err(error),
-                _ => {}
+                // The file is gone, or does not match its CID.
+                _ => return Ok(Some(file)),
             }
-
-            // The file is gone, or does not match its CID.
-            if !is_superseded(checkpointer, file) {
-                checkpointer.replace_damaged(path, manifest)?;
-            }
-            return Ok(false);
         }
-        Ok(true)
+        Ok(None)
     }
-}
-
-/// Returns whether the newest local checkpoint no longer lists `file`.
-fn is_superseded(checkpointer: &Checkpointer, file: &FileEntry) -> bool {
-    checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|listed| listed != file))
 }

@@ -653,8 +653,8 @@ impl<'c> Publisher<'c> {
 
         let is_repair = self.published_at.is_some() && held_sequence == 0;
         let files = FileUpload { manifest: &manifest, held_sequence, is_repair };
-        if !files.run(checkpointer, source)? {
-            return Ok(());
+        if let Some(unusable) = files.run(&checkpointer.options.dir, source)? {
+            return checkpointer.replace_unusable(unusable, &manifest);
         }
         failpoint::reach("checkpoint.upload.files");
 
