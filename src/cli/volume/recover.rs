@@ -171,13 +171,14 @@ fn recover_into(
     let fetched = if request.full { fetch_all(&dir, output).map(Some) } else { Ok(None) };
     if let Ok(fetched) = &fetched {
         let summary = summarize(&recovery, display_dir, fetched.clone(), restored.as_ref());
-        output.lines(&summary, &summary_lines(&summary, whole, &dir));
+        let amount = recovered_amount(&recovery, whole);
+        output.lines(&summary, &summary_lines(&summary, &amount, &dir));
     }
 
     report_differences(&recovery, &dir);
     let is_verified = matches!(fetched, Ok(Some(_)));
     match whole {
-        Some(state) => report_whole_files(state, is_verified),
+        Some(state) => report_whole_files(state, &dir, is_verified),
         None => report_files(&recovery, &dir, readable, is_verified),
     }
     offer_owner_mapping(recovery.owner, request.map_owner, &dir, output)?;
@@ -255,16 +256,24 @@ fn summarize<'r>(
     }
 }
 
-/// Returns the text output. Its totals are those of the `whole` state, if that was recovered.
-fn summary_lines<S>(
-    summary: &RecoveryReport<'_, S>,
-    whole: Option<&WholeState>,
-    dir: &Path,
-) -> Vec<String> {
+/// Says how many files the volume now has: those of the `whole` state, if that was recovered.
+fn recovered_amount(recovery: &Recovery, whole: Option<&WholeState>) -> String {
+    let with_size =
+        |files, bytes| format!("{} ({})", counted(files, "file", "files"), ByteSize(bytes));
+    match whole {
+        Some(state) => with_size(state.files, state.bytes),
+        None if recovery.recovered.unsent == Unsent::default() => {
+            with_size(recovery.files, recovery.bytes)
+        }
+        // The totals are from before files were rolled back or removed, so the size is unknown.
+        None => counted(recovery.files.saturating_sub(recovery.removed_files), "file", "files"),
+    }
+}
+
+/// Returns the text output.
+fn summary_lines<S>(summary: &RecoveryReport<'_, S>, amount: &str, dir: &Path) -> Vec<String> {
     let mut lines = vec![format!(
-        "Recovered {} ({}) into {} from checkpoint {}.",
-        counted(whole.map_or(summary.files, |state| state.files), "file", "files"),
-        ByteSize(whole.map_or(summary.bytes, |state| state.bytes)),
+        "Recovered {amount} into {} from checkpoint {}.",
         shown(dir),
         summary.checkpoint
     )];
@@ -423,13 +432,22 @@ fn report_count(available: u64, total: u64, is_verified: bool) {
 }
 
 /// Reports the time of the last whole state, and how many of its files are still available.
-fn report_whole_files(state: &WholeState, is_verified: bool) {
+fn report_whole_files(state: &WholeState, dir: &Path, is_verified: bool) {
     let description =
         if state.unreadable_files == 0 { "this is" } else { "this is what is left of" };
     print_stderr(format_args!(
         "cairn: {description} the last whole state, as of {}",
         whole_state::format_time(state)
     ));
+
+    let loss_list = LossList::path_in(dir);
+    if loss_list.exists() {
+        print_stderr(format_args!(
+            "cairn: {} lists the losses of the newest state, not of this one",
+            shown(&loss_list)
+        ));
+    }
+
     report_count(state.files.saturating_sub(state.unreadable_files), state.files, is_verified);
 }
 

@@ -105,6 +105,24 @@ fn recovery_that_mixes_moments_says_so_and_offers_the_whole_state() {
 }
 
 #[test]
+fn report_describes_the_state_that_was_recovered() {
+    let world = World::mountable();
+    let volume = world.volume(&["usb"], "min=2,target=2");
+    let mount = whole_then_lagging(&volume);
+    repack(&volume, &mount);
+    mount.kill();
+    let from = world.backend_url("usb");
+
+    // Of the newest state's two files, `pack` never arrived.
+    let newest = world.folder("newest").cairn(&["recover", "--from", &from]);
+    assert!(newest.stdout.starts_with("Recovered 1 file into"), "{newest:?}");
+
+    let whole = world.folder("whole").cairn(&["recover", "--whole", "--from", &from]).ok();
+    assert!(whole.stdout.starts_with("Recovered 2 files (2.9 MiB)"), "{whole:?}");
+    assert!(whole.stderr.contains("lost-files.txt lists the losses of the newest"), "{whole:?}");
+}
+
+#[test]
 fn recovery_that_undoes_a_locally_synced_write_says_so() {
     for policy in ["level=LOCAL_DURABILITY", "level=PROGRESSIVE"] {
         let world = World::mountable();
