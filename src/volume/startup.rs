@@ -348,7 +348,7 @@ impl Startup<'_> {
     /// Fences the previous writer, applies all that it left, and ends following.
     ///
     /// Returns `false`, still following, if those changes have added or removed a backend. The
-    /// caller must then open the backends anew and try again.
+    /// caller must then reopen the backends and try again.
     fn promote(
         &self,
         follower: &Follower,

@@ -52,7 +52,7 @@ fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
-/// What an output path resolves to, which decides how it is written.
+/// The kind of file at an output path, which decides how it is written.
 enum Destination {
     /// A file that is created or replaced atomically.
     Regular { directory: Directory, name: OsString },

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::site::{Form, Site};
 
-/// What has happened to one acknowledged file.
+/// The history of one acknowledged file.
 #[derive(Default)]
 struct FileHistory {
     /// The step at which each backend was first seen with a checkpoint that names the file.

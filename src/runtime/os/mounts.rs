@@ -16,7 +16,7 @@ pub(crate) struct Mount {
     pub is_private: bool,
     /// The filesystem type, such as `ext4`.
     pub filesystem: String,
-    /// What was mounted, such as `/dev/sda1`. Its meaning depends on the filesystem type.
+    /// The mount source, such as `/dev/sda1`. Its meaning depends on the filesystem type.
     pub source: PathBuf,
     /// The filesystem's own options, still escaped.
     options: String,

@@ -59,7 +59,7 @@ struct WriteSet {
     /// The position of the commit among all commits, starting at 1.
     number: u64,
     rows: Arc<VersionedRows>,
-    /// What this write set counts toward [`MAX_RETAINED_BYTES`].
+    /// The size that this write set counts toward [`MAX_RETAINED_BYTES`].
     bytes: usize,
 }
 
