@@ -194,7 +194,6 @@ def line(site: Site, megabits: float, count: int) -> Figures:
         site.recover("--local-role=cache", "--cache-size=4GiB")
         site.cairn("policy", "set", "min=1,target=1")
         site.cairn("sync")
-        # Data in the open pack is evicted only after a remount.
         run(site.options.cairn, "umount", site.root)
         site.cairn("cache", "drop", "/")
         site.cairn("mount", site.root)

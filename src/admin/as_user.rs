@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::files::access::{denied, find_as, principal};
 use crate::metadata::Principal;
 use crate::protocol::auth::Access;
+use crate::protocol::operations::backend::heal::{Heal, HealReport, Trim};
 use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::{GetPinStatus, What};
@@ -25,6 +26,8 @@ use crate::volume::lookup::split_path;
 
 /// The permissions that listing a directory requires.
 const LIST_ACCESS: u32 = Principal::READ | Principal::SEARCH;
+/// Stands for a text that may name files.
+const OWNER_ONLY: &str = "only the volume's owner sees the details";
 
 /// Executes a request on behalf of `user`. `run` executes it with the owner's permissions.
 pub(crate) fn execute(
@@ -46,6 +49,7 @@ pub(crate) fn execute(
         // These responses name no files.
         ListBackends::NAME | GetHistory::NAME => {}
         GetStatus::NAME => return encode(&redact_status(decode(run()?)?)),
+        Heal::NAME | Trim::NAME if message.is_open_to_user_tokens() => return redact_heal(run()),
         GetInfo::NAME => check_readable(volume, &caller, &message.decode::<GetInfo>()?.path)?,
         ExplainPolicy::NAME => {
             check_readable(volume, &caller, &message.decode::<ExplainPolicy>()?.path)?;
@@ -126,6 +130,24 @@ fn filter_entry(
     Ok(Some(entry))
 }
 
+/// Redacts the files that a heal or a trim could not change, in its report or in its error.
+fn redact_heal(outcome: Result<Value>) -> Result<Value> {
+    let mut report: HealReport = match outcome {
+        Err(error) if error.code == ErrorCode::Degraded => {
+            let text = format!("some files could not be changed ({OWNER_ONLY})");
+            return Err(Error::new(ErrorCode::Degraded, text));
+        }
+        outcome => decode(outcome?)?,
+    };
+
+    for blocked in &mut report.cannot {
+        OWNER_ONLY.clone_into(&mut blocked.reason);
+        blocked.first.clear();
+        blocked.paths.clear();
+    }
+    encode(&report)
+}
+
 /// Redacts alarm details and backup sources, which name files, and checkpoint CIDs, which give
 /// access to every name.
 fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
@@ -133,7 +155,7 @@ fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
         if !status.backends.iter().any(|backend| backend.id == alarm.subject) {
             alarm.subject = "volume".into();
         }
-        alarm.detail = format!("{} (only the volume's owner sees the details)", alarm.alarm);
+        alarm.detail = format!("{} ({OWNER_ONLY})", alarm.alarm);
     }
 
     for record in status.last_backup.iter_mut().chain(&mut status.last_drill) {

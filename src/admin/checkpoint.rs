@@ -16,8 +16,8 @@ use crate::protocol::progress_label::waiting_label;
 use crate::replication::{
     BackendState, CheckpointStatus, LossList, ReplicationError, list_not_downloaded,
 };
-use crate::types::error::{Result, damaged, failed, usage};
-use crate::types::{Cid, counted};
+use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use crate::types::{BackendId, Cid, counted};
 use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] =
@@ -41,7 +41,7 @@ fn referenced_bytes(volume: &Volume) -> Result<u64> {
             volume.namespace.contents_page(after.as_ref(), SIZING_PAGE_PINS).map_err(failed)?;
         let Some((last, _)) = page.last() else { return Ok(bytes) };
         after = Some(*last);
-        let referenced = page.iter().filter(|(_, record)| record.refs > 0);
+        let referenced = page.iter().filter(|(_, record)| record.is_pin());
         bytes = referenced.map(|(_, record)| record.size).fold(bytes, u64::saturating_add);
     }
 }
@@ -128,7 +128,7 @@ impl Operation for FetchAll {
                 volume.namespace.contents_page(after.as_ref(), FETCH_PAGE_PINS).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            let referenced: Vec<_> = page.iter().filter(|(_, record)| record.refs > 0).collect();
+            let referenced: Vec<_> = page.iter().filter(|(_, record)| record.is_pin()).collect();
             for chunk in referenced.chunks(PINS_PER_REPORT) {
                 let roots: Vec<Cid> = chunk.iter().map(|(root, _)| *root).collect();
                 match volume.replicator.fetch_all(&roots) {
@@ -162,7 +162,8 @@ impl Operation for WriteCheckpoint {
         let is_immediate = self.now || self.base || !volume.is_served();
         volume.vfs.commit_all().map_err(failed)?;
         if is_immediate {
-            return volume.checkpointer.checkpoint(self.base).map_err(failed);
+            let status = volume.checkpointer.checkpoint(self.base).map_err(failed)?;
+            return require_backend(volume, status);
         }
 
         let interval_s = volume.config.checkpoint.delta_interval_s.max(1);
@@ -174,8 +175,41 @@ impl Operation for WriteCheckpoint {
 
         let deadline = Duration::from_secs(interval_s) * 2 + CHECKPOINT_WAIT_MARGIN;
         let status = volume.checkpointer.wait_for_regular(deadline).map_err(failed)?;
-        status.ok_or_else(|| {
+        let status = status.ok_or_else(|| {
             failed("timed out waiting for the scheduled checkpoint; see the log, or use --now")
-        })
+        })?;
+        require_backend(volume, status)
     }
+}
+
+/// Fails if no backend has the checkpoint or can get it, because of fencing or an outage.
+fn require_backend(volume: &Volume, status: CheckpointStatus) -> Result<CheckpointStatus> {
+    let mut causes = status.refused.clone();
+    if causes.is_empty() && status.places.iter().all(BackendId::is_local) {
+        // A backend may have returned since its last probe.
+        volume.replicator.probe_unreachable();
+        causes = describe_outage(volume);
+    }
+
+    if causes.is_empty() {
+        return Ok(status);
+    }
+    let text = format!("the checkpoint is only on this machine; {}", causes.join("; "));
+    Err(Error::new(ErrorCode::Degraded, text))
+}
+
+/// Describes the backends that are down, unless another one takes writes. An unplugged removable
+/// disk is no outage.
+fn describe_outage(volume: &Volume) -> Vec<String> {
+    let locations = volume.registry.locations();
+    let backends = || locations.all.iter().filter(|location| !location.id.is_local());
+    if volume.registry.is_passive() || backends().any(|backend| backend.available) {
+        return Vec::new();
+    }
+
+    backends()
+        .filter(|backend| backend.state == BackendState::Down)
+        .filter(|backend| !volume.registry.is_unplugged(&backend.id))
+        .map(|backend| format!("{}: unreachable", backend.id))
+        .collect()
 }

@@ -12,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::restore_points::other_tree::replace_tree;
+use crate::admin::restore_points::other_tree::adopt_state;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::merge::Evidence;
 use crate::config::{LocalChange, LocalRole};
@@ -90,12 +90,12 @@ impl Operation for AdoptConflict {
         let dir = create_checkout(volume, &conflict)?;
         let theirs = Volume::start(&dir, &mode, &StartOptions::new(Intent::Inspect))?;
 
-        let result = replace_tree(context, &theirs);
+        let result = adopt_state(context, &theirs);
         theirs.close()?;
-        result.map_err(|error| {
-            error.after("the conflict remains, and only some files may have been replaced")
+        let snapshots = result.map_err(|error| {
+            error.after("the conflict remains, and the other side may be copied only in part")
         })?;
-        finish_resolution(volume, conflict, KeptSide::Theirs)
+        Ok(Resolution { snapshots, ..finish_resolution(volume, conflict, KeptSide::Theirs)? })
     }
 }
 
@@ -124,7 +124,7 @@ fn finish_resolution(
     };
     let detail = format!("conflict {} resolved; kept {side} side", conflict.id);
     record_event(volume, EventKind::Recover, "volume", &detail);
-    Ok(Resolution { id: conflict.id, kept: kept_side })
+    Ok(Resolution { id: conflict.id, kept: kept_side, snapshots: Vec::new() })
 }
 
 /// Resolves a conflict by discarding the other side.
@@ -150,7 +150,7 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution>
     let result = volume.checkpointer.checkpoint(as_new_base);
     volume.close()?;
     result.map_err(failed)?;
-    Ok(Resolution { id, kept: KeptSide::Theirs })
+    Ok(Resolution { id, kept: KeptSide::Theirs, snapshots: Vec::new() })
 }
 
 /// Deletes the checkout of the conflict `id`, if there is one. Fails while it is mounted.

@@ -13,13 +13,13 @@ use std::path::Path;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::content::{ContentError, Profile, import_file, walk_post_order};
 use crate::metadata::checkpoint::{Manifest, load_checkpoint};
-use crate::metadata::{ContentRecord, MetadataError, check_event_file};
+use crate::metadata::{ContentRecord, MetadataError, Problem, check_event_file};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 use crate::replication::repair_event_file;
 use crate::store::IndexChange;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::{Cid, Suggestion, counted, grouped};
+use crate::types::{Cid, Suggestion, counted, grouped, printable};
 use crate::volume::Volume;
 use crate::volume::workers::local_gc::Collector;
 
@@ -39,6 +39,8 @@ const PINS_PER_PAGE: usize = 1024;
 struct Report {
     problem_count: u64,
     repaired_count: u64,
+    /// The number of names that a repair has removed, because their files no longer exist.
+    removed_names: u64,
     /// The first [`MAX_LISTED_PROBLEMS`] lines, in the order in which they were found.
     details: Vec<String>,
     /// The lines for the error message, by the kind of problem.
@@ -132,12 +134,16 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     let mut report = Report::default();
     // Suspends local garbage collection, so that no block disappears during the check.
     let _hold = volume.store.hold();
-    volume.vfs.commit_all().map_err(failed)?;
+    check_uncommitted(volume, &mut report)?;
     read_all_rows(volume).map_err(failed)?;
 
     let metadata_problems = volume
         .namespace
-        .check(repair, &mut |problem| report.add("metadata", format!("metadata: {problem}")))
+        .check(repair, &mut |problem| {
+            report.removed_names +=
+                u64::from(repair && matches!(problem, Problem::DanglingName { .. }));
+            report.add("metadata", format!("metadata: {problem}"));
+        })
         .map_err(failed)?;
     if repair {
         report.repaired_count += metadata_problems;
@@ -147,6 +153,17 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     check_pins(volume, deep, &mut report, progress)?;
     check_checkpoints(volume, repair, &mut report)?;
     check_events(volume, repair, &mut report);
+
+    let incomplete = volume.replicator.lost_contents().incomplete_snapshots();
+    // Damaged metadata can make that search fail, and has been reported above.
+    let names = match incomplete {
+        Ok(snapshots) => snapshots.names(),
+        Err(_) => Vec::new(),
+    };
+    for name in names {
+        let text = format!("snapshot {name} is incomplete: some of its files are stored nowhere");
+        report.add_detail("snapshot", text);
+    }
 
     let remaining = report.problem_count.saturating_sub(report.repaired_count);
     let reclaimable_bytes = reclaimable_bytes(volume);
@@ -161,6 +178,14 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
         return Err(Error::new(ErrorCode::Damaged, text).with_hint(hint));
     }
 
+    if report.removed_names > 0 {
+        let names = counted(report.removed_names, "file or directory", "files or directories");
+        let text =
+            format!("the volume was repaired, but has lost {names}:\n  {}", report.summary());
+        return Err(Error::new(ErrorCode::Damaged, text)
+            .with_hint("restore them from a snapshot or a backup"));
+    }
+
     Ok(FsckReport {
         problems: report.problem_count,
         repaired: report.repaired_count,
@@ -170,6 +195,28 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
         reclaimable_bytes,
         rebuilt: None,
     })
+}
+
+/// Commits the modified files, and reports those whose uncommitted data is damaged.
+fn check_uncommitted(volume: &Volume, report: &mut Report) -> Result<()> {
+    let committed = volume.vfs.commit_all();
+    let mut damaged = volume.vfs.staging_repair().damaged_files();
+    // The commit of a damaged file fails, and the rest of the volume can still be checked.
+    if damaged.is_empty() {
+        committed.map_err(failed)?;
+    }
+
+    damaged.extend(volume.vfs.held_files());
+    for ino in damaged {
+        let Some(path) = volume.namespace.path_of(ino).map_err(failed)? else { continue };
+        let text = format!(
+            "file {} has damaged uncommitted data; unless a backend's journal repairs it, \
+             overwrite, restore or remove the file",
+            printable(&String::from_utf8_lossy(&path))
+        );
+        report.add("file", text);
+    }
+    Ok(())
 }
 
 /// Makes the engine notice damage in the rows that no other check reads.
@@ -274,7 +321,7 @@ fn check_pins(
         let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
-        for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+        for (root, record) in page.iter().filter(|(_, record)| record.is_pin()) {
             let is_local = volume.store.contains(root).map_err(failed)?;
             if !is_local && !record.is_elsewhere() {
                 add_damaged(*root, "it is not in the store and has no other copy".into());

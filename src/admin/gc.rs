@@ -20,8 +20,8 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
 use crate::replication::{CollectMode, CollectSetting, Collected, Retention};
 use crate::store::{CollectReport, space_reserve};
-use crate::types::BackendId;
 use crate::types::error::{Result, busy, failed, usage};
+use crate::types::{BackendId, counted};
 use crate::volume::lookup::known_backend;
 use crate::volume::workers::backend_gc::report_pass;
 use crate::volume::workers::local_gc::Collector;
@@ -69,11 +69,39 @@ pub(crate) fn gc(
     Ok(GcReport {
         dry_run: !run,
         grace_s: grace_s(volume, request),
+        unfinished: describe_unfinished(&locations, run),
         locations,
         removed_restore_points,
         kept_holds: if request.abandon_whole { held_point_names(volume) } else { Vec::new() },
         kept_for_whole_state: kept_for_whole_states(volume, &ids)?,
     })
+}
+
+/// Describes the part of the job that `passes` have left undone. Blocks that wait for the end of
+/// their grace period are not such a part.
+fn describe_unfinished(passes: &[GcPass], run: bool) -> Option<String> {
+    let mut skipped = 0;
+    let mut with_more = Vec::new();
+    for pass in passes {
+        match pass {
+            GcPass::Failed { exempt, .. } => skipped += u64::from(!exempt),
+            GcPass::Local(LocalGcPass { backend, more: true, .. })
+            | GcPass::Backend { backend, collected: Collected { more: true, .. } } => {
+                with_more.push(backend.as_str());
+            }
+            GcPass::Local(_) | GcPass::Backend { .. } => {}
+        }
+    }
+
+    let mut problems = Vec::new();
+    if skipped > 0 {
+        problems
+            .push(format!("{} could not be scanned", counted(skipped, "location", "locations")));
+    }
+    if run && !with_more.is_empty() {
+        problems.push(format!("the collection has not finished on {}", with_more.join(", ")));
+    }
+    (!problems.is_empty()).then(|| problems.join("; "))
 }
 
 /// Removes the restore points that no longer need to be kept, so that their data becomes garbage.
@@ -164,20 +192,39 @@ fn collect_locations(
         match pass {
             Ok(pass) => passes.push(pass),
             Err(error) if ids.len() == 1 => return Err(error),
-            Err(error) => {
-                passes.push(GcPass::Failed { backend: id.to_string(), error: error.to_string() });
-            }
+            Err(error) => passes.push(GcPass::Failed {
+                backend: id.to_string(),
+                error: error.to_string(),
+                exempt: is_exempt(volume, id),
+            }),
         }
     }
 
     Ok(passes)
 }
 
+/// Returns whether a backend is not expected to be collected: it has `collect=0`, its owner has
+/// made it read-only, its kind cannot list or delete blocks, or it is a disk that may be unplugged.
+fn is_exempt(volume: &Volume, id: &BackendId) -> bool {
+    let registry = &volume.registry;
+    let is_set_aside = registry
+        .statuses()
+        .iter()
+        .any(|status| status.id == *id && (status.read_only || !status.settings.collect));
+    let has_read_only_url =
+        registry.specs().iter().any(|spec| spec.id == *id && spec.is_read_only());
+    let is_incapable = registry.get(id).is_some_and(|backend| {
+        let capabilities = backend.capabilities();
+        !capabilities.list || !capabilities.delete
+    });
+    is_set_aside || has_read_only_url || is_incapable || registry.is_unplugged(id)
+}
+
 /// Returns, for each backend that lacks some files, the bytes of earlier versions that it keeps
 /// because they belong to the last state of the volume that it has completely.
 fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<String, u64>> {
     let mut bytes_by_backend = BTreeMap::new();
-    for id in ids.iter().filter(|id| volume.namespace.whole.lacking_count(id) > 0) {
+    for id in ids.iter().filter(|id| !volume.whole_points.has_caught_up(id)) {
         let bytes = volume.whole_points.superseded_bytes(id).map_err(failed)?;
         if bytes > 0 {
             bytes_by_backend.insert(id.to_string(), bytes);
@@ -231,10 +278,12 @@ fn grace_s(volume: &Volume, request: &CollectGarbage) -> u64 {
     if request.no_grace { 0 } else { volume.runtime_settings.read().replication.collect_grace_s }
 }
 
-/// Runs a local pass, and repeats it if a new restore point has suspended it. Blocking new restore
-/// points instead would leave the changes that are made during a long pass unprotected.
+/// Runs a local pass, and repeats it if it has left work, or if a new restore point has suspended
+/// it. Blocking new restore points instead would leave the changes that are made during a long pass
+/// unprotected.
 fn collect_local_with_retries(volume: &Volume, collector: &Collector) -> Result<CollectReport> {
-    const MAX_ATTEMPTS: u32 = 8;
+    const MAX_ATTEMPTS: u32 = 64;
+    const SUSPENSION_PAUSE: Duration = Duration::from_millis(500);
     let newest_point = || volume.namespace.points.list().newest().map(|point| point.number);
 
     let mut total: Option<CollectReport> = None;
@@ -243,13 +292,21 @@ fn collect_local_with_retries(volume: &Volume, collector: &Collector) -> Result<
         volume.vfs.finish_restore_point().map_err(failed)?;
         if let Some(pass) = collector.collect()? {
             total = Some(total.unwrap_or_default().followed_by(pass));
-            if !pass.more {
-                break;
+            if pass.more {
+                // A pack that this pass has closed can be collected only once it is durable.
+                volume.store.sync_appended().map_err(failed)?;
+                continue;
             }
+            break;
         }
 
         volume.vfs.finish_restore_point().map_err(failed)?;
-        if newest_point() == point_before {
+        if newest_point() != point_before {
+            continue;
+        }
+
+        // Work that has begun is resumed once whatever has interrupted it is over.
+        if total.is_none() || volume.shutdown.wait(SUSPENSION_PAUSE) {
             break;
         }
     }
@@ -323,6 +380,18 @@ mod tests {
     use super::*;
     use crate::config::ReplicationConfig;
     use crate::volume::workers::backend_gc::interval_and_grace;
+
+    #[test]
+    fn only_a_run_that_leaves_work_is_unfinished() {
+        let pass = |more| GcPass::Backend {
+            backend: "b".into(),
+            collected: Collected { dead_blocks: 1, more, ..Collected::default() },
+        };
+        assert_eq!(describe_unfinished(&[pass(false)], true), None);
+        assert_eq!(describe_unfinished(&[pass(true)], false), None);
+        let text = describe_unfinished(&[pass(true)], true).unwrap();
+        assert_eq!(text, "the collection has not finished on b");
+    }
 
     #[test]
     fn backend_gc_is_enabled_by_default() {

@@ -61,7 +61,9 @@ impl Operation for SetSettings {
             text => Some(rules::set_volume(volume, text, progress)?),
         };
         let contents = policy_change.as_ref().map(|change| change.contents);
-        let warning = policy_change.and_then(|change| change.warning);
+        let warnings =
+            policy_change.into_iter().flat_map(|change| [change.warning, change.unmet_target]);
+        let warning = warnings.flatten().reduce(|first, second| format!("{first}; {second}"));
         Ok(ChangedSettings {
             settings: current_settings(volume)?,
             contents,

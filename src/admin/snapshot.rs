@@ -75,6 +75,22 @@ fn describe_point(point: &RestorePoint) -> Snapshot {
     }
 }
 
+/// Sets [`Snapshot::incomplete`] on those of `snapshots` that have a file whose content is lost.
+fn flag_incomplete(volume: &Volume, snapshots: &mut [Snapshot]) -> Result<()> {
+    let incomplete = volume.replicator.lost_contents().incomplete_snapshots().map_err(failed)?;
+    for snapshot in snapshots {
+        let names = if snapshot.restore_point { &incomplete.points } else { &incomplete.manual };
+        snapshot.incomplete |= names.contains(&snapshot.name);
+    }
+    Ok(())
+}
+
+/// Like [`flag_incomplete`], for one snapshot.
+fn flagged(volume: &Volume, mut snapshot: Snapshot) -> Result<Snapshot> {
+    flag_incomplete(volume, std::slice::from_mut(&mut snapshot))?;
+    Ok(snapshot)
+}
+
 /// Returns the restore point with this name, unless a manual snapshot has the name too.
 fn find_point(volume: &Volume, text: &str) -> Option<RestorePoint> {
     let points = volume.namespace.points.list();
@@ -113,7 +129,7 @@ impl Operation for HoldSnapshot {
         let _gc_pause = volume.store.hold();
         volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
         apply_point_changes(volume)?;
-        Ok(describe_point(&RestorePoint { held: self.held, ..point }))
+        flagged(volume, describe_point(&RestorePoint { held: self.held, ..point }))
     }
 }
 
@@ -163,7 +179,7 @@ impl Operation for CreateSnapshot {
             error => vfs_failure(error, &display_path),
         })?;
         record_event(volume, EventKind::SnapshotCreated, &text, &note.path);
-        Ok(describe_manual(&name, &note))
+        flagged(volume, describe_manual(&name, &note))
     }
 }
 
@@ -179,6 +195,8 @@ impl Operation for ListSnapshots {
             let position = snapshots.partition_point(|earlier| earlier.created <= point.created);
             snapshots.insert(position, point);
         }
+
+        flag_incomplete(volume, &mut snapshots)?;
         Ok(Snapshots { snapshots })
     }
 }
@@ -238,12 +256,14 @@ impl Operation for ShowSnapshot {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<SnapshotDetails> {
         if let Some(point) = find_point(volume, &self.name) {
             let exclusive_bytes = exclusive_bytes_of_point(volume, &point)?;
-            return Ok(SnapshotDetails { snapshot: describe_point(&point), exclusive_bytes });
+            let snapshot = flagged(volume, describe_point(&point))?;
+            return Ok(SnapshotDetails { snapshot, exclusive_bytes });
         }
 
         let ManualSnapshot { name, root, note } = find_manual(volume, &self.name)?;
         let exclusive_bytes = exclusive_bytes_of_tree(volume, root)?;
-        Ok(SnapshotDetails { snapshot: describe_manual(&name, &note), exclusive_bytes })
+        let snapshot = flagged(volume, describe_manual(&name, &note))?;
+        Ok(SnapshotDetails { snapshot, exclusive_bytes })
     }
 }
 

@@ -24,6 +24,7 @@ use super::jobs::{ChangeOutcome, IdempotencyKey, Job, Jobs};
 use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
 use crate::protocol::handler::Handler;
+use crate::protocol::operations::backend::heal::{Heal, Trim};
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request, decode};
 use crate::types::error::Result;
@@ -256,8 +257,7 @@ impl Provider {
         request: impl IntoMessage,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<ChangeOutcome, Problem> {
-        let message = request.into_message()?.sent_over_http();
-        check_change(caller, &message)?;
+        let message = admit_change(caller, request)?;
         self.jobs.change(&self.handler, caller, description, message, key).await
     }
 
@@ -268,8 +268,7 @@ impl Provider {
         description: &str,
         request: impl IntoMessage,
     ) -> Result<Job, Problem> {
-        let message = request.into_message()?.sent_over_http();
-        check_change(caller, &message)?;
+        let message = admit_change(caller, request)?;
         self.jobs.run_job(&self.handler, caller, description, message).await
     }
 
@@ -283,4 +282,14 @@ impl Provider {
             tracing::error!(cut = %join_error, "cannot record a change in the audit log");
         }
     }
+}
+
+/// Returns the message for a change, unless `caller` may not request it.
+fn admit_change(caller: &Caller, request: impl IntoMessage) -> Result<Message, Problem> {
+    let message = request.into_message()?.sent_over_http();
+    check_change(caller, &message)?;
+
+    // These responses name files, which the daemon removes for a caller that is bound to a user.
+    let names_files = matches!(message.name(), Heal::NAME | Trim::NAME);
+    Ok(if names_files { message.with_user(caller.user.clone()) } else { message })
 }

@@ -67,8 +67,10 @@ pub(crate) struct Extracted {
     pub damaged: Problems,
     /// Paths that could not be created in the destination.
     pub failed: Problems,
-    /// Attributes that could not be set.
+    /// Attributes that could not be set, and other differences from the archive's tree.
     pub warnings: Problems,
+    /// Number of the `warnings` that are about an attribute that was refused.
+    pub unset_attributes: u64,
     /// The requested paths that are not in the archive.
     pub not_found: Vec<String>,
 }
@@ -409,6 +411,7 @@ impl Extractor<'_, '_> {
 
         for refusal in Attributes::from_node(node).apply(created) {
             self.report.warnings.add(path, refusal);
+            self.report.unset_attributes += 1;
         }
         Ok(())
     }
@@ -487,6 +490,7 @@ impl Extractor<'_, '_> {
                 Ok(directory) => {
                     for refusal in attributes.apply(&*directory) {
                         self.report.warnings.add(&path, refusal);
+                        self.report.unset_attributes += 1;
                     }
                 }
                 Err(error) => self.report.failed.add(&path, error),

@@ -93,6 +93,7 @@ pub use self::registry::kind::{BackendKind, UrlParser};
 pub use self::registry::setting::Setting;
 pub use self::registry::table::{RegisterError, register};
 pub(crate) use self::registry::table::{all_kinds, kind_named, url_forms};
+pub(crate) use self::registry::url_secrets;
 pub use self::settings::{Micros, PlaceOptions, PlaceSettings, Price, Scrub};
 pub use self::spec::BackendSpec;
 pub(crate) use self::url_options::UrlOptions;

@@ -28,6 +28,7 @@ use super::registry::config::{BackendConfig, OpenContext};
 use super::registry::kind::BackendKind;
 use super::registry::setting::Setting;
 use super::registry::table;
+use super::registry::url_secrets::{refuse_password, without_secrets};
 use super::settings::{CONTROL_CHARACTER, PlaceOptions, PlaceSettings, flag, is_name};
 use super::spec::BackendSpec;
 use super::url_options::UrlOptions;
@@ -58,46 +59,6 @@ impl InvalidBackendUrl {
         reason = reason.replace(|c: char| c.is_control(), "?");
         Self { url: printable(&without_secrets(url)), reason }
     }
-}
-
-/// Redacts `user:password@` and query values that may be secrets: those containing `@`, and those
-/// with a secret-like key unless the value only names a secret source.
-fn without_secrets(text: &str) -> Cow<'_, str> {
-    let Some((scheme, rest)) = text.split_once("://") else { return text.into() };
-    let rest = match end_of_login(rest) {
-        Some(end) => format!("***{}", &rest[end..]).into(),
-        None => Cow::from(rest),
-    };
-
-    // The `?` is gone if it was taken for part of a password.
-    let Some(separator) = rest.find('?').or_else(|| rest.find('&')) else {
-        return format!("{scheme}://{rest}").into();
-    };
-    let (address, query) = rest.split_at(separator + 1);
-    let parameters: Vec<_> = query.split('&').map(redact_parameter).collect();
-    format!("{scheme}://{address}{}", parameters.join("&")).into()
-}
-
-/// Returns the position of the `@` after `user` or `user:password`, in the text after `://`.
-fn end_of_login(text: &str) -> Option<usize> {
-    let authority = text.split(['/', '?', '#']).next().unwrap_or(text);
-    if !authority.contains(':') {
-        return authority.rfind('@');
-    }
-
-    // A pasted password may contain the characters that end an authority, as many AWS secret keys
-    // contain `/`. So the search goes on up to the first value of the query.
-    let query_start = text.find('?').unwrap_or(text.len());
-    let first_value = text[query_start..].find('=').map_or(text.len(), |at| query_start + at);
-    text[..first_value].rfind('@')
-}
-
-/// Replaces the value of a `key=value` pair by `***`, if it may be a secret.
-fn redact_parameter(pair: &str) -> Cow<'_, str> {
-    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-    let is_secret = is_secret_name(key) && SecretSource::parse(value).is_none();
-    let may_hold_login = pair.contains('@') || pair.contains("%40");
-    if is_secret || may_hold_login { format!("{key}=***").into() } else { pair.into() }
 }
 
 /// A parsed and validated backend URL.
@@ -163,6 +124,8 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         return Err(invalid(CONTROL_CHARACTER.into()));
     }
 
+    refuse_password(text).map_err(invalid)?;
+
     let invalid_with_sftp_hint = |reason: String| match as_sftp_url(text) {
         Some(url) => invalid(format!("for a directory on an SSH server, write {url}")),
         None => invalid(reason),
@@ -186,7 +149,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     };
     let mut config = (kind.parse)(&url).map_err(invalid)?;
 
-    // A registered kind's parser may overlook a password, which would then be stored and logged.
+    // `Url` also accepts a login without the slashes before it, as in `https:me:secret@host`.
     if url.password().is_some() {
         return Err(invalid(client::secret_in_url_error(kind.auth_help)));
     }

@@ -14,7 +14,11 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 use uuid::Uuid;
 
+use super::error::BackendError;
+use super::http::rpc::Rpc;
 use super::kinds::dir::removable::{DISK, Removable, disk_id, pinned_disk};
+use super::kinds::kubo::descriptor::KuboConfig;
+use super::kinds::kubo::repository;
 use super::notice::{Notice, Topic};
 use super::open::{InvalidBackendUrl, kind_of, parse};
 use super::registry::setting::{Setting, SettingRole};
@@ -340,6 +344,27 @@ impl BackendSpec {
     #[must_use]
     pub fn path(&self) -> Option<PathBuf> {
         parse(&self.url).ok()?.config.local_path().map(Path::to_path_buf)
+    }
+
+    /// Returns a path on the filesystem of this machine that holds the backend's data: its
+    /// directory, or the repository of a Kubo node that this process has opened.
+    pub(crate) fn data_path(&self) -> Option<PathBuf> {
+        let config = parse(&self.url).ok()?.config;
+        match config.downcast_ref::<KuboConfig>() {
+            Some(kubo) => repository::known(&kubo.address).map(|repository| repository.path),
+            None => self.path(),
+        }
+    }
+
+    /// Like [`Self::data_path`], but asks a Kubo node that need not be open. Blocks.
+    pub(crate) fn find_data_path(&self) -> Result<Option<PathBuf>, BackendError> {
+        let config = parse(&self.url).map_err(BackendError::invalid)?.config;
+        if let Some(KuboConfig { address }) = config.downcast_ref()
+            && address.is_loopback()
+        {
+            repository::find(address, &Rpc::new(address)?)?;
+        }
+        Ok(self.data_path())
     }
 
     /// Returns whether both specs address the same storage, ignoring settings. Depending on the

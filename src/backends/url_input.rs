@@ -6,13 +6,17 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use jiff::tz::TimeZone;
 use url::Url;
 
 use super::open::{InvalidBackendUrl, Parsed, parse};
+use super::registry::url_secrets::refuse_password;
 use super::settings::CONTROL_CHARACTER;
+use crate::runtime::{Clock, SystemClock};
 use crate::types::error::{Result, usage};
 use crate::types::input::path::parse_path;
 use crate::types::input::word::{keyword, parse_bool};
+use crate::types::input::zoneless::ZonelessTime;
 
 /// Settings that are stored as `1` or `0`.
 const FLAGS: [&str; 14] = [
@@ -38,6 +42,22 @@ const MOUNT_ROOTS: [&str; 3] = ["/mnt", "/media", "/run/media"];
 
 /// Parses a URL, or a path with optional `?settings`. A path may be relative or start with `~`.
 pub(super) fn parse_input(text: &str) -> Result<Parsed, InvalidBackendUrl> {
+    // This comes first, because `Url` drops the colon of `KEY:/SECRET@bucket` as an empty port.
+    refuse_password(text.trim()).map_err(|reason| InvalidBackendUrl::new(text, reason))?;
+    let parsed = parse_any_spelling(text)?;
+
+    // A bucket's versions cannot be compared without requests, so `as_of=` always needs a zone.
+    let as_of = parsed.url.query_pairs().find(|(key, _)| key == "as_of").and_then(|(_, time)| {
+        ZonelessTime::parse(&time, Some(&TimeZone::system()), SystemClock.now())
+    });
+    if let Some(time) = as_of {
+        let reason = time.refusal("as_of= needs one").one_line();
+        return Err(InvalidBackendUrl::new(text, reason));
+    }
+    Ok(parsed)
+}
+
+fn parse_any_spelling(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     // The settings are left out of this error, because they may hold a credential.
     let address = text.split('?').next().unwrap_or(text);
     let url = as_url(text).map_err(|reason| InvalidBackendUrl::new(address, reason))?;

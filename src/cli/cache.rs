@@ -12,7 +12,7 @@ use super::client::{Target, TargetPath};
 use super::output::Output;
 use super::table::Table;
 use crate::protocol::operations::maintenance::{DropFromCache, ListKept, WarmCache};
-use crate::types::error::Result;
+use crate::types::error::{Result, busy};
 use crate::types::{ByteSize, counted, grouped};
 
 #[derive(Debug, Args)]
@@ -77,14 +77,17 @@ fn evict(arguments: CachePath, output: &Output) -> Result<()> {
     let dropped = target.call(&DropFromCache { path }, output)?;
     let text = format!("Evicted {} of {}.", ByteSize(dropped.evicted_bytes), dropped.path);
     output.sentence(&dropped, &text);
-    if dropped.remaining_files > 0 {
-        output.note(&format!(
-            "{} data here that is still being uploaded or verified, was stored just now, or belongs \
-             to other files too",
-            counted(dropped.remaining_files, "file has", "files have")
-        ));
+    if dropped.remaining_files == 0 {
+        return Ok(());
     }
-    Ok(())
+
+    let problem = format!(
+        "{} data here that is in use, is still being uploaded or verified, or belongs to other \
+         files too",
+        counted(dropped.remaining_files, "file has", "files have")
+    );
+    Err(busy(problem)
+        .with_hint("close the files, and try again once `cairn status` shows no backlog"))
 }
 
 fn list(target: MountOrVolume, output: &Output) -> Result<()> {

@@ -3,9 +3,12 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use super::args::secrets::{hide_users, refuse_secrets};
 use super::args::tree::{ParseError, command, parse};
 use super::exit::report_failure;
+use super::output::print_stderr;
 use super::verbs::run;
+use crate::types::error::Error;
 
 /// The exit code for an invalid command line.
 const USAGE_EXIT_CODE: u8 = 2;
@@ -18,6 +21,14 @@ pub fn main() -> ExitCode {
     }
 
     let original_argv: Vec<OsString> = std::env::args_os().collect();
+    if let Err(failure) = refuse_secrets(&original_argv) {
+        return report_failure(&failure);
+    }
+    let report = |failure: &Error| {
+        let text = hide_users(&original_argv, &failure.to_string());
+        report_failure(&Error::new(failure.code, text))
+    };
+
     let program_name =
         original_argv.first().map(std::path::Path::new).and_then(|path| path.file_name());
     let argv = match program_name.and_then(|name| name.to_str()) {
@@ -26,20 +37,26 @@ pub fn main() -> ExitCode {
             match super::mount::helper::translate(&original_argv[1..]) {
                 Ok(Some(argv)) => argv,
                 Ok(None) => return ExitCode::SUCCESS,
-                Err(failure) => return report_failure(&failure),
+                Err(failure) => return report(&failure),
             }
         }
-        _ => original_argv,
+        _ => original_argv.clone(),
     };
 
     super::owner::set_command_line(&argv);
     let arguments = match parse(argv) {
         Ok(arguments) => arguments,
-        Err(ParseError::Volume(failure)) => return report_failure(&failure),
+        Err(ParseError::Volume(failure)) => return report(&failure),
         Err(ParseError::Clap(error)) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(USAGE_EXIT_CODE);
-            // Ignore write errors: the reader has closed the stream.
-            error.print().unwrap_or_default();
+            let text = error.to_string();
+            let redacted = hide_users(&original_argv, &text);
+            if redacted == text {
+                // Ignore write errors: the reader has closed the stream.
+                error.print().unwrap_or_default();
+            } else {
+                print_stderr(redacted.trim_end());
+            }
             return ExitCode::from(code);
         }
     };
@@ -52,6 +69,6 @@ pub fn main() -> ExitCode {
     super::output::print_repeats();
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => report_failure(&failure),
+        Err(failure) => report(&failure),
     }
 }

@@ -11,18 +11,20 @@ use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
 use super::client::{Target, TargetPath};
-use super::output::Output;
+use super::output::{Output, ask, is_interactive, print_stderr};
 use super::pins::select::{Scope, is_volume_directory};
 use super::pins::text::{copies, files};
 use super::table::Table;
 use crate::protocol::operations::policy::{
     DefinePolicy, ExplainPolicy, ListPolicies, Placement, Policies, PolicyChange,
-    PolicyExplanation, PolicyPreview, RemovePolicy, SetPolicy, ShowPolicy,
+    PolicyExplanation, PolicyPreview, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
+    ShowPolicy,
 };
 use crate::replication::{ReplicationStatus, check_name};
-use crate::types::error::{Result, usage};
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
+use crate::volume::file_names::printable_once;
 
 /// Runs a subcommand of `cairn policy`.
 pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
@@ -32,7 +34,9 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
             set(text, path, dry_run, volume, output)?;
         }
         PolicyVerb::Define { name, text, volume } => {
-            let defined = Target::of_volume(volume)?.call(&DefinePolicy { name, text }, output)?;
+            let target = Target::of_volume(volume)?;
+            confirm_change(&target, PolicyScope::Name(name.clone()), &text, output)?;
+            let defined = target.call(&DefinePolicy { name, text }, output)?;
             let verb = if defined.changed { "Updated" } else { "Defined" };
             let name = &defined.name;
             let policy = &defined.policy;
@@ -41,6 +45,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
                 output.note(&format!("apply it with `cairn policy set {name} PATH`"));
             }
             note_unknown_backends(&defined.unknown_backends, output);
+            note_warnings(&defined.unmet_target, output);
         }
         PolicyVerb::Ls { volume } => {
             print_policies(&Target::of_volume(volume)?.call(&ListPolicies {}, output)?, output);
@@ -151,15 +156,49 @@ fn set(
     // Only the volume's policy can be previewed, so in a dry run the root of a mount stands for it.
     let path = path.filter(|path| !(dry_run && path.is_empty()));
 
+    if !dry_run {
+        let scope = path.clone().map_or(PolicyScope::Volume, PolicyScope::Path);
+        confirm_change(&target, scope, &text, output)?;
+    }
     let change = target.call(&SetPolicy { path, text, dry_run }, output)?;
     print_change(&change, &target, output);
     Ok(())
+}
+
+/// At a terminal, asks before a change that takes the last copy on a backend from any file.
+fn confirm_change(target: &Target, scope: PolicyScope, text: &str, output: &Output) -> Result<()> {
+    if !is_interactive() {
+        return Ok(());
+    }
+
+    let preview = target.call(&PreviewPolicy { scope, text: text.to_owned() }, output)?;
+    let Some(warning) = preview.last_copy_warning() else { return Ok(()) };
+    print_stderr(format_args!("{warning}. Among them:"));
+    for path in &preview.paths_leaving_backends {
+        print_stderr(format_args!("  {}", printable_once(path)));
+    }
+    confirm_release()
+}
+
+/// Asks whether the copies that were just described may be released, and fails if not.
+pub(super) fn confirm_release() -> Result<()> {
+    if ask("Release these copies?").map_err(failed)? {
+        return Ok(());
+    }
+    Err(failed("nothing was changed"))
+}
+
+fn note_warnings<'w>(warnings: impl IntoIterator<Item = &'w String>, output: &Output) {
+    for warning in warnings {
+        output.note(&format!("warning: {warning}"));
+    }
 }
 
 fn print_change(change: &PolicyChange, target: &Target, output: &Output) {
     match change {
         PolicyChange::Preview(preview) => {
             output.lines(preview, &preview_lines(preview));
+            note_warnings(preview.last_copy_warning().iter().chain(&preview.unmet_target), output);
             output.note("this was a dry run: nothing was changed");
         }
         PolicyChange::Path(change) => {
@@ -171,15 +210,11 @@ fn print_change(change: &PolicyChange, target: &Target, output: &Output) {
             };
             output.lines(change, &[text]);
             note_unknown_backends(&change.unknown_backends, output);
-            if let Some(warning) = &change.warning {
-                output.note(&format!("warning: {warning}"));
-            }
+            note_warnings(change.warning.iter().chain(&change.unmet_target), output);
         }
         PolicyChange::Volume(change) => {
             output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
-            if let Some(warning) = &change.warning {
-                output.note(&format!("warning: {warning}"));
-            }
+            note_warnings(change.warning.iter().chain(&change.unmet_target), output);
             if let Some(policy) = &change.root_policy {
                 output.note(&format!(
                     "a rule on / overrides it, so files get {policy}; remove that rule with {}",

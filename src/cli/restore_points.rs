@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::args::path::expand_home;
-use super::args::time::check_time_zone;
+use super::args::time::state_selector;
 use super::client::{Target, TargetPath, is_same_directory, mount_containing};
 use super::output::{Output, or_dash};
 use super::restore_outside::copy_out;
@@ -44,8 +44,8 @@ pub(super) struct Versions {
         Examples:\n  \
         cairn diff 2h now ~/data\n  \
         cairn diff before-upgrade daily-17 ~/data/thesis\n\n\
-        + is added, - removed, M modified, and A has other attributes. A time without an offset \
-        is in UTC.")]
+        + is added, - removed, M modified, and A has other attributes. A time needs an offset \
+        if UTC and local time select different states.")]
 pub(super) struct Diff {
     /// A time (2h, 2026-11-22T08:00Z), or the name of a restore point or snapshot.
     from: String,
@@ -162,8 +162,9 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
         return Err(usage("the second time is missing").with_hint(format!("run {command}")));
     }
 
-    check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
     let TargetPath { target, path } = Target::of_path_or_root(path.as_deref(), volume)?;
+    let from = state_selector(&target, &from, output)?;
+    let to = state_selector(&target, &to, output)?;
     let request = CompareTrees { from, to, path, limit };
     // A time before the oldest restore point is not found, and is replaced by that point.
     let comparison = match target.call(&request, output) {
@@ -264,8 +265,9 @@ pub(super) fn destination(
 
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: path_argument, at, to, delete, volume } = arguments;
-    check_time_zone(at.as_deref())?;
     let TargetPath { target, path } = Target::of_destination(&path_argument, volume.clone())?;
+    let at = at.map(|at| state_selector(&target, &at, output)).transpose()?;
+
     // With `--volume`, the destination is always a path in that volume. Without it, it may be
     // outside, and this process then copies the files there.
     if volume.is_none()

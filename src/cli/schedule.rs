@@ -18,10 +18,12 @@ use super::backup::args::{
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
+use crate::admin::schedule::daily;
 use crate::archive::backup::Location;
 use crate::archive::backup::retention::Retention;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::backends::{BackendSpec, public_warning};
+use crate::backends::{BackendSpec, Removable, public_warning};
+use crate::config::Settings;
 use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
 };
@@ -40,6 +42,8 @@ pub(super) enum ScheduleVerb {
             ~/data\n  \
             cairn schedule add nightly backup --every 1d --at 02:30 --to /mnt/usb/backups \
             --keep-daily 7 ~/data\n  \
+            cairn schedule add usb backup --every 1d --to '/mnt/usb/backups?removable=1' \
+            ~/data\n  \
             cairn schedule add check verify --every 7d --from /mnt/usb/backups --sample 5% \
             ~/data\n  \
             cairn schedule add practice drill --every 30d --from /mnt/usb/backups ~/data")]
@@ -83,7 +87,8 @@ pub(super) struct Add {
     /// Replace the schedule if it exists.
     #[arg(long)]
     replace: bool,
-    /// Directory or backend URL of the backups.
+    /// Directory or backend URL of the backups. For a disk that is not always plugged in, append
+    /// `?removable=1`, and optionally `&max_away=14d`.
     #[arg(long, visible_alias = "from", value_name = "TARGET")]
     to: Option<String>,
     /// Directory to back up, relative to the volume root [default: MOUNT, else the root].
@@ -158,6 +163,7 @@ fn check_location(
         .with_hint("pass --passphrase-file FILE, or unset the variable"));
     }
 
+    ScheduleSpec::check_max_away(text)?;
     if task == ScheduleTask::Backup {
         Location::refuse_encrypt_setting(text, has_keys)?;
         if !has_keys {
@@ -168,7 +174,11 @@ fn check_location(
     }
 
     match Location::parse(text)? {
-        Location::Directory(path) => absolute_text(&path),
+        Location::Directory(path) => {
+            // Only a URL can carry the settings of a removable disk.
+            let url = BackendSpec::absolute_url(text).map_err(usage)?;
+            if Removable::of(&url).is_some() { Ok(url) } else { absolute_text(&path) }
+        }
         Location::Backend(url) => {
             let spec = BackendSpec::parse(&url, &[]).map_err(usage)?;
             if !has_keys && let Some(warning) = public_warning(&spec) {
@@ -229,10 +239,19 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         keep_within: rules.within.map(format_retention_age),
     };
 
+    let is_default = |other: &ScheduleSpec| {
+        other.name == schedule.name && daily::is_default(target.volume(), other)
+    };
+    let replaces_default = Settings::load(target.volume())
+        .is_ok_and(|settings| settings.schedules.iter().any(is_default));
+
     let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
     let name = &added.schedule.name;
     let next = local_time(&added.next);
     output.sentence(&added, &format!("Saved schedule \"{name}\". Its next run is at {next}."));
+    if replaces_default {
+        output.note("it replaces the default schedule of daily snapshots");
+    }
     if target.mountpoint().is_none() {
         output.note("schedules run only while the volume is mounted");
     }

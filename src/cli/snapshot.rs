@@ -101,6 +101,8 @@ fn describe_size(files: u64, bytes: u64) -> String {
     format!("{}, {}", counted(files, "file", "files"), ByteSize(bytes))
 }
 
+const INCOMPLETE_NOTE: &str = "it is incomplete: some of its files are stored nowhere";
+
 fn table(snapshots: &[Snapshot]) -> Vec<String> {
     let mut table = Table::new(&["NAME", "CREATED", "FILES", "SIZE", "PATH"]).right_align(&[2, 3]);
     for Snapshot { created, name, path, files, bytes, held, incomplete, .. } in snapshots {
@@ -172,6 +174,9 @@ fn create(
     let location = |root: PathBuf| format!("Read it at {}/.snapshots/{name}", shown(&root));
     lines.extend(target.mountpoint().map(location));
     output.lines(&created, &lines);
+    if created.incomplete {
+        output.note(INCOMPLETE_NOTE);
+    }
     Ok(())
 }
 
@@ -201,6 +206,9 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
                 format!("Removing it would free at least {}.", ByteSize(details.exclusive_bytes)),
             ];
             output.lines(&details, &lines);
+            if details.snapshot.incomplete {
+                output.note(INCOMPLETE_NOTE);
+            }
         }
         SnapshotVerb::Rm { name, target } => {
             let removed = select_volume(target)?.call(&RemoveSnapshot { name }, output)?;
@@ -210,7 +218,7 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
             let held = select_volume(target)?.call(&HoldSnapshot { name, held: true }, output)?;
             output.sentence(&held, &format!("Snapshot \"{}\" is held.", held.name));
             if held.incomplete {
-                output.note("it is incomplete: a full disk has dropped some of its files");
+                output.note(INCOMPLETE_NOTE);
             }
         }
         SnapshotVerb::Release { name, target } => {

@@ -253,7 +253,7 @@ pub(super) const KEYS: &[Key] = &[
         "replication",
         "level_deadline_s",
         SECONDS,
-        "How long `close` or `fsync` waits for the policy's durability level.",
+        "How long `close` or `fsync` waits while no upload that it needs makes progress.",
     ),
     Key::new(
         "replication",

@@ -26,7 +26,7 @@ pub struct ReplicationConfig {
     pub automatic: bool,
     /// Timeout for one backend call, in seconds.
     pub call_deadline_s: u64,
-    /// Timeout for reaching the durability level, in seconds.
+    /// Seconds for which a write waits for its durability level while no upload advances.
     pub level_deadline_s: u64,
     /// Seconds between probes of healthy backends.
     pub probe_interval_s: u64,

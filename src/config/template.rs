@@ -72,7 +72,7 @@ max_deltas = 256
 automatic = true
 # Timeout for one backend call.
 call_deadline_s = 30
-# How long close or fsync waits for the policy's durability level.
+# How long close or fsync waits while no upload that it needs makes progress.
 level_deadline_s = 60
 # Interval between health and free-space probes of each backend. A failed call triggers a
 # probe immediately.

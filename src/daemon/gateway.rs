@@ -205,6 +205,15 @@ impl FileTree {
         Ok((found, Some(data.into())))
     }
 
+    /// Returns the volume, once its tree has every write that a failover must restore.
+    fn current_volume(&self) -> Result<Arc<Volume>, BackendError> {
+        let volume = upgrade(&self.volume)?;
+        volume
+            .await_replay()
+            .map_err(|error| BackendError::new(ErrorKind::Unavailable, error.to_string()))?;
+        Ok(volume)
+    }
+
     /// Resolves a path, following symbolic links that stay inside the volume.
     fn resolve(&self, volume: &Volume, path: &[u8]) -> Result<Resolved, BackendError> {
         let not_found = || BackendError::new(ErrorKind::NotFound, "no such file");
@@ -266,7 +275,7 @@ impl FileTree {
 
 impl Tree for FileTree {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
-        let volume = upgrade(&self.volume)?;
+        let volume = self.current_volume()?;
         let Resolved { ino, record } = self.resolve(&volume, path)?;
         self.require_permission(&volume, ino, &record, Principal::READ)?;
         describe_inode(ino, &record).ok_or_else(|| {
@@ -275,7 +284,7 @@ impl Tree for FileTree {
     }
 
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError> {
-        let volume = upgrade(&self.volume)?;
+        let volume = self.current_volume()?;
         let Resolved { ino, record } = self.resolve(&volume, path)?;
         self.require_permission(&volume, ino, &record, Principal::READ | Principal::SEARCH)?;
         let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(backend_error)?;
@@ -322,7 +331,7 @@ impl Tree for FileTree {
             return None;
         }
 
-        let volume = self.volume.upgrade()?;
+        let volume = self.volume.upgrade().filter(|volume| !volume.vfs.awaits_replay())?;
         // `near` runs the read with local data only, and reports if it would have to wait.
         let step =
             volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));

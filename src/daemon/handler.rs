@@ -18,7 +18,7 @@ use super::cluster::forward::UploadTarget;
 use super::cluster::node::Node;
 use super::placement::{
     Placement, adds_contents, changes_tree, describes_file, exports_files, placement,
-    runs_local_schedule,
+    runs_during_failover, runs_local_schedule,
 };
 use super::state::DaemonState;
 use crate::admin::files::access::authorize_traversal;
@@ -70,11 +70,19 @@ impl DaemonState {
     fn route(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         let is_local_schedule = runs_local_schedule(&*self.volume()?, message)?;
         let placement = if is_local_schedule { Placement::Here } else { placement(message) };
+        let saves_state = exports_files(message) || is_local_schedule;
+        // During a failover, this node's own tree lacks what the mounts have not synced.
+        if (saves_state || describes_file(message))
+            && let Some(node) = self.node()
+        {
+            node.await_failover()?;
+        }
+
         let forwards_writes = self.node().is_some_and(|node| node.forwards_writes());
         // An export or a local schedule reads this node's own tree, which may lag behind what a
         // forwarding mount shows. So have the leader publish its changes, and catch up first.
         if forwards_writes
-            && (exports_files(message) || is_local_schedule)
+            && saves_state
             && let Some(node) = self.forwarding_node(message.name())?
         {
             node.request_publication()?;
@@ -156,6 +164,11 @@ impl DaemonState {
             .map_err(|error| vfs_failure(error, "replicating the change"))
     }
 
+    /// See [`Volume::await_replay`]. A volume that is closing is left for the request to report.
+    fn await_replay(&self) -> Result<()> {
+        self.volume().map_or(Ok(()), |volume| volume.await_replay())
+    }
+
     /// Runs a request on this mount, and never forwards it.
     pub(super) fn call_here(
         &self,
@@ -163,6 +176,10 @@ impl DaemonState {
         client: i32,
         progress: Progress<'_>,
     ) -> Result<Value> {
+        if !runs_during_failover(message) {
+            self.await_replay()?;
+        }
+
         let response = self.execute(message, client, progress);
         if message.name() != GetStatus::NAME {
             self.completed_commands.fetch_add(1, Ordering::Release);
@@ -206,6 +223,7 @@ impl DaemonState {
     /// Starts an upload on this mount, and never forwards it.
     pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>> {
         let volume = self.volume()?;
+        volume.await_replay()?;
         let UploadTarget { path, expected, access, is_archive } = target;
         if *is_archive {
             return ArchiveUpload::begin(volume, path);
@@ -217,6 +235,7 @@ impl DaemonState {
     /// Removes a path on this mount, and never forwards the request.
     pub(super) fn remove_here(&self, target: &UploadTarget) -> Result<()> {
         let volume = self.volume()?;
+        volume.await_replay()?;
         authorize_traversal(&volume, &target.access, &target.path)?;
         remove(&volume, &self.name_editor, &target.path, &target.access, &target.expected)?;
         self.replicate_tree(&volume)
@@ -351,6 +370,48 @@ impl Handler for DaemonState {
         }
         if let Some(node) = self.node() {
             node.forward_audit(action, &detail);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::content::Profile;
+    use crate::daemon::gateway::gateway_of;
+    use crate::daemon::stop_signal::StopSignal;
+    use crate::protocol::operations::snapshot::CreateSnapshot;
+    use crate::volume::{CreateOptions, VolumeMode};
+
+    #[test]
+    fn only_the_status_is_served_before_a_new_leader_has_all_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("volume");
+        let options = CreateOptions {
+            backends: Vec::new(),
+            policy: "level=LOCAL_DURABILITY".parse().unwrap(),
+            profile: Profile::UNIXFS_V1_2025,
+            local: crate::config::LocalChange::default(),
+        };
+        Volume::create(&dir, &options).unwrap();
+        let volume = Arc::new(Volume::open(&dir, &VolumeMode::default()).unwrap());
+        let state = DaemonState::new(&volume, None, StopSignal::default());
+        let call = |message: Result<Message>| state.call(&message.unwrap(), 0, &mut |_| {});
+        let snapshot = || call(Message::new(&CreateSnapshot { name: None, path: Vec::new() }));
+
+        volume.vfs.set_awaits_replay(true);
+        call(Message::new(&GetStatus {})).unwrap();
+
+        // The end of the session turns each wait into an error.
+        volume.shutdown.trigger();
+        let gateway = gateway_of(state.volume_ref(), Access::All);
+        let errors = [
+            snapshot().err().map(|error| error.to_string()),
+            state.unpack(b"new").err().map(|error| error.to_string()),
+            gateway.tree.unwrap().find(b"").err().map(|error| error.to_string()),
+        ];
+        for error in errors {
+            assert!(error.as_ref().is_some_and(|text| text.contains("is changing")), "{error:?}");
         }
     }
 }

@@ -34,7 +34,6 @@ use crate::protocol::operations::pin_requests::{
     AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
     PinRequests, RequestFilter, RequestState, WantedPin,
 };
-use crate::replication::Patience;
 use crate::runtime::{Bridge, Worker, if_exists, replace_file};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::input::cid::parse_cid;
@@ -644,7 +643,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
     }
 
     // Missing replicas are created later and do not fail the request.
-    if let Err(error) = sync(&volume, path.as_bytes(), Patience::FromStart, &mut |_| {}) {
+    if let Err(error) = sync(&volume, path.as_bytes(), &mut |_| {}) {
         tracing::warn!(path, %error, "the pinned data is not fully replicated yet");
     }
     Ok(Some(path))

@@ -137,5 +137,26 @@ pub(super) fn describes_file(message: &Message) -> bool {
             | "quota_list"
             | "policy_show"
             | "policy_explain"
+            | "policy_preview"
     )
+}
+
+/// Returns whether a request must be answered while a new leader waits for the mounts' unsynced
+/// writes. These requests read no files, and serve to watch, repair or stop a node.
+pub(super) fn runs_during_failover(message: &Message) -> bool {
+    let name = message.name();
+    ["cluster_", "key_", "token."].iter().any(|prefix| name.starts_with(prefix))
+        || matches!(
+            name,
+            "status"
+                | "stats"
+                | "events"
+                | "settings"
+                | "schedule_list"
+                | "backend_list"
+                | "backend_recover"
+                | "open"
+                | "remount"
+                | "umount"
+        )
 }

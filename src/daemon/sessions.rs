@@ -24,7 +24,7 @@ use crate::volume::workers::monitor::Monitor;
 use crate::volume::workers::recovery::RecoveryWorker;
 use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::workers::{backend_gc, encryption, eviction, pack_maintenance};
+use crate::volume::workers::{backend_gc, encryption, eviction, pack_maintenance, staging_repair};
 use crate::volume::{Volume, VolumeMode};
 
 /// Starts the workers, which end on the volume's shutdown signal.
@@ -57,6 +57,7 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
             editor.remove_found(&volume, file)
         };
         RecoveryWorker::start(volume, remove).map_err(spawn_error)?;
+        staging_repair::start(volume).map_err(spawn_error)?;
         RecoveryCheck::start(volume).map_err(spawn_error)?;
         RestorePointKeeper::new(volume)
             .start(&volume.vfs, mountpoint.clone())
@@ -114,6 +115,9 @@ impl Sessions {
         let start = StartOptions { node: Some(node), ..StartOptions::new(intent) };
         let new = Arc::new(Volume::start(&old.dir, &self.mode, &start)?);
         new.registry.set_peers(peers);
+        // This must precede the first request or worker that can see the new leader's tree.
+        let forwards = self.state.node.get().is_some_and(|node| node.has_forwarding_mount());
+        new.vfs.set_awaits_replay(forwards && options.epoch.is_some());
 
         let mut current = self.state.volume.lock();
         active.replace(Arc::clone(&new.vfs));

@@ -3,7 +3,8 @@
 //!
 //! If replication cannot complete, the unmount is refused unless it is forced or waiting is known
 //! to be useless. The queue is durable, so the next mount resumes whatever remains. A final
-//! checkpoint is written before the filesystem is unmounted.
+//! checkpoint is written before the filesystem is unmounted, and the same rules apply if no backend
+//! has the latest changes to names and attributes after that.
 //!
 //! The queue has one entry per *pin*: a file's content, identified by its root CID. Identical files
 //! share one pin, but messages call pins files.
@@ -36,6 +37,9 @@ const MAX_SEARCHED_ROOTS: usize = 4096;
 /// The path search stops after this many entries or after `SEARCH_DEADLINE`.
 const MAX_SEARCHED_ENTRIES: usize = 200_000;
 const SEARCH_DEADLINE: Duration = Duration::from_secs(2);
+
+const FORCE_HINT: &str =
+    "--force unmounts anyway; it discards nothing, and the next mount resumes replication";
 
 /// Maximum number of distinct queue errors in a report.
 const MAX_LISTED_ERRORS: usize = 3;
@@ -88,9 +92,7 @@ impl PendingPins {
             explain_wait(&self.backends, &self.errors),
             self.files_suffix(),
         );
-        Error::new(ErrorCode::Degraded, text).with_hint(
-            "--force unmounts anyway; it discards nothing, and the next mount resumes replication",
-        )
+        Error::new(ErrorCode::Degraded, text).with_hint(FORCE_HINT)
     }
 
     /// Returns the note for an unmount that leaves these pins in the queue, if there are any.
@@ -315,8 +317,8 @@ pub(super) fn umount(
             let files = counted(volume.vfs.dirty_files(), "modified file", "modified files");
             if !force {
                 let text = format!(
-                    "cannot commit {files}: {}; free space, overwrite or remove them, or \
-                     unmount with --force, which discards unsynced data",
+                    "cannot commit {files}: {}; overwrite or remove them, free space if the disk \
+                     is full, or unmount with --force, which discards unsynced data",
                     failure.message
                 );
                 return Err(Error::new(failure.code, text));
@@ -325,16 +327,32 @@ pub(super) fn umount(
         }
     }
 
-    let checkpoint = write_final_checkpoint(volume, force);
+    let mut checkpoint = write_final_checkpoint(volume, force, timeout_s.is_some());
+    if !force && has_unsent_changes(volume, checkpoint) && is_any_down(volume) {
+        // A backend may have returned since its last probe.
+        volume.replicator.probe_unreachable();
+        checkpoint = write_final_checkpoint(volume, force, timeout_s.is_some());
+    }
+
+    await_healthy_backends(volume, checkpoint, deadline);
+    let mut changes_note = None;
+    if has_unsent_changes(volume, checkpoint) {
+        let problem = describe_unsent_changes(volume, checkpoint);
+        if !force && !volume.registry.awaits_only_disks() {
+            return Err(Error::new(ErrorCode::Degraded, problem).with_hint(FORCE_HINT));
+        }
+        changes_note = Some(format!("{problem}. The next mount uploads them"));
+    }
 
     let mountpoint = mountpoint.map(|path| present_path(&volume.dir, path));
     if let Some(mountpoint) = &mountpoint {
         fuse::unmount(mountpoint, force).map_err(|error| busy_error(volume, mountpoint, &error))?;
     }
 
+    let replication_note = pending.note().or(changes_note);
     let note = match commit_warning {
-        Some(warning) => Some(warning + &pending.note().unwrap_or_default()),
-        None => pending.note(),
+        Some(warning) => Some(warning + &replication_note.unwrap_or_default()),
+        None => replication_note,
     };
 
     Ok(Unmounted {
@@ -347,13 +365,75 @@ pub(super) fn umount(
     })
 }
 
+/// Waits until one of the backends has the changes, provided that all of them are up. The wait for
+/// the final checkpoint can end before that, as it has been seen to just after a mount.
+fn await_healthy_backends(volume: &Volume, checkpoint: Option<u64>, timeout: Option<Duration>) {
+    const POLL: Duration = Duration::from_millis(100);
+    let level_deadline = Duration::from_secs(volume.config.replication.level_deadline_s);
+    let timeout = timeout.unwrap_or(level_deadline);
+
+    let start = Instant::now();
+    while checkpoint.is_some()
+        && start.elapsed() < timeout
+        && unavailable_backends(volume).is_empty()
+        && has_unsent_changes(volume, checkpoint)
+    {
+        volume.registry.activity().note();
+        if volume.shutdown.wait(POLL) {
+            return;
+        }
+    }
+}
+
+fn is_any_down(volume: &Volume) -> bool {
+    volume.registry.statuses().iter().any(|status| status.state == BackendState::Down)
+}
+
+/// Returns whether some change to the tree is on no backend, although this mount should upload it.
+/// `checkpoint` is the final checkpoint, if it was written.
+fn has_unsent_changes(volume: &Volume, checkpoint: Option<u64>) -> bool {
+    let registry = &volume.registry;
+    let is_read_only_backend = |status: &BackendStatus| status.state == BackendState::ReadOnly;
+    let uploads_nothing = registry.statuses().iter().all(is_read_only_backend)
+        || registry.is_passive()
+        || registry.write_refusal().is_some()
+        || volume.follower.is_some()
+        || volume.vfs.is_read_only();
+    let is_stored = checkpoint.is_some_and(|sequence| {
+        registry
+            .specs()
+            .iter()
+            .any(|spec| volume.checkpointer.sequence_held_by(&spec.id) >= sequence)
+    });
+    if uploads_nothing || is_stored {
+        return false;
+    }
+
+    // The lag covers the changes of this session, and the holders those of earlier ones.
+    !volume.vfs.journal().lag().is_zero() || volume.checkpointer.metadata_state().holders.is_empty()
+}
+
+fn describe_unsent_changes(volume: &Volume, checkpoint: Option<u64>) -> String {
+    let backends = unavailable_backends(volume);
+    let cause = match checkpoint {
+        None => "the checkpoint cannot be written (see daemon.log in the volume)".to_owned(),
+        Some(_) if backends.is_empty() => "the upload has not finished (`cairn status`)".to_owned(),
+        Some(_) => backends.join("; "),
+    };
+    format!("no backend has the latest changes to names and attributes: {cause}")
+}
+
 /// Writes a checkpoint, and returns its sequence number. A failure is only logged: the metadata is
-/// durable, and the next mount writes a checkpoint.
-fn write_final_checkpoint(volume: &Volume, force: bool) -> Option<u64> {
+/// durable, and the next mount writes a checkpoint. Unless the unmount is forced or has a timeout,
+/// this waits for as long as the upload advances.
+fn write_final_checkpoint(volume: &Volume, force: bool, has_timeout: bool) -> Option<u64> {
     // A delta is enough: do not force a base checkpoint, which has all of the metadata.
     let as_base = false;
     let written = if force {
         volume.checkpointer.checkpoint_within(as_base, FORCED_CHECKPOINT_TIMEOUT)
+    } else if has_timeout {
+        let timeout = Duration::from_secs(volume.config.replication.level_deadline_s);
+        volume.checkpointer.checkpoint_within(as_base, timeout)
     } else {
         volume.checkpointer.checkpoint(as_base)
     };

@@ -4,6 +4,8 @@
 //! If a dead daemon has left its mount at the mount point, that is detached first. The mounted
 //! filesystem gets a [`KernelCache`], through which it invalidates what the kernel has cached.
 
+mod readers;
+
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -294,6 +296,8 @@ fn spawn_session(
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
     config.clone_fd = true;
+    readers::check_resources(options.threads.max(1))
+        .map_err(|reason| mount_error(mountpoint, reason))?;
 
     let spawn = |session: fuser::Session<CairnFs>| {
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);

@@ -50,7 +50,7 @@ pub use self::catalog::policy_set::{KeepStrictest, merge_policies};
 pub use self::catalog::references::ContentCommit;
 pub(crate) use self::catalog::staged::StagedRows;
 pub use self::catalog::stats::Stats;
-pub(crate) use self::catalog::volume_facts::{Departure, VolumeFacts};
+pub(crate) use self::catalog::volume_facts::{Departure, PlacementFacts, VolumeFacts};
 pub use self::checkpoint::change::Change;
 pub use self::checkpoint::dirty_marks::MarkToken;
 pub(crate) use self::database::Database;

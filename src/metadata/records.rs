@@ -144,7 +144,8 @@ pub enum VerifyMethod {
     /// The backend itself checks the hash of what it stores.
     Service = 3,
     /// The backend reports all blocks present. The interior nodes and a random sample of leaves
-    /// were read back and hashed.
+    /// were read back and hashed. On the entry of the local store, it means that every location was
+    /// searched for the content in vain.
     Audit = 4,
 }
 
@@ -361,6 +362,13 @@ impl CopyRecord {
     pub fn is_proven(&self) -> bool {
         self.is_fully_verified()
     }
+
+    /// Returns whether this is the entry by which [`ContentRecord::mark_lost`] remembers a loss.
+    fn is_loss_mark(&self) -> bool {
+        self.backend.is_local()
+            && self.method == VerifyMethod::Audit
+            && !matches!(self.state, CopyState::Claimed | CopyState::Verified)
+    }
 }
 
 impl QueueRecord {
@@ -439,6 +447,56 @@ impl ContentRecord {
     /// Returns whether the local store holds a complete replica.
     pub fn is_here(&self) -> bool {
         self.good_copies().any(|copy| copy.backend.is_local())
+    }
+
+    /// Returns whether every location has answered that it cannot supply the content.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.copies.iter().any(CopyRecord::is_loss_mark) && self.good_copies().next().is_none()
+    }
+
+    /// Returns whether the content is lost, and no present file has it. Snapshots and restore
+    /// points keep their references, so that it returns to them if a backend turns up with it.
+    pub(crate) fn is_written_off(&self) -> bool {
+        let is_released =
+            |copy: &CopyRecord| copy.is_loss_mark() && copy.state == CopyState::Released;
+        self.copies.iter().any(is_released) && self.is_lost()
+    }
+
+    /// Returns whether the content is replicated and counted: it is referenced, and not written
+    /// off.
+    pub(crate) fn is_pin(&self) -> bool {
+        self.refs > 0 && !self.is_written_off()
+    }
+
+    /// Records that no location can supply the content. The mark is the entry of the local store,
+    /// so a recovery on another machine drops it, and asks the backends again.
+    pub(crate) fn mark_lost(&mut self, at: Timestamp) {
+        debug_assert!(self.good_copies().next().is_none(), "a lost content has a good replica");
+        let is_corrupt =
+            |copy: &CopyRecord| copy.backend.is_local() && copy.state == CopyState::Corrupt;
+        let state =
+            if self.copies.iter().any(is_corrupt) { CopyState::Corrupt } else { CopyState::Lost };
+
+        self.copies.retain(|copy| !copy.backend.is_local());
+        let backend = BackendId::local();
+        self.copies.push(CopyRecord { backend, state, at, method: VerifyMethod::Audit });
+        self.pin = PinState::BelowMin;
+    }
+
+    /// Writes off a lost content, or undoes that. Has no effect on other contents.
+    pub(crate) fn set_written_off(&mut self, is_written_off: bool) {
+        for mark in self.copies.iter_mut().filter(|copy| copy.is_loss_mark()) {
+            if is_written_off {
+                mark.state = CopyState::Released;
+            } else if mark.state == CopyState::Released {
+                mark.state = CopyState::Lost;
+            }
+        }
+    }
+
+    /// Undoes [`Self::mark_lost`].
+    pub(crate) fn forget_loss(&mut self) {
+        self.copies.retain(|copy| !copy.is_loss_mark());
     }
 }
 

@@ -113,7 +113,8 @@ pub(crate) use self::recovery::load::{
 pub(crate) use self::recovery::loss_list::{Loss, LossList};
 pub(crate) use self::recovery::pending::PendingRollback;
 pub(crate) use self::recovery::rollback::{
-    ContentName, may_be_acknowledged, names_of_contents, remove_unsent, restore_fallback, unseal,
+    ContentName, RolledBack, is_unpinned, may_be_acknowledged, names_of_contents, remove_unsent,
+    restore_fallback, unseal,
 };
 pub use self::recovery::rollback::{NamedFiles, Unsent};
 pub(crate) use self::recovery::survey::{
@@ -129,7 +130,6 @@ pub use self::report::pins::{
 pub use self::report::queue::{ShownItem, ShownQueue, ShownWork};
 pub use self::report::status::ReplicationStatus;
 pub(crate) use self::scrub::suspects::Damage;
-pub(crate) use self::send::deadline::Patience;
 
 #[cfg(test)]
 mod tests;

@@ -28,7 +28,6 @@ use super::options::ReplicatorOptions;
 use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
-use super::send::deadline::Patience;
 use super::send::space::VoterSpace;
 use super::send::{acknowledge, scheduler, streaming};
 use super::shared::Shared;
@@ -188,6 +187,7 @@ impl Replicator {
     /// Submits pins that were just committed with queue rows. They are planned together at the
     /// scheduler's next tick, or earlier if a caller waits for one of them.
     pub fn submit(&self, roots: &[Cid]) {
+        self.shared.machine.note_write();
         self.shared.machine.submit_and_audit(roots);
         self.shared.registry.activity().note();
     }
@@ -227,9 +227,10 @@ impl Replicator {
     /// Waits until `root` has the replicas that `policy`'s level requires, in distinct failure
     /// domains.
     ///
-    /// If too few backends are reachable or the timeout expires, a policy that queues degraded
-    /// writes yields `Ok` with the replicas achieved. It still waits for the reachable backends.
-    /// The future does not occupy a thread.
+    /// The wait lasts as long as an upload that it needs advances. If too few backends are
+    /// reachable or the uploads stall, a policy that queues degraded writes yields `Ok` with the
+    /// replicas achieved. It still waits for the reachable backends. The future does not occupy a
+    /// thread.
     ///
     /// # Errors
     /// Returns `BelowLevel` if the policy fails degraded writes, or `ShuttingDown` if such a write
@@ -239,21 +240,10 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
-        self.level_with(root, policy, Patience::FromStart)
-    }
-
-    /// Like [`Replicator::level`]. `patience` selects the moment from which the timeout counts.
-    pub(crate) fn level_with(
-        &self,
-        root: &Cid,
-        policy: &Policy,
-        patience: Patience,
-    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         acknowledge::wait(
             Arc::clone(&self.shared),
             *root,
             policy.clone(),
-            patience,
             |record, policy, locations| LevelProgress::of(Some(record), policy, locations),
         )
     }
@@ -266,13 +256,7 @@ impl Replicator {
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        acknowledge::wait(
-            shared,
-            *root,
-            policy.clone(),
-            Patience::FromStart,
-            LevelProgress::of_write,
-        )
+        acknowledge::wait(shared, *root, policy.clone(), LevelProgress::of_write)
     }
 
     /// Returns whether a new upload may have to wait for long at some backend.

@@ -50,7 +50,7 @@ pub(crate) use self::os::disk_space::free_inodes;
 pub(crate) use self::os::encryption::{encryption_of, has_fscrypt};
 pub(crate) use self::os::heap::trim_heap;
 pub(crate) use self::os::lease::has_writer;
-pub(crate) use self::os::medium::{Medium, is_usb_disk};
+pub(crate) use self::os::medium::{Medium, file_server_of, is_usb_disk};
 pub(crate) use self::os::missing::if_exists;
 pub(crate) use self::os::mounts::Mount;
 pub(crate) use self::os::open_files::{

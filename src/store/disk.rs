@@ -24,6 +24,8 @@ use crate::runtime::{DiskSpace, Writeback};
 
 /// The extended attribute that holds [`DiskFile::tag`].
 const TAG_XATTR: &str = "user.cairn.tag";
+/// The longest tag that can be read back.
+const MAX_TAG_BYTES: usize = 64;
 
 /// The access with which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +95,11 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     }
 
     fn sync_data(&self) -> io::Result<()>;
+    /// Like [`DiskFile::sync_data`], but also makes the file's tag durable.
+    fn sync_all(&self) -> io::Result<()> {
+        self.sync_data()
+    }
+
     /// Starts writing the dirty pages. Makes nothing durable, and leaves errors to the next sync.
     fn start_writeback(&self) {}
     /// Advises the kernel to drop a range from the page cache.
@@ -103,14 +110,14 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
         false
     }
 
-    /// Attaches a number to the file, without a sync. Crash recovery uses it to tell whether a file
-    /// was overwritten after its checksums were recorded.
-    fn set_tag(&self, _tag: u64) -> io::Result<()> {
+    /// Attaches a few bytes to the file, without a sync. Crash recovery uses them to tell where a
+    /// file was overwritten after its checksums were recorded.
+    fn set_tag(&self, _tag: &[u8]) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Returns the number that [`DiskFile::set_tag`] has attached, or `None` if it is unknown.
-    fn tag(&self) -> Option<u64> {
+    /// Returns the bytes that [`DiskFile::set_tag`] has attached, or `None` if they are unknown.
+    fn tag(&self) -> Option<Vec<u8>> {
         None
     }
 
@@ -247,6 +254,10 @@ impl DiskFile for RealFile {
         self.file.sync_data()
     }
 
+    fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
     fn start_writeback(&self) {
         Writeback::all(&self.file);
     }
@@ -255,14 +266,14 @@ impl DiskFile for RealFile {
         Ok(rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(len), Advice::DontNeed)?)
     }
 
-    fn set_tag(&self, tag: u64) -> io::Result<()> {
-        Ok(rustix::fs::fsetxattr(&self.file, TAG_XATTR, &tag.to_le_bytes(), XattrFlags::empty())?)
+    fn set_tag(&self, tag: &[u8]) -> io::Result<()> {
+        Ok(rustix::fs::fsetxattr(&self.file, TAG_XATTR, tag, XattrFlags::empty())?)
     }
 
-    fn tag(&self) -> Option<u64> {
-        let mut bytes = [0; 8];
-        let len = rustix::fs::fgetxattr(&self.file, TAG_XATTR, &mut bytes[..]);
-        (len == Ok(8)).then(|| u64::from_le_bytes(bytes))
+    fn tag(&self) -> Option<Vec<u8>> {
+        let mut bytes = [0; MAX_TAG_BYTES];
+        let len = rustix::fs::fgetxattr(&self.file, TAG_XATTR, &mut bytes[..]).ok()?;
+        Some(bytes[..len].to_vec())
     }
 }
 

@@ -294,6 +294,13 @@ impl DiskFile for PooledFile {
         synced
     }
 
+    fn sync_all(&self) -> io::Result<()> {
+        // Closing a file syncs only its data, so a closed one is reopened.
+        let file = self.file()?;
+        let _syncing = self.slot.syncing.lock();
+        file.sync_all().inspect_err(|_| self.slot.state.lock().failed = true)
+    }
+
     fn start_writeback(&self) {
         // A file that cannot be reopened fails its sync too.
         if let Ok(file) = self.file() {
@@ -305,11 +312,11 @@ impl DiskFile for PooledFile {
         self.file()?.uncache(offset, len)
     }
 
-    fn set_tag(&self, tag: u64) -> io::Result<()> {
+    fn set_tag(&self, tag: &[u8]) -> io::Result<()> {
         self.file()?.set_tag(tag)
     }
 
-    fn tag(&self) -> Option<u64> {
+    fn tag(&self) -> Option<Vec<u8>> {
         self.file().ok()?.tag()
     }
 

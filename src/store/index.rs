@@ -102,6 +102,14 @@ pub trait BlockIndex: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Replaces the checksums that are kept with the entry of `cid`, if it has an entry.
+    ///
+    /// # Errors
+    /// [`StoreError::Index`].
+    fn set_range_checksums(&self, _cid: &Cid, _checksums: &RangeChecksums) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns up to `limit` entries after `after`, ordered by CID bytes.
     ///
     /// # Errors

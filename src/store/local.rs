@@ -19,7 +19,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::cache::budget::Budget;
 use super::cache::downloads::Downloads;
-use super::cache::read_cache::{ReadCache, Trust};
+use super::cache::read_cache::ReadCache;
 use super::disk::Disk;
 use super::error::{Result, StoreError};
 use super::file_pool::system_disk;
@@ -235,8 +235,7 @@ impl LocalStore {
     }
 
     /// Fills `buf` from `offset` within a block. Verifies the ranges that are read if the block has
-    /// checksums for them, and otherwise all of it. Only a large block without such checksums is
-    /// trusted after its first partial read. Returns false if the block is not stored.
+    /// checksums for them, and otherwise all of it. Returns false if the block is not stored.
     ///
     /// # Errors
     /// Same as [`LocalStore::get`], and `Io` if the range exceeds the block.
@@ -267,13 +266,11 @@ impl LocalStore {
             let mut slot = slot.lock();
             let data = match slot.take() {
                 Some(data) => data,
-                None => self.load(cid, location)?,
+                None => {
+                    self.load(cid, location).inspect(|data| self.add_range_checksums(cid, data))?
+                }
             };
-            self.cache.set_verified(&location, Trust::PartialReads);
             self.copy_part(cid, slot.insert(data), offset, buf)?;
-        } else if is_in_range && self.cache.allows_partial_reads(&location) {
-            // An earlier read has verified the block, so only the requested bytes are read.
-            self.files.read(cid, &location, offset, buf)?;
         } else {
             self.copy_part(cid, &self.load(cid, location)?, offset, buf)?;
         }
@@ -524,7 +521,7 @@ impl LocalStore {
         let Appended { locations, ticket } = self.packs.append(blocks, if_pending)?;
         debug_assert_eq!(locations.len(), blocks.len(), "an appended block has no location");
         for (block, location) in blocks.iter().zip(&locations) {
-            self.cache.set_verified(location, Trust::Stored);
+            self.cache.set_verified(location);
             self.cache.put(&block.cid, &block.data);
         }
         self.add_used_bytes(
@@ -627,9 +624,9 @@ impl LocalStore {
         check: Check,
     ) -> Result<()> {
         self.files.read(cid, location, 0, buf)?;
-        let is_fast = check == Check::Fast;
-        let may_have_checksum =
-            is_fast && Checksum::is_kept_for(buf.len()) && !self.cache.is_corrupt(location);
+        let may_have_checksum = check == Check::Fast
+            && Checksum::is_kept_for(buf.len())
+            && !self.cache.is_corrupt(location);
         let checksum = if may_have_checksum { self.checksum_of(cid)? } else { None };
         let matches_checksum = checksum.is_some_and(|checksum| Checksum::of(buf) == checksum);
 
@@ -647,11 +644,7 @@ impl LocalStore {
             }
         }
 
-        // Later partial reads may skip verification only where it is costly: for a large block
-        // without a checksum, which would have to be hashed in full each time.
-        let is_costly = checksum.is_none() && !ReadCache::is_cacheable(buf.len());
-        let trust = if is_fast && is_costly { Trust::PartialReads } else { Trust::Stored };
-        self.cache.set_verified(location, trust);
+        self.cache.set_verified(location);
         Ok(())
     }
 

@@ -48,6 +48,7 @@ pub(crate) use self::gc::retained::RetainedBlocks;
 pub use self::gc::retired_files::Unlinked;
 pub use self::gc::sweep::{CollectReport, Collection, CommitGuard, Hold};
 pub use self::index::{BlockIndex, IndexChange, IndexMark, Location, MemoryIndex};
+pub(crate) use self::layout::parse_staging_name;
 pub use self::local::{LocalStore, PackTicket, StoreUsage, VerifyProblem};
 pub(crate) use self::local::{RESERVE_BYTES, space_reserve};
 pub use self::options::StoreOptions;

@@ -32,6 +32,18 @@ impl LocalStore {
         self.retry_if_moved(cid, location, |location| self.fill_ranges(cid, location, &wanted, buf))
     }
 
+    /// Stores the range checksums of a verified block whose own are missing or damaged, so that its
+    /// next partial read need not check all of it. Earlier releases stored none.
+    pub(super) fn add_range_checksums(&self, cid: &Cid, data: &[u8]) {
+        // A pending block gets its checksums when it is indexed.
+        if Checksum::is_kept_for(data.len())
+            && self.packs.pending_location(cid).is_none()
+            && let Err(error) = self.index.set_range_checksums(cid, &RangeChecksums::of(data))
+        {
+            tracing::debug!(%error, %cid, "cannot store the checksums of a block");
+        }
+    }
+
     /// Reads the `wanted` bytes of the block at `location`. Returns whether they could be verified.
     fn fill_ranges(
         &self,

@@ -12,6 +12,7 @@ use super::error::StoreError;
 use super::index::{BlockIndex, IndexMark};
 use super::layout::{self, Layout, SegmentKind};
 use super::segments::pack::{PREFIX_LEN, PackWriter};
+use super::staging::tag::TAG_EXTENSION;
 use crate::runtime::failpoint;
 use crate::types::SegmentId;
 
@@ -112,7 +113,7 @@ fn remove_empty_packs(
     Ok(())
 }
 
-/// Removes staging files that are not in `keep`, and returns their number.
+/// Removes staging files that are not in `keep`, with their tags, and returns their number.
 pub(super) fn discard_staging(
     disk: &dyn Disk,
     layout: &Layout,
@@ -122,12 +123,14 @@ pub(super) fn discard_staging(
     let folder = layout.staging();
     let mut removed = 0;
     for name in disk.list(&folder).map_err(|error| StoreError::io(&folder, error))? {
-        let Some((_, id)) = layout::parse_staging_name(&name) else { continue };
+        let tagged = name.strip_suffix(TAG_EXTENSION).and_then(|stem| stem.strip_suffix('.'));
+        let is_tag = tagged.is_some();
+        let Some((_, id)) = layout::parse_staging_name(tagged.unwrap_or(&name)) else { continue };
         if !keep.contains(&id) {
             let path = folder.join(name);
             disk.remove(&path).map_err(|error| StoreError::io(&path, error))?;
             failpoint::reach("store.recover.discarded");
-            removed += 1;
+            removed += u64::from(!is_tag);
         }
     }
 

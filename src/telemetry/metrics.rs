@@ -232,6 +232,8 @@ metrics! {
     pub replication_pins_below_target: Gauge = Gauge::default(),
         "cairn_replication_pins_below_target",
         "Pins with at least min but fewer than target copies";
+    pub replication_state: Gauge = Gauge::default(),
+        "cairn_replication_state", "The state of the volume: 0 for ok, 1 for degraded, 2 for at risk";
     pub replication_backends_away: Gauge = Gauge::default(),
         "cairn_replication_backends_away", "Backends that are not accepting writes";
     pub replication_contents_sent: Counter = Counter::default(),

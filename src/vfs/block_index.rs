@@ -151,6 +151,22 @@ impl BlockIndex for EngineIndex {
         Ok(RangeChecksums::decode(&row[LOCATION_BYTES..], location.len as usize))
     }
 
+    fn set_range_checksums(&self, cid: &Cid, checksums: &RangeChecksums) -> Result<(), StoreError> {
+        let key = keys::of_cid(keys::BLOCK, cid);
+        // The location is read in the transaction, because the block may be moved or removed.
+        let updated = transact(self.engine.as_ref(), |tx| {
+            if let Some(old) = tx.get(&key)?
+                && let Some(location) = old.get(..LOCATION_BYTES)
+            {
+                let mut row = location.to_vec();
+                checksums.encode(&mut row);
+                tx.put(&key, &row);
+            }
+            Ok(())
+        });
+        updated.map_err(to_store_error)
+    }
+
     fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError> {
         // With a zero byte appended, a key becomes the smallest one after itself.
         let start = match after {

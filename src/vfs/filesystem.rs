@@ -39,7 +39,7 @@ use super::shared::Shared;
 use super::write::WritePath;
 use crate::content::Link;
 use crate::metadata::{ContentRecord, InodeRecord, Namespace};
-use crate::replication::{Journal, Patience, Policy, WriteResult};
+use crate::replication::{Journal, Policy, WriteResult};
 use crate::runtime::{Bridge, Step};
 use crate::types::Ino;
 
@@ -156,9 +156,8 @@ impl Vfs {
         let namespace = &self.shared.namespace;
         self.write.recovery.replay_patches()?;
 
-        // Even a read-only mount adopts the staged data if there are journal patches, because it
-        // must show the writes that were acknowledged as replicated.
-        if !self.is_read_only() || namespace.chains.count() > 0 {
+        // Even a read-only mount adopts the staged data, because it must show the synced writes.
+        if !self.is_read_only() || !namespace.staged()?.is_empty() {
             self.write.recovery.adopt_staged()?;
         }
 
@@ -222,7 +221,7 @@ impl Vfs {
     /// to fail.
     pub fn sync(&self, ino: Ino, progress: &mut dyn FnMut(u64, u64)) -> Result<WriteResult> {
         let before_metadata = || ();
-        self.syncs.sync_with(ino, Patience::FromStart, &before_metadata, progress)
+        self.syncs.sync_with(ino, &before_metadata, progress)
     }
 
     /// Returns the number of open file handles.
@@ -263,12 +262,21 @@ impl Vfs {
         }
 
         // Every step runs even if an earlier one has failed, and the first failure is returned.
-        let committed = self.write.committer.commit_all();
+        // Damage that is known already has been reported, and must not fail every later command.
+        let damaged = self.write.repair.damaged_files();
+        let mut failures = self.write.committer.commit_named_files();
+        let is_committed = failures.is_empty();
+        failures.retain(|ino, _| !damaged.contains(ino));
+        let committed = match failures.pop_first() {
+            Some((ino, error)) => Err(self.write.committer.with_path(ino, error)),
+            None => self.write.flusher.persist(),
+        };
+
         self.shared.commit_queue.stop();
         self.base.policies.stop_walks();
         // Data that could not be committed is recorded as staged, for the next mount to adopt.
         let recorded =
-            if committed.is_err() { self.write.committer.record_uncommitted() } else { Ok(()) };
+            if is_committed { Ok(()) } else { self.write.committer.record_uncommitted() };
         self.shared.journal.stop();
 
         // A chain is a file's series of patches in the journal. Release those that a recovery no

@@ -23,9 +23,9 @@ use crate::content::Link;
 use crate::metadata::{
     Chain, InodeFlags, InodeRecord, PointKind, RestorePoint, Sources, TreeNode, TreeView,
 };
-use crate::replication::{Patience, Policy, SavedPatches, TreeReader, WriteResult};
+use crate::replication::{Policy, SavedPatches, TreeReader, WriteResult};
 use crate::runtime::Shutdown;
-use crate::types::{Cid, Ino, Name, WideCid};
+use crate::types::{Cid, Ino, Name, Timestamp, WideCid};
 
 /// Inodes and names, as restores and imports change them.
 impl Vfs {
@@ -100,6 +100,11 @@ impl Vfs {
         self.cuts.cut(top)
     }
 
+    /// Like [`Self::cut`], but fails if it would hold an outdated version of a file.
+    pub(crate) fn cut_to_save(&self, top: Ino) -> Result<Cut<'_>> {
+        self.cuts.cut_to_save(top)
+    }
+
     /// Returns the CID of `ino` at a cut, and stores the DAG nodes that lead to its files.
     pub(crate) fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
         self.cids.cid_at(cut, ino)
@@ -128,6 +133,17 @@ impl Vfs {
         record: &InodeRecord,
     ) -> Result<Option<WideCid>> {
         self.cids.leaf_cid(view, ino, record)
+    }
+
+    /// Takes a snapshot of `top`, which is a copy of the directory `path` at the time `created`.
+    pub(crate) fn import_snapshot(
+        &self,
+        name: &Name,
+        top: Ino,
+        path: &str,
+        created: Timestamp,
+    ) -> Result<()> {
+        self.snapshots.import_snapshot(name, top, path, created)
     }
 
     /// Creates a restore point of the present state, and makes it durable locally.
@@ -212,16 +228,20 @@ impl Vfs {
     pub(crate) fn sync_with(
         &self,
         ino: Ino,
-        patience: Patience,
         before_metadata: &dyn Fn(),
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WriteResult> {
-        self.syncs.sync_with(ino, patience, before_metadata, progress)
+        self.syncs.sync_with(ino, before_metadata, progress)
     }
 }
 
 /// The files that a crash or a recovery has left incomplete.
 impl Vfs {
+    /// Returns the component that lists and repairs files with damaged uncommitted data.
+    pub(crate) fn staging_repair(&self) -> &super::journal::repair::StagingRepair {
+        &self.write.repair
+    }
+
     /// Returns the *held* files, which cannot be opened until a backend's journal repairs them.
     pub(crate) fn held_files(&self) -> Vec<Ino> {
         self.write.recovery.held_files()
@@ -279,6 +299,16 @@ impl Vfs {
     /// Refuses changes, or accepts them again.
     pub(crate) fn set_frozen(&self, frozen: bool) {
         self.base.access.set_frozen(frozen);
+    }
+
+    /// Returns whether this new leader may still lack the unsynced writes of the cluster's mounts.
+    pub(crate) fn awaits_replay(&self) -> bool {
+        self.base.access.awaits_replay()
+    }
+
+    /// Sets [`Self::awaits_replay`]. The end of the leader's grace period clears it.
+    pub(crate) fn set_awaits_replay(&self, awaits: bool) {
+        self.base.access.set_awaits_replay(awaits);
     }
 
     /// Returns whether the tree shows the writes of another machine.

@@ -58,7 +58,7 @@ impl Volume {
     fn try_advance_whole_points(&self) -> Result<()> {
         if self.restore_points.interval().is_none()
             || self.vfs.is_read_only()
-            || !self.whole_points.has_caught_up_backend().map_err(failed)?
+            || !self.whole_points.has_caught_up_backend()
         {
             return Ok(());
         }

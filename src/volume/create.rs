@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::backend::aliases;
-use super::backend::connect::{PACK_INDEX_DIR, open_backend, parse_backends};
+use super::backend::connect::{PACK_INDEX_DIR, open_backend, parse_backends, refuse_nesting};
 use super::folder_check::{SCRATCH_PREFIX, check_folder, unsupported};
 use super::handle::Volume;
 use super::identity::Identity;
@@ -23,10 +23,12 @@ use crate::types::VolumeId;
 use crate::types::error::{Failure, Result, failed, usage};
 
 /// The entries that an interrupted creation may have left.
-const LEFTOVERS: [&str; 8] = [
+const LEFTOVERS: [&str; 10] = [
     "lock",
     "cairn.toml",
     "cairn.tmp",
+    "folder.json",
+    "folder.tmp",
     "volume.tmp",
     "daemon.log",
     "keys",
@@ -48,6 +50,9 @@ impl Volume {
         let dir = &own_new_volume(dir)?;
         prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
+        for (position, spec) in specs.iter().enumerate() {
+            refuse_nesting(spec, &specs[..position])?;
+        }
         check_local(&options.local, LocalRole::Replica, specs.len())?;
         let specs = initialize_backends(dir, specs)?;
 

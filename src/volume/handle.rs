@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use parking_lot::RwLock;
 
@@ -20,7 +21,10 @@ use crate::replication::{
 };
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::LocalStore;
+use crate::types::error::{Result, busy};
 use crate::vfs::Vfs;
+
+const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An open volume.
 pub struct Volume {
@@ -115,6 +119,17 @@ impl Volume {
     /// Returns whether a daemon's background workers are running.
     pub(crate) fn is_served(&self) -> bool {
         self.is_served
+    }
+
+    /// On a cluster's new leader, waits until the mounts have sent their unsynced writes again.
+    /// Fails with `Busy` if this session ends first.
+    pub(crate) fn await_replay(&self) -> Result<()> {
+        while self.vfs.awaits_replay() {
+            if self.shutdown.wait(REPLAY_POLL_INTERVAL) {
+                return Err(busy("the cluster's leader is changing; try again"));
+            }
+        }
+        Ok(())
     }
 
     /// Marks the lock as closing after an unmount, so that other processes wait for it instead of

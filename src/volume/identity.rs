@@ -24,6 +24,10 @@ use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 /// The name of the file that marks the folder of a recovery that has not finished.
 pub(super) const RECOVERY_MARKER: &str = "recovering";
 
+/// The name of the file that records the volume's adopted folder. It is `null` in a new volume.
+pub(super) const ADOPTION_RECORD: &str = "folder.json";
+pub(super) const ADOPTION_RECORD_MODE: u32 = 0o644;
+
 /// The path of the default volume in the data directory.
 const DEFAULT_VOLUME: &str = "cairn/default";
 
@@ -35,14 +39,15 @@ const CLOSING_TIMEOUT: Duration = Duration::from_mins(1);
 /// Written after the pid in the lock file when the holder is shutting down.
 const CLOSING_MARKER: &str = "ending";
 /// The newest volume folder format. Format 2 adds Cairn's own write-ahead log to `meta/`, beside
-/// the files of the metadata engine.
-const FORMAT: u32 = 2;
+/// the files of the metadata engine. Format 3 leaves written-off contents out of the metadata's
+/// counters and indexes, and has new checksums for staged data.
+const FORMAT: u32 = 3;
 
 /// The identity of a volume folder, stored in `volume.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Folder format: 2, or 1 if no version that supports format 2 has opened the folder.
+    /// Folder format: 3, or lower if only earlier releases have opened the folder.
     pub format: u32,
     /// Permanent id of the volume.
     pub id: VolumeId,
@@ -125,11 +130,18 @@ impl Identity {
         Ok(upgraded)
     }
 
-    /// Writes the identity atomically and durably.
+    /// Writes the identity atomically and durably. The first one makes the folder a volume, which
+    /// has adopted no folder yet.
     ///
     /// # Errors
     /// `Failed` if the file cannot be written.
     pub fn store(&self, volume: &Path) -> Result<(), Failure> {
+        if !Self::exists(volume) {
+            let record = volume.join(ADOPTION_RECORD);
+            replace_file(&record, b"null", ADOPTION_RECORD_MODE)
+                .map_err(|error| io_failure(&record, &error))?;
+        }
+
         let path = Self::path(volume);
         let text = serde_json::to_vec_pretty(self)
             .map_err(|error| Error::new(ErrorCode::Failed, error.to_string()))?;

@@ -113,7 +113,11 @@ impl Volume {
         // A cluster's node keeps serving reads after `shutdown`, until its next session does.
         let reads_shutdown =
             if start.node.is_some() { Shutdown::default() } else { shutdown.clone() };
-        let identity = identity.upgrade(dir)?;
+        // A full disk must not keep the files from being read. Format 1 has to be upgraded even so.
+        let defers_upgrade = mode.read_only
+            && identity.format > 1
+            && space_reserve(&dir.join("store")).is_disk_full();
+        let identity = if defers_upgrade { identity } else { identity.upgrade(dir)? };
         let registry = new_registry(dir, identity.id, &config, start, &clock)?;
 
         let startup = Startup {

@@ -12,6 +12,7 @@
 mod fit;
 pub(crate) mod held_folders;
 mod known_backends;
+pub(crate) mod totals;
 pub(super) mod unfinished;
 pub(crate) mod whole;
 pub(crate) mod wrong_source;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::known_backends::{KnownBackends, MarkerMatch};
+use self::totals::Totals;
 use self::whole::{Gaps, Wanted, Wholeness};
 use super::backend::connect::{PACK_INDEX_DIR, open_reader};
 use super::backend::keys::{self, CredentialPrompt};
@@ -41,16 +43,16 @@ use crate::backends::{
     Backend, BackendSpec, Topic, archived_error, has_encountered_archived, pinned_disk,
 };
 use crate::config::{Config, FileOwner, LocalChange, LocalRole};
-use crate::metadata::checkpoint::Manifest;
 use crate::metadata::{EventKind, EventRecord, MetadataError, Namespace};
 use crate::replication::{
-    BlockCheck, Loss, LossList, NamedFiles, RecoverSource, Recovered, ReplicationError,
-    SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary, choose_volume,
-    is_damage, load_newest, recover_events, remove_unsent, unreadable, volumes_on_backend,
+    BlockCheck, Loss, LossList, NamedFiles, PendingRollback, RecoverSource, Recovered,
+    ReplicationError, SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary,
+    choose_volume, is_damage, load_newest, recover_events, remove_unsent, unreadable,
+    volumes_on_backend,
 };
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
-use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
-use crate::types::{BackendId, FileKind, Ino};
+use crate::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
+use crate::types::{BackendId, FileKind, Ino, counted};
 
 /// Timeout for listing the checkpoints of each backend other than the one the user named.
 pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
@@ -68,9 +70,9 @@ pub(crate) struct Recovery {
     pub recovered: Recovered,
     /// The files that the reachable backends cannot supply.
     pub unreadable: Unreadable,
-    /// The number of files, without those that were deleted but still open.
+    /// The number of files after the rollback, without those that were deleted but still open.
     pub files: u64,
-    /// The total size of the files, with the changes that only the journal has.
+    /// The total size of those files, with the changes that only the journal has.
     pub bytes: u64,
     /// The disk space that a local replica needs.
     stored_bytes: u64,
@@ -78,6 +80,8 @@ pub(crate) struct Recovery {
     pub space_notice: Option<String>,
     /// Number of files that were removed, because they never reached a backend.
     pub removed_files: u64,
+    /// Number of unpinned files that were removed or rolled back.
+    unpinned_files: u64,
     /// Number of files of which only the first block was looked for.
     pub unchecked_files: u64,
     /// Present if damage in the journal has lost changes. Lists the files that are known to be
@@ -89,6 +93,10 @@ pub(crate) struct Recovery {
     pub has_unreadable_names: bool,
     /// Backends that could not be reached. They may have a newer checkpoint.
     pub unreachable: Vec<BackendSpec>,
+    /// Some backend has not answered, or not in full, and may still supply what is missing.
+    awaits_backends: bool,
+    /// The names of the snapshots with files that no backend has.
+    pub incomplete_snapshots: Vec<String>,
     pub settings: RestoredSettings,
     /// Number of diverged heads that were not loaded.
     pub conflicts: usize,
@@ -103,9 +111,39 @@ pub(crate) struct Recovery {
 impl Recovery {
     /// Returns whether data that a backend had stored is missing, although all of them answered.
     pub fn has_lost_data(&self) -> bool {
-        let has_lost_changes =
-            self.lost_changes.is_some() || self.has_lost_checkpoint || self.has_unreadable_names;
-        self.unreachable.is_empty() && (self.unreadable.files > 0 || has_lost_changes)
+        !self.awaits_backends && (self.unreadable.files > 0 || self.has_lost_changes())
+    }
+
+    fn has_lost_changes(&self) -> bool {
+        self.lost_changes.is_some() || self.has_lost_checkpoint || self.has_unreadable_names
+    }
+
+    /// Fails if changes or unpinned files are lost, or if the state has `unreadable_files`.
+    pub fn check(&self, unreadable_files: u64) -> Result<()> {
+        if unreadable_files == 0 && !self.has_lost_changes() {
+            return whole::check_unpinned(self.unpinned_files);
+        }
+
+        let problem = match unreadable_files {
+            _ if !self.awaits_backends => {
+                "the backends have lost or damaged some of its data".to_owned()
+            }
+            0 => "the reachable backends have lost some of its changes".to_owned(),
+            count => format!("{} cannot be read", counted(count, "file", "files")),
+        };
+        let error = damaged(format!("the volume was recovered and can be mounted, but {problem}"));
+        Err(self.unless_curable(error.with_hint("restore what is missing from a backup")))
+    }
+
+    /// Returns `loss`, an error about missing data. While a backend may still supply that data, it
+    /// is turned into an error that says so.
+    pub fn unless_curable(&self, loss: Error) -> Error {
+        if !self.awaits_backends {
+            return loss;
+        }
+        Error::new(ErrorCode::Degraded, loss.problem()).with_hint(
+            "attach the other backends, which may have what is missing, and mount the volume",
+        )
     }
 }
 
@@ -192,18 +230,26 @@ pub(crate) fn recover(
         saved.local_store(options.local, &recovered.policy, &mut recovery.settings)
     });
     recovery.space_notice = fit::fit_to_disk(dir, recovery.stored_bytes, &mut local)?;
-    recovery.conflicts = complete_folder(dir, lock, recovered, &local)?;
+    let completed = complete_folder(dir, lock, recovered, &local)?;
+    recovery.conflicts = completed.conflicts;
+    recovery.incomplete_snapshots = completed.incomplete_snapshots;
     Ok(recovery)
 }
 
+/// The result of [`complete_folder`]. The fields are those of [`Recovery`].
+pub(crate) struct CompletedFolder {
+    conflicts: usize,
+    incomplete_snapshots: Vec<String>,
+}
+
 /// Turns a folder with loaded metadata into a volume, by writing its identity. Then opens it once,
-/// to plan its replicas and write a first local checkpoint. Returns the number of conflicts.
+/// to plan its replicas and write a first local checkpoint.
 pub(crate) fn complete_folder(
     dir: &Path,
     lock: Lock,
     recovered: &Recovered,
     local: &LocalChange,
-) -> Result<usize> {
+) -> Result<CompletedFolder> {
     Config::set_local(dir, local).map_err(failed)?;
     failpoint::reach("recover.settled");
     let manifest = &recovered.manifest;
@@ -229,12 +275,19 @@ pub(crate) fn complete_folder(
         tracing::warn!(%error, "cannot sweep the restore points");
     }
 
+    let losses = volume.replicator.lost_contents();
+    if let Err(error) = losses.search_nodes(&|| false) {
+        tracing::warn!(%error, "cannot look for the files that have no copy; the mount retries");
+    }
+    let incomplete_snapshots = losses.incomplete_snapshots().map_err(failed)?.names();
+
     // Queue the replication that the files' policies require.
     volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
     failpoint::reach("recover.replanned");
     // The recovery's own changes must not cause a conflict if the original volume advances.
     volume.checkpointer.checkpoint_as(Version::of(manifest)).map_err(failed)?;
     let conflicts = volume.checkpointer.conflicts().len();
+    let completed = CompletedFolder { conflicts, incomplete_snapshots };
 
     if let Err(error) = sealed {
         // Stop without the final commit of `close`. The changes stay in the journal.
@@ -243,10 +296,10 @@ pub(crate) fn complete_folder(
         volume.namespace.engine().persist().map_err(failed)?;
         volume.vfs.stop_committer();
         volume.stop();
-        return Ok(conflicts);
+        return Ok(completed);
     }
     volume.close()?;
-    Ok(conflicts)
+    Ok(completed)
 }
 
 fn not_found(error: impl std::fmt::Display) -> Error {
@@ -449,13 +502,11 @@ fn load_volume(
     backends.forget_aliases(&namespace).map_err(failed)?;
 
     // Roll back the files whose data reached no backend, and list every loss.
-    let Totals { files, bytes } =
-        totals_without_orphans(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let lost_creations = loaded.lost_creations.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
     let mut losses = LossList::of_volume(dir);
-    let (recovered, has_undone_acknowledged) =
+    let (recovered, rolled_back) =
         loaded.check_into(&namespace, &survey, &mut losses).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
 
@@ -477,12 +528,8 @@ fn load_volume(
         survey.backends.iter().map(|surveyed| surveyed.id.clone()).collect();
     let unreadable = find_unreadable(&namespace, &checkpoints, &reachable, losses)?;
 
-    let gaps = Gaps {
-        has_undone_changes: recovered.unsent != Unsent::default(),
-        has_undone_acknowledged,
-        has_unreadable_files: unreadable.files > 0,
-    };
-    let has_gaps = gaps.has_undone_changes
+    let gaps = Gaps { rolled_back: &rolled_back, has_unreadable_files: unreadable.files > 0 };
+    let has_gaps = recovered.unsent != Unsent::default()
         || gaps.has_unreadable_files
         || has_lost_checkpoint
         || lost_changes.is_some();
@@ -498,21 +545,28 @@ fn load_volume(
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
 
+    let awaits_backends =
+        !unreachable.is_empty() || PendingRollback::exists(&namespace).map_err(failed)?;
+
+    let Totals { files, bytes } = Totals::of(&namespace).map_err(failed)?;
     let root = namespace.inode(Ino::ROOT).map_err(failed)?;
     let recovery = Recovery {
         files,
-        bytes: size_with_journal(&namespace, bytes).map_err(failed)?,
+        bytes,
         stored_bytes: fit::stored_bytes(&namespace).map_err(failed)?,
         space_notice: None,
         recovered,
         unreadable,
         removed_files,
+        unpinned_files: rolled_back.unpinned_files,
         unchecked_files,
         lost_changes,
         has_lost_checkpoint,
         has_unreadable_names: survey.backends.iter().all(has_unreadable_names)
             && !survey.backends.is_empty(),
         unreachable,
+        awaits_backends,
+        incomplete_snapshots: Vec::new(),
         settings: RestoredSettings::default(),
         conflicts: 0,
         wholeness,
@@ -574,44 +628,6 @@ fn find_unreadable(
 
 fn has_unreadable_names(surveyed: &Surveyed) -> bool {
     surveyed.backend.notices().iter().any(|notice| notice.topic == Topic::UnreadableNames)
-}
-
-/// The number of files in a tree, and their total size.
-struct Totals {
-    files: u64,
-    bytes: u64,
-}
-
-/// Returns the manifest's file count and size without the orphans, which the next session deletes.
-fn totals_without_orphans(
-    namespace: &Namespace,
-    manifest: &Manifest,
-) -> Result<Totals, MetadataError> {
-    let mut files = manifest.files;
-    let mut bytes = manifest.bytes;
-    for ino in namespace.orphans()? {
-        let inode = namespace.inode(ino)?;
-        if inode.kind == FileKind::File && !ino.is_frozen() {
-            files = files.saturating_sub(1);
-            bytes = bytes.saturating_sub(inode.size);
-        }
-    }
-    Ok(Totals { files, bytes })
-}
-
-/// Adjusts the total size `bytes` for the changes that only the journal has.
-fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, MetadataError> {
-    for (ino, chain) in namespace.chains.all() {
-        match namespace.inode(ino) {
-            Ok(inode) if inode.nlink > 0 && chain.version == Some(inode.version) => {
-                bytes = bytes.saturating_sub(inode.size).saturating_add(chain.size);
-            }
-            Ok(_) | Err(MetadataError::NotFound) => {}
-            Err(error) => return Err(error),
-        }
-    }
-
-    Ok(bytes)
 }
 
 /// Starts to check that the backends have every block of each file. Returns the number of files
@@ -760,7 +776,16 @@ impl Volume {
     ///
     /// # Errors
     /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
+    ///
+    /// `Damaged` if files cannot be read, changes are lost or the files mix moments, or `Degraded`
+    /// if a backend that has not answered may have the data. The volume is created in those cases,
+    /// and its `lost-files.txt` names the files.
     pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Failure> {
-        Ok(recover(dir, options, Wanted::Newest, &keys::from_environment)?.recovered)
+        let recovery = recover(dir, options, Wanted::Newest, &keys::from_environment)?;
+        if recovery.wholeness.is_mixed {
+            return Err(whole::mixed_error().into());
+        }
+        recovery.check(recovery.unreadable.files)?;
+        Ok(recovery.recovered)
     }
 }

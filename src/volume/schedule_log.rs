@@ -17,6 +17,7 @@ use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask, Timing};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun};
 use crate::runtime::replace_file;
 use crate::types::Timestamp;
+use crate::types::input::time::rfc3339;
 
 const FORMAT: u32 = 1;
 /// Number of runs that are kept per schedule.
@@ -64,6 +65,12 @@ pub(crate) struct ScheduleRecord {
     pub succeeded: Option<Timestamp>,
     /// The end of the last failed run, and the number of failures since the last success.
     failed: Option<(Timestamp, u32)>,
+    /// When the cause of a failure was last found to be gone, without a run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cleared: Option<Timestamp>,
+    /// When the disk of a removable target was last seen.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    target_seen: Option<Timestamp>,
     /// The ID and the fingerprint of the last backup.
     pub backup: Option<(String, String)>,
     /// The most recent runs, oldest first.
@@ -123,8 +130,47 @@ impl ScheduleRecord {
 
     pub fn deadline(&self, spec: &ScheduleSpec, timing: Timing) -> Deadline {
         let due = self.due(spec.task, timing, &TimeZone::system());
-        let name = spec.name.clone();
-        Deadline { name, task: spec.task, due, overdue_after: overdue_after(due, timing) }
+        let max_away = spec.removable().map_or(Duration::ZERO, |removable| removable.max_away);
+        let overdue_after = overdue_after(due, timing).max(add_seconds(due, max_away));
+        Deadline { name: spec.name.clone(), task: spec.task, due, overdue_after }
+    }
+
+    /// Returns whether the last run started when the schedule was overdue, and did not finish.
+    pub fn was_interrupted_while_overdue(&self, task: ScheduleTask, timing: Timing) -> bool {
+        let limit = rfc3339(overdue_after(self.due(task, timing, &TimeZone::system()), timing));
+        self.runs
+            .last()
+            .is_some_and(|run| run.result == RunResult::Interrupted && run.started > limit)
+    }
+
+    /// Records that the removable target is plugged in, unless that was done within `precision`.
+    pub fn note_target_seen(&mut self, now: Timestamp, precision: Duration) {
+        let is_recent = |seen: Timestamp| {
+            (seen.seconds..=add_seconds(seen, precision).seconds).contains(&now.seconds)
+        };
+        if !self.target_seen.is_some_and(is_recent) {
+            self.target_seen = Some(now);
+        }
+    }
+
+    /// Returns since when a removable target that is absent counts as away. A visit that was too
+    /// short for the run that was due does not count.
+    pub fn target_away_since(&self, task: ScheduleTask, timing: Timing) -> Timestamp {
+        let last_seen = self.target_seen.max(self.succeeded).unwrap_or(self.since);
+        last_seen.min(self.due(task, timing, &TimeZone::system()))
+    }
+
+    /// Returns when the last run ended, if it found damage.
+    pub fn damage_found_at(&self) -> Option<Timestamp> {
+        let (failed_at, _) = self.failed?;
+        (self.last_failure_result() == Some(RunResult::Damaged)).then_some(failed_at)
+    }
+
+    /// Records that the cause of the last run's failure is gone. The run stays in the history.
+    pub fn forget_failure(&mut self, now: Timestamp) {
+        if self.failed.take().is_some() {
+            self.cleared = Some(now);
+        }
     }
 
     /// Returns the last run, unless that succeeded. Interruptions do not count.
@@ -135,10 +181,10 @@ impl ScheduleRecord {
         }
     }
 
-    /// Returns when the last run that counts was recorded: the start of a success, or the end of a
-    /// failure.
+    /// Returns when the outcome last changed: the start of a success, the end of a failure, or the
+    /// time at which that was forgotten.
     fn last_activity(&self) -> Option<Timestamp> {
-        self.succeeded.max(self.failed.map(|(failed_at, _)| failed_at))
+        self.succeeded.max(self.failed.map(|(failed_at, _)| failed_at)).max(self.cleared)
     }
 
     /// Returns whether this record has a later run than `other`. In a tie, the record that was
@@ -315,11 +361,15 @@ impl ScheduleLog {
         }
     }
 
-    /// Stores the records if any ends with a skipped run, which may so far be only in memory.
+    /// Stores the records if any ends with a skipped run or has seen a removable target. Both may so
+    /// far be only in memory.
     pub fn flush(&self) {
         let records = self.records.lock();
         let is_skipped = |run: &ScheduleRun| run.result == RunResult::Skipped;
-        if records.values().any(|record| record.runs.last().is_some_and(is_skipped)) {
+        let may_be_unsaved = |record: &ScheduleRecord| {
+            record.target_seen.is_some() || record.runs.last().is_some_and(is_skipped)
+        };
+        if records.values().any(may_be_unsaved) {
             self.store(&records);
         }
     }
@@ -382,6 +432,26 @@ mod tests {
         assert_eq!(record.overdue(BACKUP, HOURLY, minute(501)), None);
         assert_eq!(record.next(BACKUP, HOURLY, minute(501)), minute(560), "one run catches up");
         assert_eq!(record.next(BACKUP, HOURLY, minute(9)), minute(9), "the clock was set back");
+    }
+
+    #[test]
+    fn short_visit_of_a_disk_does_not_restart_its_absence() {
+        let mut record = ScheduleRecord::default();
+        add(&mut record, RunResult::Ok, 0);
+        record.note_target_seen(minute(50), Duration::ZERO);
+        assert_eq!(record.target_away_since(BACKUP, HOURLY), minute(50));
+
+        record.note_target_seen(minute(900), Duration::ZERO);
+        assert_eq!(record.target_away_since(BACKUP, HOURLY), minute(60), "no run has succeeded");
+    }
+
+    #[test]
+    fn forgotten_failure_does_not_return_from_another_node() {
+        let mut theirs = ScheduleRecord::default();
+        add(&mut theirs, RunResult::Damaged, 5);
+        let mut own = theirs.clone();
+        own.forget_failure(minute(6));
+        assert!(own.failure().is_none() && own.supersedes(&theirs));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 """One seed: a drawn configuration, and the events that happen to it while the programs write."""
 
+import contextlib
 import json
 import random
 import shutil
@@ -16,21 +17,40 @@ from system import fill, require, run, wait_until
 # A slow line recovers once a command has taken this long. The programs saturate it, so that a backup
 # or a compaction would outlast the test's patience.
 SLOW_COMMAND_S = 20
+# A line that works, but on which the file of `slow_fsync` takes several times `replication.level_deadline_s`.
+WORKING_LINE_BYTES_PER_S = 1 << 20
+SLOW_FILE_BYTES = 10 << 20
+# Whether each backend is on this host or another. Seeds take the rows in turn, so a few seeds have every kind.
+LAYOUTS = [
+    [["here", "elsewhere"], ["elsewhere", "here"]],
+    [["here"], ["elsewhere"]],
+    [["here", "here", "elsewhere"], ["elsewhere", "here", "here"]],
+    [["here", "here"], ["elsewhere", "elsewhere"], ["here", "here", "here"], ["here", "elsewhere", "elsewhere"]],
+]
 
 
-def draw_config(generator, work):
-    cache = generator.random() < 0.25
-    backends = generator.choice([2, 3] if cache else [1, 2, 2, 3])
-    target = generator.randint(2, backends + (not cache))
-    sites = generator.random() < 0.25
-    rules = [f"min=2,target={target}", f"wait_on={generator.choice(['close', 'fsync'])}",
-             f"on_degraded={generator.choice(['fail', 'queue'])}", *["distinct=site"] * sites]
-    return {
-        "cache": cache, "backends": backends, "sites": sites, "policy": ",".join(rules),
-        "encrypt": generator.random() < 0.35, "compress": generator.random() < 0.25,
-        "restore_points": generator.choice([0, 2, 2, 300, 300]), "identity": str(work / "identity.txt"),
-        "complete": generator.random() < 0.6, "calendar": str(work / "date") if generator.random() < 0.5 else None,
+def draw_config(generator, work, backends):
+    """Each setting keeps its default in most seeds, as it does for most users."""
+    def rarely(*choices):
+        return generator.choice(choices) if generator.random() < 0.2 else None
+
+    rules = [["target=2"], ["wait_on=fsync"], ["on_degraded=fail"], ["distinct=site"], ["strategy=size", "strategy=performance"]]
+    config = {
+        "backends": backends,
+        "identity": str(work / "identity.txt"),
+        "compress": bool(rarely(True)),
+        "calendar": str(work / "date") if generator.random() < 0.5 else None,
+        "complete": rarely(0, 1),
+        "policy": ",".join(filter(None, (rarely(*choices) for choices in rules))),
+        "encrypt": generator.random() < 0.35,
+        "cache": backends > 1 and bool(rarely(True)),
+        "restore_points": rarely(0, 2, 2, 2),
     }
+
+    # The default target needs three locations. With two, the owner lowers it, as the status advises.
+    if backends + (not config["cache"]) < 3 and "target" not in config["policy"]:
+        config["policy"] = f"target=2,{config['policy']}".rstrip(",")
+    return config
 
 
 class Site:
@@ -40,7 +60,8 @@ class Site:
         self.random = random.Random(seed)
         self.work = work
         self.disks = work / "disks"
-        self.config = draw_config(self.random, work)
+        self.layout = self.random.choice(LAYOUTS[seed % len(LAYOUTS)])
+        self.config = draw_config(self.random, work, len(self.layout))
         self.machine = Machine(cairn, work, self.config)
         self.writers = programs.Writers(self.machine.data)
         self.stores = []
@@ -54,6 +75,8 @@ class Site:
         self.saved = SavedStates(self.machine.mountpoint)
         self.drills = 0
         self.lone_drills = 0
+        self.off_machine_drills = 0
+        self.slow_syncs = 0
         # The newest restore point after a recovery, whose data may not have left the lost machine.
         self.point_of_lost_machine = None
         self.has_destroyed_data = False
@@ -65,14 +88,16 @@ class Site:
     def new_store(self):
         number = len(self.stores)
         settings = ("&encrypt=1" * self.config["encrypt"] + "&compress=zstd" * self.config["compress"]
-                    + f"&site=site{number}" * self.config["sites"] + "&complete=1" * self.config["complete"])
+                    + f"&site=site{number}" * ("distinct=site" in self.config["policy"])
+                    + f"&complete={self.config['complete']}" * (self.config["complete"] is not None))
         kinds = ENCODING_KINDS if self.config["encrypt"] or self.config["compress"] else KINDS
         # MinIO refuses requests with another date than its own.
         kinds = [kind for kind in kinds if kind != "s3" or not self.config["calendar"]]
-        store = Store(number, self.random.choice(kinds), settings, str(self.disks))
+        is_elsewhere = self.layout[number % len(self.layout)] == "elsewhere"
+        store = Store(number, self.random.choice(kinds), settings, str(self.disks), is_elsewhere=is_elsewhere)
         store.create()
         self.stores.append(store)
-        self.note(f"{store.name} is {store.kind}")
+        self.note(f"{store.name} is {store.kind}{', on another host' * is_elsewhere}")
         return store
 
     def members(self):
@@ -165,7 +190,7 @@ class Site:
         needs = {Site.prune: self.backups, Site.rotate: self.config["encrypt"], Site.end_faults: self.faults,
                  Site.slow_line: any(store.has_server for store in self.stores), Site.replace: not self.faults, Site.drain: not self.faults,
                  Site.days_mounted: self.config["calendar"], Site.days_switched_off: self.config["calendar"],
-                 Site.hold: self.config["restore_points"] and not self.faults, Site.snapshot: not self.faults}
+                 Site.hold: self.config["restore_points"] != 0 and not self.faults, Site.snapshot: not self.faults}
         return needs.get(event, True)
 
     def end(self):
@@ -176,13 +201,17 @@ class Site:
         wait_until(lambda: all(now > before for now, before in zip(self.writers.steps, steps, strict=True)),
                    lambda: f"a program cannot write: steps {list(self.writers.steps)}, before {steps}")
         self.drill(self.settle())
+        self.lost_host()
+        self.slow_fsync()
+        self.settle()
         self.check_saved_states(count=len(self.saved.states))
         self.writers.kill()
         self.restore_backups()
         self.machine.cairn("umount", "--force", self.machine.mountpoint)
         self.machine.cairn("fsck")
-        self.note(f"passed: {self.drills} recoveries, {self.lone_drills} from one backend, {self.saved.checks} saved states, "
-                  f"{len(self.backups)} backups, {sum(self.writers.steps)} steps of the programs")
+        self.note(f"passed: {self.drills} recoveries, {self.lone_drills} from one backend, "
+                  f"{self.off_machine_drills} without this host, {self.slow_syncs} after a slow fsync, "
+                  f"{self.saved.checks} saved states, {len(self.backups)} backups, {sum(self.writers.steps)} steps of the programs")
 
     def drill(self, floors):
         first = self.random.choice(self.members() or self.stores[-1:])
@@ -194,6 +223,9 @@ class Site:
     def settle(self):
         """Ends all faults, and pauses the programs until the state is ok. Returns their floors."""
         self.end_faults()
+        return self.pause_until_ok()
+
+    def pause_until_ok(self):
         self.writers.is_paused.value = True
         wait_until(lambda: all(self.writers.resting), lambda: f"a program hangs: {list(self.writers.resting)}")
         floors = self.writers.floors()
@@ -340,8 +372,9 @@ class Site:
                 self.command("backend", "drain", old.name)
 
     def forget_claims_of_shares(self):
-        """One more backend leaves each of the others with a share, unless they are complete."""
-        if not self.config["complete"]:
+        """One more backend leaves each of the others with a share, but only if the owner has chosen pooling."""
+        is_pooled = self.config["complete"] == 0 or ("strategy" in self.config["policy"] and not self.config["complete"])
+        if is_pooled:
             self.claims.forget()
 
     def outage(self):
@@ -356,9 +389,57 @@ class Site:
         if "line" not in self.faults:
             rate = self.random.choice(["1mbit", "2mbit", "20mbit"])
             self.note(f"  of {rate}")
-            run("ip", "link", "set", "lo", "mtu", "1500")
-            run("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "200ms")
-            self.faults["line"] = lambda: run("tc", "qdisc", "delete", "dev", "lo", "root")
+            self.limit_loopback(rate)
+
+    def limit_loopback(self, rate):
+        run("ip", "link", "set", "lo", "mtu", "1500")
+        run("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "200ms")
+        self.faults["line"] = lambda: run("tc", "qdisc", "delete", "dev", "lo", "root")
+
+    @contextlib.contextmanager
+    def working_line(self, stores):
+        """Makes the uploads to `stores` slow. If they are all servers, the limit is one that Cairn does not know of."""
+        if all(store.has_server for store in stores):
+            self.limit_loopback(f"{WORKING_LINE_BYTES_PER_S * len(stores)}bps")
+        else:
+            for store in stores:
+                self.machine.cairn("backend", "set", store.name, f"bandwidth={WORKING_LINE_BYTES_PER_S}")
+                self.unlimited.append(store)
+        yield
+        self.end_faults()
+        self.writers.is_paused.value = False
+
+    def slow_fsync(self):
+        """An `fsync` outlasts the deadline while its upload advances, and the volume's disk is lost as it returns."""
+        floors = self.settle()
+        members = self.members()
+        path = self.machine.mountpoint / "film"
+        self.slow_syncs += 1
+        data = programs.content(self.slow_syncs, SLOW_FILE_BYTES)
+
+        with self.working_line(members), programs.synced_and_open(path, data):
+            self.note("drill after a slow fsync")
+            oracle.drill_synced(self, floors, self.random.choice(members), path, data)
+            self.end_faults()
+        path.unlink()
+
+    def lost_host(self):
+        """The other hosts lag behind, and this one is lost with all its backends as soon as the state is ok."""
+        self.end_faults()
+        members = self.members()
+        elsewhere = [store for store in members if store.is_elsewhere]
+        # If all backends are elsewhere, every drill is such a loss. A backend with `complete=0` is exempt.
+        if len(elsewhere) in (0, len(members)) or self.config["complete"] == 0:
+            return
+
+        with self.working_line(elsewhere):
+            self.writers.is_paused.value = False
+            self.writers.advance(12, self.sample_floors)
+            floors = self.pause_until_ok()
+            first = self.random.choice(elsewhere)
+            self.note(f"drill from {first.name}, without this host")
+            oracle.drill_without_host(self, floors, first)
+            self.off_machine_drills += 1
 
     def full_disk(self):
         store = self.random.choice([None, *self.stores])
@@ -439,7 +520,7 @@ class Site:
 
     def lost_machine(self):
         # With on_degraded=queue, only the state `ok` promises that the backends have a write.
-        floors = self.settle() if "on_degraded=queue" in self.config["policy"] else None
+        floors = self.settle() if self.machine.queues_in_outage() else None
         self.writers.is_paused.value = False
         self.writers.advance(self.random.uniform(0, 12))
         members = self.members()
@@ -461,5 +542,5 @@ EVENTS = [
     (2, Site.outage), (3, Site.slow_line), (1, Site.full_disk), (1, Site.end_faults), (2, Site.flipped_bit),
     (2, Site.kill), (2, Site.power_cut), (1, Site.damaged_staging), (3, Site.lost_machine),
     (4, Site.lag), (2, Site.gc_with_grace), (2, Site.hold), (1, Site.snapshot), (3, Site.days_mounted),
-    (3, Site.days_switched_off),
+    (3, Site.days_switched_off), (2, Site.lost_host), (1, Site.slow_fsync),
 ]

@@ -64,6 +64,9 @@ class Machine:
     def role(self):
         return ["--local-role", "cache", "--cache-size", "16MiB"] if self.config["cache"] else []
 
+    def queues_in_outage(self):
+        return "on_degraded=fail" not in self.config["policy"]
+
     def create(self, stores):
         if self.config["encrypt"]:
             # An identity opens faster than a passphrase.
@@ -75,10 +78,12 @@ class Machine:
             self.volume.mkdir()
             run("cp", "-a", keys / "keys", self.volume)
             run("sync", "--file-system", self.volume)
-        self.cairn("init", "--policy", self.config["policy"], *self.role(), *(f"--backend={one.url()}" for one in stores))
-        self.cairn("config", "set", *SETTINGS, f"restore_points.interval_s={self.config['restore_points']}")
+        policy = ["--policy", self.config["policy"]] if self.config["policy"] else []
+        self.cairn("init", *policy, *self.role(), *(f"--backend={one.url()}" for one in stores))
+        interval = self.config["restore_points"]
+        self.cairn("config", "set", *SETTINGS, *[f"restore_points.interval_s={interval}"] * (interval is not None))
 
-    def recover(self, store, earlier=(), options=(), may_mix=False):
+    def recover(self, store, earlier=(), options=(), may_mix=False, awaits_backends=False):
         """Unless the state was ok, a new backend may have no checkpoint yet. Then the last of `earlier` is supplied."""
         identity = ["--identity", self.config["identity"]] if self.config["encrypt"] else []
         words = ["recover", "--from", store.url(), *identity, *self.role(), *options]
@@ -89,9 +94,13 @@ class Machine:
             store.connect()
             done = self.try_cairn(*words)
         if "no volume has written its metadata" in done.stderr and len(earlier) >= self.config["backends"]:
-            self.recover(earlier[-1], earlier[:-1], options, may_mix)
-        elif not (may_mix and done.returncode == 6 and "mixes moments" in done.stderr):
-            require(done.returncode == 0, f"`cairn recover` from {store.name} exited with {done.returncode}: {done.stderr}")
+            self.recover(earlier[-1], earlier[:-1], options, may_mix, awaits_backends)
+            return
+
+        is_mixed = done.returncode == 6 and "mixes moments" in done.stderr
+        lacks_backend = done.returncode == 4
+        require(done.returncode == 0 or (may_mix and is_mixed) or (awaits_backends and lacks_backend),
+                f"`cairn recover` from {store.name} exited with {done.returncode}: {done.stderr}")
 
     def mount(self):
         done = self.try_mount()

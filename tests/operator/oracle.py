@@ -1,6 +1,7 @@
 """Recovers the volume from a copy of its backends, on another machine."""
 
 import dataclasses
+import hashlib
 import json
 import os
 import shutil
@@ -18,18 +19,31 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 def drill(site, floors, first, others_late):
     """Copies the backends at one moment, and checks a recovery from them."""
     late = ", the others late" if others_late else ""
-    task = {"first": first.name, "late": others_late, "alone": False}
+    task = {"first": first.name, "late": others_late}
     recover_elsewhere(site, site.stores, floors, task, f"the state was ok, but a recovery from {first.name}{late} fails")
 
 
 def drill_alone(site, floors, store):
     """Copies one backend that was whole, and checks that it recovers to one moment by itself."""
-    task = {"first": store.name, "late": False, "alone": True}
+    task = {"first": store.name, "alone": True}
     recover_elsewhere(site, [store], floors, task, f"{store.name} was whole, but a recovery from it alone fails")
 
 
+def drill_without_host(site, floors, first):
+    """Copies only the backends on other hosts, and checks that their newest state has every acknowledged byte."""
+    stores = [store for store in site.stores if store.is_elsewhere]
+    task = {"first": first.name, "without_host": True}
+    recover_elsewhere(site, stores, floors, task, "the state was ok, but the loss of this host loses data")
+
+
+def drill_synced(site, floors, first, path, data):
+    """Like `drill`, for a file whose `fsync` has just returned, whatever the state is."""
+    task = {"first": first.name, "synced": {path.name: hashlib.sha256(data).hexdigest()}}
+    recover_elsewhere(site, site.stores, floors, task, "an fsync succeeded while its upload advanced, but a recovery fails")
+
+
 def recover_elsewhere(site, stores, floors, task, failure):
-    task["has_damage"] = site.has_destroyed_data
+    task = {"late": False, "alone": False, "without_host": False, "synced": {}, "has_damage": site.has_destroyed_data, **task}
     copy = site.work / "drill"
     (copy / "disks").mkdir(parents=True)
     daemon = site.machine.pid()
@@ -90,17 +104,27 @@ def recover_copy(cairn, copy):
     if task["alone"]:
         check_alone(machine, first, task["promises"])
         return
-    machine.recover(first, may_mix=task["late"] or "on_degraded=queue" in task["config"]["policy"])
+    machine.recover(first, may_mix=task["late"] or machine.queues_in_outage(), awaits_backends=bool(late))
+    if task["without_host"]:
+        check_read_only(machine, task["promises"])
+        return
+
     for store in late:
         store.connect()
     machine.mount()
     programs.check(machine.data, task["promises"])
+    for name, digest in task["synced"].items():
+        require(attempt("sha256sum", machine.mountpoint / name).stdout.startswith(digest), f"the synced {name} is lost")
 
 
 def check_alone(machine, store, promises):
     # Release 95125673 has only the newest state to offer.
     has_option = "--whole" in run(machine.binary, "recover", "--help")
     machine.recover(store, options=["--whole"] * has_option)
+    check_read_only(machine, promises)
+
+
+def check_read_only(machine, promises):
     machine.cairn("mount", machine.mountpoint, "--read-only")
     # SQLite writes while it checks a database.
     copy = machine.mountpoint.with_name("copy")

@@ -11,7 +11,7 @@ import signal
 import sqlite3
 import time
 
-from system import Violation, require, run
+from system import PATIENCE, Violation, require, run
 
 ROWS = 300
 PAGE = 4096
@@ -112,6 +112,34 @@ def generation_of(what, found, size=None):
     generation = int.from_bytes(found[:8], "little")
     require(found == content(generation, size), f"{what} has {len(found)} bytes that nobody wrote")
     return generation
+
+
+@contextlib.contextmanager
+def synced_and_open(path, data):
+    """Writes and syncs a file, and leaves it open, so that `close` adds no wait of its own.
+
+    Another process holds the descriptor, since each command that this one starts would flush it."""
+    def hold():
+        try:
+            with open(path, "wb", buffering=0) as file:
+                Model.write_all(file, data, 0)
+                theirs.send(None)
+                theirs.recv()
+        except OSError as error:
+            theirs.send(error)
+
+    context = multiprocessing.get_context("fork")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=hold)
+    process.start()
+    require(ours.poll(PATIENCE), f"the fsync of {path.name} hangs")
+    error = ours.recv()
+    require(error is None, f"{path.name} cannot be written and synced: {error}")
+
+    yield
+    ours.send(None)
+    process.join(PATIENCE)
+    require(process.exitcode == 0 and not ours.poll(), f"the close of {path.name} hangs or fails")
 
 
 class Model:

@@ -41,6 +41,8 @@ class SteadySite:
         self.bucket = self.stores[1]
         self.writers = programs.Writers(self.machine.data, slowdown)
         self.claims = WholeClaims()
+        self.has_destroyed_data = False
+        self.rescue_python = ""
 
     def begin(self):
         run("ip", "link", "set", "lo", "mtu", "1500")

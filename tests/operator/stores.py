@@ -36,6 +36,8 @@ class Store:
     settings: str
     disks: str
     size: str = "4g"
+    # Whether it stands for a backend on another host. Without the label, a loopback server is on this one.
+    is_elsewhere: bool = False
 
     def __post_init__(self):
         self.name = f"b{self.number}"
@@ -50,7 +52,8 @@ class Store:
             "s3": f"s3://bucket/cairn?endpoint=http://127.0.0.1:{self.port}&region=us-east-1&",
             "webdav": f"webdav://127.0.0.1:{self.port}/cairn?durable=1&",
         }.get(self.kind, f"{self.kind}://{self.data}/cairn?")
-        return f"{address}id={self.name}&domain={self.name}{self.settings}"
+        host = f"&host=host{self.number}" * self.is_elsewhere
+        return f"{address}id={self.name}&domain={self.name}{host}{self.settings}"
 
     def rclone_path(self):
         return f":s3,provider=Minio,env_auth,endpoint='http://127.0.0.1:{self.port}':bucket/cairn"

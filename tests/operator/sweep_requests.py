@@ -75,7 +75,7 @@ class RequestSweep:
         folder = site.work / f"folder{next(self.numbers)}"
         volume = site.create(f"{folder.name}.volume", url, POLICY)
         write_files(folder, self.files | {"deleted": random.Random(2).randbytes(3 << 20)})
-        site.cairn("adopt", folder, "--volume", volume, "--yes")
+        site.cairn("adopt", folder, "--volume", volume, "--yes", "--no-snapshots")
 
         target = self.new_target()
         keys = ["--encrypt-to", site.recipient] if site.is_encrypted else []

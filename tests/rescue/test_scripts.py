@@ -86,7 +86,7 @@ class Releases(Case):
             archive.extractall(self.work, filter="tar")
 
     def test_each_backend_of_each_release(self):
-        for release in ("37b5821", "00105881", "95125673"):
+        for release in ("37b5821", "00105881", "95125673", "91adaaaf"):
             shutil.rmtree(self.work)
             self.extract(f"release-{release}/killed.tar.gz")
             for marker in list(self.work.glob("*/cairn-backend.json")):
@@ -107,6 +107,13 @@ class Releases(Case):
                     self.assertEqual(os.getxattr(self.output / "large", "user.note"), b"kept")
                     self.assertEqual((self.output / "folder/link").stat().st_nlink, 2)
                     self.assertFalse((self.output / "synced-small").exists())
+
+    def test_last_whole_state(self):
+        self.extract("release-91adaaaf/lagging.tar.gz")
+        self.read("usb", "--whole")
+        self.assertEqual(sorted(tree(self.output)), ["deleted", "kept"])
+        expected = b"".join(bytes([(page * 7 + 6) % 251]) * 4096 for page in range(384))
+        self.assertTrue((self.output / "deleted").read_bytes() == expected)
 
     def test_deltas_rebuild_an_open_file(self):
         self.extract("release-95125673/deltas.tar.gz")

@@ -18,7 +18,7 @@ use rusqlite::{Connection, Params, Row, params};
 
 use super::attributes::Attributes;
 use super::folder::if_present;
-use super::report::cannot;
+use super::report::{Moved, cannot};
 use crate::types::Ino;
 use crate::types::error::{Error, Result, failed};
 use crate::volume::mountpoint::transition::LEDGER_FILE;
@@ -31,6 +31,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS links (id INTEGER PRIMARY KEY AUTOINCREMENT, directory INTEGER,
         name BLOB, inode INTEGER, bytes INTEGER, state INTEGER DEFAULT 0, copy_name BLOB,
         UNIQUE (directory, name));
+    CREATE TABLE IF NOT EXISTS report (id INTEGER PRIMARY KEY, json TEXT);
     CREATE INDEX IF NOT EXISTS links_by_inode ON links (inode, state) WHERE inode NOT NULL;
     CREATE INDEX IF NOT EXISTS links_by_state ON links (state);";
 const SELECT_LINKS: &str = "SELECT links.id, directory, path, ino, name, copy_name, inode, bytes
@@ -223,6 +224,19 @@ impl Ledger {
     /// Runs a query that yields one number. `NULL` counts as 0.
     fn count(&self, sql: &str, values: impl Params) -> Result<u64> {
         Ok(self.query(sql, values, |row| optional_u64(row, 0))?.pop().flatten().unwrap_or(0))
+    }
+
+    /// Stores what the user must be told about the items that have moved so far.
+    pub fn set_report(&self, moved: &Moved) -> Result<()> {
+        let json = serde_json::to_string(moved).map_err(failed)?;
+        self.execute("INSERT OR REPLACE INTO report (id, json) VALUES (1, ?)", [json])
+    }
+
+    /// Returns the report that an interrupted run has stored, or an empty one.
+    pub fn report(&self) -> Result<Moved> {
+        let stored = self.query("SELECT json FROM report", [], |row| row.get::<_, String>(0))?;
+        let Some(json) = stored.first() else { return Ok(Moved::default()) };
+        serde_json::from_str(json).map_err(failed)
     }
 
     /// Adds a directory, unless it is listed. The top has the empty path and no parent.

@@ -266,7 +266,7 @@ pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
         owners: Settings::load(&volume.dir).map_err(failed)?.access.owner_map(),
         meter: ProgressMeter { progress, total: ledger.bytes(State::Found)?, done: 0 },
         failures: Findings::default(),
-        moved: Moved::default(),
+        moved: ledger.report()?,
     };
 
     departure.run()?;
@@ -494,6 +494,7 @@ impl<'d> Departure<'d> {
         self.clear_work_directory().map_err(cannot("clean up", &self.folder.path))?;
         self.sync()?;
         failpoint::reach("leave.synced");
+        self.ledger.set_report(&self.moved)?;
         self.ledger.commit()
     }
 

@@ -13,7 +13,7 @@ use crate::admin::status::summary::Diagnosis;
 use crate::content::inline_block;
 use crate::metadata::CopyRecord;
 use crate::replication::machine::{Job, Locations, Standing};
-use crate::replication::{Level, Patience, Policy};
+use crate::replication::{Level, Policy};
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{BackendId, Cid, Timestamp};
 use crate::volume::Volume;
@@ -157,7 +157,7 @@ pub(super) fn wait_for_checkpoint(volume: &Volume) -> Result<BackendId> {
     let checkpointer = &volume.checkpointer;
     let sequence = checkpointer.write_local().map_err(failed)?;
     let policy = Policy { level: Level::All, ..Policy::default() };
-    checkpointer.acknowledge_with(&policy, Patience::WhileUploading).map_err(failed)?;
+    checkpointer.acknowledge(&policy).map_err(failed)?;
     let locations = volume.replicator.machine().locations();
     let has_checkpoint = |id: &&BackendId| {
         can_protect(&locations, id) && checkpointer.sequence_held_by(id) >= sequence

@@ -4,7 +4,7 @@
 use std::fmt::{self, Display};
 use std::path::Path;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::protocol::handler::ProgressReport;
 use crate::types::error::{Error, failed};
@@ -14,7 +14,7 @@ use crate::types::{grouped, printable};
 const MAX_LISTED: usize = 10;
 
 /// Counts messages about individual files, and keeps the first few to show them.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Findings {
     pub count: u64,
     /// The first [`MAX_LISTED`] messages.
@@ -51,7 +51,7 @@ impl Display for Findings {
 }
 
 /// The report of a finished move, which is shown to the user.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Moved {
     /// Entries that got a conflict name, because their name existed on both sides.
     pub renamed: Findings,

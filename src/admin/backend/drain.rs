@@ -20,7 +20,7 @@ use crate::protocol::operations::backend::migration::{
 };
 use crate::protocol::operations::pins::BackendTotals;
 use crate::protocol::progress_label::{pace_suffix, waiting_label};
-use crate::replication::machine::{Content, Job, Locations, Plan, forecast};
+use crate::replication::machine::{Content, Job, Locations, Plan, forecast, pause_after_count};
 use crate::replication::{Evacuation, VersionTally};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
 use crate::types::{BackendId, ByteSize, Cid, counted};
@@ -30,7 +30,7 @@ use crate::volume::{Volume, record_event};
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<DrainBackend>(), register::<PreviewDrain>()];
 
-/// Interval between checks of the remaining replica count.
+/// Minimum interval between checks of the remaining replica count.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The wait fails after this long with no progress and no work in flight.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -173,7 +173,7 @@ fn empty_preview(id: &BackendId) -> DrainPreview {
 
 /// Subtracts a planned upload from the free space of its destination, so that the plans for later
 /// pins see the space that it takes.
-fn reserve_space(locations: &mut Locations, destination: &BackendId, bytes: u64) {
+pub(crate) fn reserve_space(locations: &mut Locations, destination: &BackendId, bytes: u64) {
     if let Some(location) = locations.all.iter_mut().find(|location| location.id == *destination)
         && let Some((_, free)) = &mut location.space
     {
@@ -217,7 +217,12 @@ pub(crate) fn set_draining(
         Some((_rate, time_left)) if !stop => Some(time_left.as_secs()),
         _ => None,
     };
-    Ok(DrainReport { draining: !stop, copies_left: replica_count(volume, &id), eta_s: eta, id })
+    let copies_left = match (stop, wait) {
+        (true, _) => replica_count(volume, &id),
+        (false, true) => 0,
+        (false, false) => replicas_to_move(volume, &id)?,
+    };
+    Ok(DrainReport { draining: !stop, copies_left, eta_s: eta, id })
 }
 
 /// Describes the earlier versions that only one backend has, if there are any.
@@ -250,7 +255,14 @@ fn replica_count(volume: &Volume, id: &BackendId) -> u64 {
     volume.namespace.stats().backends.get(id).map_or(0, |(copies, _)| *copies)
 }
 
-/// Polls until the backend has no replicas. Fails if the drain stalls or the wait is interrupted.
+/// Returns the number of replicas on a draining backend that other locations do not make up for
+/// yet. Those that are stale or on a dead disk are never released, so they stay on record.
+fn replicas_to_move(volume: &Volume, id: &BackendId) -> Result<u64> {
+    let dependents = volume.replicator.machine().dependents_of(id, None).map_err(failed)?;
+    Ok(dependents.contents)
+}
+
+/// Polls until no file depends on the backend. Fails if the drain stalls or the wait is interrupted.
 fn wait_until_empty(
     volume: &Volume,
     id: &BackendId,
@@ -262,7 +274,9 @@ fn wait_until_empty(
     let mut progressed_at = Instant::now();
     loop {
         volume.replicator.flush_batches();
-        let left = replica_count(volume, id);
+        let counted_at = Instant::now();
+        let left = replicas_to_move(volume, id)?;
+        let pause = pause_after_count(counted_at.elapsed()).max(POLL_INTERVAL);
         if left == 0 {
             return Ok(());
         }
@@ -275,7 +289,7 @@ fn wait_until_empty(
         }
 
         Interruption::of_client(volume, client_pid).check("the wait")?;
-        if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
+        if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(pause) {
             let reason = stall_reason(volume, id)?;
             let text = format!(
                 "{} still at {id}{reason}; the drain continues in the background, and `cairn \

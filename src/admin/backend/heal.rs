@@ -25,7 +25,7 @@ use crate::protocol::progress_label::pace_suffix;
 use crate::replication::BackendState;
 use crate::replication::machine::{SurveyCounts, VerificationCounts};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
-use crate::types::{BackendId, ByteSize, Cid, Ino, counted, grouped};
+use crate::types::{BackendId, ByteSize, Cid, Ino, Suggestion, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::workers::recovery_check::RecoveryCheck;
@@ -118,7 +118,7 @@ impl Scope {
 
             let roots: Vec<Cid> = page
                 .iter()
-                .filter(|(_, record)| record.refs > 0 && is_in_scope(record))
+                .filter(|(_, record)| record.is_pin() && is_in_scope(record))
                 .map(|(root, _)| *root)
                 .collect();
             visit(&roots)?;
@@ -173,10 +173,45 @@ impl Operation for Heal {
         };
 
         refresh_backends(volume);
+        if self.off_machine {
+            volume.replicator.machine().start_off_machine_copies().map_err(failed)?;
+        }
         volume.replicator.rescan_all();
         let wait = self.wait.then(|| Interruption::of_client(volume, client));
-        heal_scope(volume, &scope, wait, progress)
+        let mut report = heal_scope(volume, &scope, wait, progress)?;
+        report.cannot.extend(deferred_pins(volume, &scope)?);
+        Ok(report)
     }
+}
+
+/// Counts the pins in `scope` that get their copy off this machine only when the owner asks.
+fn deferred_pins(volume: &Volume, scope: &Scope) -> Result<Option<BlockedPins>> {
+    let machine = volume.replicator.machine();
+    let locations = machine.locations();
+    if !locations.defers_off_machine_copies() {
+        return Ok(None);
+    }
+
+    let mut contents = 0;
+    scope.for_each_page(volume, &mut |roots| {
+        for root in roots {
+            let Some(record) = volume.namespace.content(root).map_err(failed)? else { continue };
+            let policy = machine.policy_of(&record);
+            let is_deferred = locations.has_off_machine_destination(&policy)
+                && !locations.places_off_machine(&record, &policy);
+            contents += u64::from(is_deferred);
+        }
+        Ok(())
+    })?;
+
+    let start = Suggestion::cairn("heal --off-machine").on(&volume.dir);
+    Ok((contents > 0).then(|| BlockedPins {
+        reason: format!("no copy is off this machine, and the upload starts only with {start}"),
+        contents,
+        below_min: 0,
+        first: Vec::new(),
+        paths: Vec::new(),
+    }))
 }
 
 impl Operation for Trim {
@@ -237,7 +272,8 @@ fn heal_scope(
 }
 
 /// Builds the report from the counts before and after the heal. Fails if files are below their
-/// minimum number of copies after a wait, or, without a wait, are expected to stay below it.
+/// minimum number of copies after a wait, or, without a wait, are expected to stay below it. A wait
+/// also fails if it ends with work left.
 fn build_report(
     volume: &Volume,
     scope: &Scope,
@@ -262,7 +298,16 @@ fn build_report(
         .collect();
 
     if below_min > 0 {
-        return Err(below_minimum_error(below_min, &blocked));
+        let files = counted(below_min, "file is", "files are");
+        return Err(degraded(
+            &format!("{files} still below the minimum number of copies"),
+            &blocked,
+        ));
+    }
+    if waited && latest.unfinished() > 0 {
+        let files = counted(latest.unfinished(), "file", "files");
+        let verb = if matches!(scope, Scope::Surplus) { "trimmed" } else { "healed" };
+        return Err(degraded(&format!("{files} could not be {verb} yet"), &blocked));
     }
 
     let pace = volume.replicator.pace();
@@ -281,8 +326,8 @@ fn build_report(
     })
 }
 
-/// Returns the error for `count` files that cannot reach their minimum, with the reasons.
-fn below_minimum_error(count: u64, blocked: &[BlockedPins]) -> Error {
+/// Returns the error for a `problem`, with the reasons why files are blocked.
+fn degraded(problem: &str, blocked: &[BlockedPins]) -> Error {
     let mut reasons = Vec::new();
     for pins in blocked {
         let names = if pins.paths.is_empty() { &pins.first } else { &pins.paths };
@@ -290,9 +335,7 @@ fn below_minimum_error(count: u64, blocked: &[BlockedPins]) -> Error {
     }
 
     let reason = if reasons.is_empty() { "see `cairn status`".into() } else { reasons.join("; ") };
-    let files = counted(count, "file is", "files are");
-    let text = format!("{files} still below the minimum number of copies; {reason}");
-    Error::new(ErrorCode::Degraded, text)
+    Error::new(ErrorCode::Degraded, format!("{problem}; {reason}"))
 }
 
 /// Polls until no pin in `scope` needs work or the heal stalls, and returns the last counts.
@@ -407,7 +450,7 @@ fn wait_until_verified(
         let pause =
             start.elapsed().saturating_mul(VERIFY_PAUSE_FACTOR).saturating_sub(POLL_INTERVAL);
         if !pause.is_zero() && volume.shutdown.wait(pause) {
-            break;
+            return Err(busy("the volume is being unmounted"));
         }
     }
 

@@ -58,7 +58,7 @@ impl Operation for SimulateLoss {
                 volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+            for (root, record) in page.iter().filter(|(_, record)| record.is_pin()) {
                 files.add(&mut loss, root, record, &machine.policy_of(record));
             }
 

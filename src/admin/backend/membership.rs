@@ -26,7 +26,7 @@ use crate::archive::CarFolder;
 use crate::backends::peer::members::node_of;
 use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
 use crate::config::Config;
-use crate::metadata::{BackendRecord, CopyRecord, EventKind};
+use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventQuery};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, ChangedBackend, EjectBackend, ImportBackend,
@@ -35,7 +35,7 @@ use crate::protocol::operations::backend::membership::{
 use crate::replication::loss::Harm;
 use crate::replication::machine::{Member, Standing};
 use crate::replication::{BackendNote, BlockSource, Evacuation, block_of_folder};
-use crate::types::error::{Error, Result, busy, failed, not_found, usage};
+use crate::types::error::{Error, Result, busy, damaged, failed, not_found, usage};
 use crate::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
 use crate::volume::backend::membership::{Membership, clear_backend_records};
 use crate::volume::backend::{aliases, connect};
@@ -188,6 +188,8 @@ fn try_add(
         return Ok(Addition::Existing(same.id.clone()));
     }
 
+    connect::refuse_nesting(&requested, &existing)?;
+
     // This parse fails if the requested id is taken. The URL may still turn out to lead to the
     // backend that has that id, so the error is kept in `spec`, and reported only later.
     let taken: Vec<BackendId> = existing.iter().map(|spec| spec.id.clone()).collect();
@@ -197,6 +199,13 @@ fn try_add(
         Some(_) => spec_to_open.read_only(),
         None => spec_to_open,
     };
+    // A backend that would be refused is not created, but its URL may lead to a known one.
+    let spec = spec.and_then(|spec| {
+        if replaced.is_none() {
+            shares::check_room(volume, &spec)?;
+        }
+        Ok(spec)
+    });
     let may_create = spec.is_ok();
     let opened = match connect::open_backend(&spec_to_open, &volume.dir, mountpoint, may_create)? {
         Ok(opened) => opened,
@@ -233,6 +242,7 @@ fn try_add(
     register_backend(volume, &spec, opened)?;
     if replaced.is_none() {
         keep_complete(volume, &spec, &earlier, mountpoint)?;
+        shares::extend_placement(volume, &spec.id, &earlier)?;
     }
     start_using(volume, spec).map(Addition::Added)
 }
@@ -563,11 +573,14 @@ impl Operation for RemoveBackend {
             )));
         }
 
+        let last_event = volume.namespace.event_numbers().end.saturating_sub(1);
         Membership::new(volume).forget(&id)?;
         // An unfinished recovery may have been waiting for this backend, so try to complete it.
         let editor = NameEditor::new(mountpoint.map(std::path::Path::to_owned));
         RecoveryWorker::new(volume).attempt(&|file| editor.remove_found(volume, file));
         volume.replicator.replan().map_err(failed)?;
+        require_no_lost_writes(volume, &id, last_event)?;
+
         let cids: Vec<String> = lost.keys().map(ToString::to_string).collect();
         Ok(RemovedBackend {
             id,
@@ -577,6 +590,37 @@ impl Operation for RemoveBackend {
             given_up_versions: versions.versions,
         })
     }
+}
+
+/// Fails if the recovery that was waiting for the removed backend has lost changes. The mount's own
+/// thread may have done a part of that work, so they are taken from the events after `last_event`.
+fn require_no_lost_writes(volume: &Volume, id: &BackendId, last_event: u64) -> Result<()> {
+    const MAX_LISTED: usize = 10;
+
+    volume.events.flush();
+    let query = EventQuery {
+        kinds: vec![EventKind::WriteLost.as_str().to_owned()],
+        limit: MAX_LISTED,
+        ..EventQuery::default()
+    };
+    // The newest events include the one that names the last whole state.
+    let newest = volume.log.query(&query).map_err(failed)?.events;
+    let losses: Vec<String> = newest
+        .iter()
+        .filter(|numbered| numbered.number > last_event)
+        .map(|numbered| {
+            printable(&format!("{}: {}", numbered.event.subject, numbered.event.detail))
+        })
+        .collect();
+    if losses.is_empty() {
+        return Ok(());
+    }
+
+    let problem = format!(
+        "backend `{id}` is removed, but the recovery that waited for it has lost changes:\n  {}",
+        losses.join("\n  ")
+    );
+    Err(damaged(problem).with_hint("`cairn events --kind write_lost` lists the losses"))
 }
 
 /// Returns the error for removing a voting store (a cluster node's own disk) that writes need for

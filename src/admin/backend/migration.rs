@@ -22,7 +22,7 @@ use crate::replication::Evacuation;
 use crate::replication::machine::{MoveReport, plain_reason};
 use crate::runtime::failpoint;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
-use crate::types::{BackendId, ByteSize, Ino, counted};
+use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
 use crate::volume::{Volume, record_event};
@@ -67,6 +67,17 @@ fn new_job(volume: &Volume, kind: MoveKind) -> MoveRecord {
 /// Returns the active jobs for `cairn status`.
 pub(crate) fn active_moves(volume: &Volume) -> Vec<Move> {
     active_jobs(volume).map(|job| describe_job(&job.record, &job.report)).collect()
+}
+
+/// Returns the next step for an unreachable backend that is being replaced, and so need not return.
+pub(crate) fn replacement_advice(volume: &Volume, id: &str) -> Option<String> {
+    let replaces_it = |record: &MoveRecord| {
+        record.kind == MoveKind::Replace
+            && record.from.as_ref().is_some_and(|old| old.as_str() == id)
+    };
+    let new = active_jobs(volume).map(|job| job.record).find(replaces_it)?.to?;
+    let wait = Suggestion::cairn("backend replace").arg(id).words("--wait").on(&volume.dir);
+    Some(format!("wait until \"{new}\" has replaced \"{id}\"; {wait} follows the progress"))
 }
 
 fn describe_job(record: &MoveRecord, report: &MoveReport) -> Move {
@@ -303,6 +314,26 @@ fn final_report(
     MigrationReport { done: true, ..finished.into() }
 }
 
+/// Fails if a job that has ended left replicas that it was asked to move.
+fn require_all_moved(report: MigrationReport) -> Result<MigrationReport> {
+    let job = &report.job;
+    if job.stays.is_empty() {
+        return Ok(report);
+    }
+
+    let describe = |(reason, count): (&String, &u64)| {
+        format!(
+            "{} in place: {}",
+            counted(*count, "copy stays", "copies stay"),
+            plain_reason(reason)
+        )
+    };
+    let reasons: Vec<String> = job.stays.iter().map(describe).collect();
+    let moved = counted(job.moved, "copy", "copies");
+    let text = format!("`{}` has moved {moved}, but {}", job.what, reasons.join("; "));
+    Err(Error::new(ErrorCode::Degraded, text))
+}
+
 /// Polls until the job has ended. Fails if it stalls or the wait is interrupted.
 fn wait_until_moved(
     volume: &Volume,
@@ -325,7 +356,7 @@ fn wait_until_moved(
 
         let active = active_jobs(volume).find(|active| active.number == number);
         let Some(ActiveJob { record, report, .. }) = active else {
-            return Ok(final_report(volume, number, job, last));
+            return require_all_moved(final_report(volume, number, job, last));
         };
 
         let bytes_sent = volume.replicator.progress().bytes_sent;
@@ -338,7 +369,9 @@ fn wait_until_moved(
             format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));
         progress(ProgressReport { what, done, total: Some(total.max(done)) });
 
-        let current = JobObservation { record: record.clone(), report: report.clone(), bytes_sent };
+        // A replacement is `finished` only right after each count, which is no sign of progress.
+        let remaining = MoveReport { finished: false, ..report.clone() };
+        let current = JobObservation { record: record.clone(), report: remaining, bytes_sent };
         if last.as_ref() != Some(&current) {
             last = Some(current);
             progressed_at = Instant::now();
@@ -371,5 +404,12 @@ fn stall_reasons(volume: &Volume, job: &MoveRecord, report: &MoveReport) -> Resu
     let rows = volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS).map_err(failed)?;
     let mut errors = rows.into_iter().map(|(_, row)| row.last_error);
     reasons.extend(errors.find(|error| !error.is_empty()));
+
+    if reasons.is_empty() {
+        reasons.push(match report.contents {
+            0 => "the destination does not have the latest state yet".to_owned(),
+            count => format!("{} left to move", counted(count, "copy is", "copies are")),
+        });
+    }
     Ok(reasons)
 }

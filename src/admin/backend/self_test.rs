@@ -5,16 +5,20 @@
 //! backend it writes, reads back and deletes blocks, *names* (mutable keys whose value is a CID)
 //! and journal segments. A read-only backend is only listed and read.
 
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use url::Url;
 
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::{
     Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, Trial, object_lock,
-    open,
+    open, pinned_disk,
 };
 use crate::protocol::operations::backend::membership::{
     BackendTestReport, BackendTestStep, TestBackend,
@@ -22,7 +26,8 @@ use crate::protocol::operations::backend::membership::{
 use crate::protocol::request::encode;
 use crate::runtime::Bridge;
 use crate::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
-use crate::types::{Block, Cid, cid};
+use crate::types::{Block, Cid, cid, path_in_url};
+use crate::volume::backend::connect::refuse_nesting;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
 
@@ -77,7 +82,7 @@ impl Steps {
 }
 
 /// Writes, reads, lists and deletes at `url`, timing each step. With `make`, initializes a missing
-/// backend as adding it would. Blocks the calling thread.
+/// backend as adding it would, except that a local directory is left as it was. Blocks the calling thread.
 ///
 /// # Errors
 /// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
@@ -95,6 +100,7 @@ impl Operation for TestBackend {
             .into_iter()
             .find(|configured| configured.is_same_backend(&spec))
         else {
+            refuse_nesting(&spec, &volume.registry.specs())?;
             return self_test(&self.url, self.make);
         };
 
@@ -120,13 +126,51 @@ impl Operation for TestBackend {
 /// Like [`test_backend`], with a typed result. Needs no volume.
 pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
+    let may_create = make && !spec.is_read_only() && pinned_disk(&spec.url).is_none();
+    let is_directory = spec.url.contains(":///");
+    if may_create
+        && is_directory
+        && let Some(path) = spec.path().filter(|path| is_unused(path))
+    {
+        return test_new_directory(spec, &path);
+    }
+
     // Test without encryption, which needs a volume's keys but no further storage features.
     let backend = open(&spec.unencoded(), make).map_err(|error| {
         let hint = "Nothing was written. If this is a new location, run the test again with \
-                    --make, which sets it up as `cairn backend add` would.";
+                    --make.";
         if make { failed(error) } else { failed(format!("{error}\n{hint}")).caused_by(error) }
     })?;
     run_steps(backend.as_ref(), spec)
+}
+
+/// Returns whether a directory is missing or empty. The root of a new disk counts as empty.
+fn is_unused(path: &Path) -> bool {
+    match path.read_dir() {
+        Ok(mut entries) => {
+            entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+        }
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
+}
+
+/// Tests the filesystem on which a new backend at `path` would be, in a temporary directory. The
+/// path may be mistyped, so nothing stays behind.
+fn test_new_directory(spec: BackendSpec, path: &Path) -> Result<BackendTestReport> {
+    spec.check_parent().map_err(usage)?;
+    let existing = path.ancestors().find(|dir| dir.exists()).unwrap_or(path);
+    let scratch = tempfile::Builder::new().prefix(".cairn-test-").tempdir_in(existing);
+    let scratch = scratch
+        .map_err(|error| failed(error).after(&format!("cannot create {}", path.display())))?;
+
+    let mut url = Url::parse(&spec.unencoded().url).map_err(failed)?;
+    url.set_path(&path_in_url(scratch.path().as_os_str().as_bytes()));
+    let create = true;
+    let backend = open(&BackendSpec { id: spec.id.clone(), url: url.into() }, create);
+    let report = run_steps(backend.map_err(failed)?.as_ref(), spec)?;
+
+    scratch.close().map_err(failed)?;
+    Ok(report)
 }
 
 /// Runs the steps that apply to `backend`, which was opened from `spec`.

@@ -6,6 +6,7 @@
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
+use super::damage::Evidence;
 use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
 use super::target::Job;
@@ -72,7 +73,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let _hold = volume.store.hold();
     // A cut is a consistent view of the tree that includes the writes to files that are still open.
     let freeze = || {
-        let cut = volume.vfs.cut(top);
+        let cut = volume.vfs.cut_to_save(top);
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
         Ok((cut.view, cut.time))
     };
@@ -110,6 +111,8 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
             problems: created.unreadable.count,
         });
     }
+
+    job.review(&target, Evidence::Backup { has_written: !created.unchanged });
 
     // The renewal opens its own connections, and a server may limit their total number.
     drop(target);

@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use data_encoding::BASE64;
 
 use super::create::known_location;
+use super::damage::Evidence;
 use super::intake::{Intake, Role, await_copies};
 use super::interruption::Interruption;
 use super::target::Job;
@@ -23,12 +24,15 @@ use crate::archive::backup::Progress;
 use crate::archive::backup::browse::{Browser, Visit, Walk};
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::manifest::Entry;
+use crate::archive::backup::repository::Repository;
 use crate::content::unescape_name;
 use crate::metadata::{NewNode, QuotaLimits, SetAttributes, overriding_flags};
 use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
 use crate::types::error::{Error, Result, failed};
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp, acl, printable, printable_path};
+use crate::types::{
+    BackendId, Cid, FileKind, Ino, Name, Timestamp, acl, printable, printable_path,
+};
 use crate::vfs::{Making, VfsError};
 use crate::volume::Volume;
 use crate::volume::spool::Spool;
@@ -163,6 +167,7 @@ impl TreeBuilder<'_, '_> {
         {
             let reason = format!("cannot set the policy `{}`: {error}", printable(&entry.policy));
             self.report.warnings.add(path, reason);
+            self.report.unset_attributes += 1;
         }
 
         if entry.kind == FileKind::File
@@ -279,12 +284,25 @@ impl Operation for ImportBackup {
         let volume = job.volume;
         let backend = self.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
         let target = job.open_named(&self.target)?;
+        job.watch(&target, |job| self.import(job, &target, backend))
+    }
+}
+
+impl ImportBackup {
+    /// Restores the backup from `target`, and copies the files to `backend` too.
+    fn import(
+        self,
+        job: &mut Job<'_>,
+        target: &Repository,
+        backend: Option<BackendId>,
+    ) -> Result<ImportedBackup> {
+        let volume = job.volume;
         let manifest = target.select(self.at.as_deref())?;
         let destination = self.to.unwrap_or_else(|| format!("restored-{}", manifest.id).into());
         // Refuse an existing destination before the backup's tree is read.
         resolve_new_entry(volume, &destination)?;
 
-        let mut browser = Browser::open(&target)?;
+        let mut browser = Browser::open(target)?;
         let top = browser.find(&manifest, &self.path)?;
         job.run("the restore", |progress| browser.expect_files(&top, progress))?;
 
@@ -314,11 +332,15 @@ impl Operation for ImportBackup {
             },
         )?;
         drop(browser);
+        if report.damaged.count > 0 {
+            job.review(target, Evidence::Damage);
+        }
 
         report.path = format!("/{}", created.display_path.trim_matches('/'));
         for quota in created.output {
             if let Err(error) = quota.apply(volume) {
                 report.warnings.add(&quota.path, format_args!("cannot set the quota: {error}"));
+                report.unset_attributes += 1;
             }
         }
 

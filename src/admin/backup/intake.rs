@@ -19,7 +19,6 @@ use crate::archive::backup::manifest::Problems;
 use crate::content::{ContentError, FileBuilder, FileVisitor, Profile, Subtree, visit_file};
 use crate::metadata::{Origin, SetAttributes};
 use crate::protocol::handler::Progress;
-use crate::replication::Patience;
 use crate::store::{CommitGuard, RESERVE_BYTES};
 use crate::types::error::{Error, Result, failed};
 use crate::types::{Block, ByteSize, Cid, Ino};
@@ -355,7 +354,7 @@ pub(super) fn await_copies(
     damaged: &Problems,
     progress: Progress<'_>,
 ) -> Result<Option<String>> {
-    match sync(volume, path, Patience::WhileUploading, progress) {
+    match sync(volume, path, progress) {
         Ok(synced) => Ok(synced.waits),
         Err(error) if damaged.count > 0 => Ok(Some(format!(
             "The intact files lack the copies that their policy requires: {error}."

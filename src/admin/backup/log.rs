@@ -1,6 +1,7 @@
 //! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
-//! drill (a trial restore), the disk of each directory target, and the targets whose object locks
-//! the volume renews. A *target* is a location that stores backups.
+//! drill (a trial restore), the disk of each directory target, the damage that was found in a
+//! target, and the targets whose object locks the volume renews. A *target* is a location that
+//! stores backups.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -51,7 +52,7 @@ impl BackupLog {
     }
 
     /// Reads the record `name`. Returns `None` if it is missing or cannot be decoded.
-    fn read_record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+    pub(super) fn read_record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_slice(&std::fs::read(self.folder.join(name)).ok()?).ok()
     }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod car_import;
 pub(crate) mod create;
+pub(crate) mod damage;
 pub(crate) mod folders;
 pub(crate) mod graft;
 pub(crate) mod import;

@@ -7,7 +7,10 @@
 //!
 //! A *drill* is a trial restore into a temporary directory.
 
+use std::io::Write;
+
 use super::create::{create_backup, known_location};
+use super::damage::Evidence;
 use super::log::BackupLog;
 use super::target::{Job, LocatedTarget, locate};
 use super::transfer::client_output;
@@ -76,9 +79,16 @@ impl Operation for ListBackups {
 
 impl Operation for BrowseBackup {
     fn run(self, context: Context<'_>) -> Result<BackupDirectory> {
-        let target = Job::of(context).open_named(&self.target)?;
+        let mut job = Job::of(context);
+        let target = job.open_named(&self.target)?;
+        job.watch(&target, |_| self.list(&target))
+    }
+}
+
+impl BrowseBackup {
+    fn list(&self, target: &Repository) -> Result<BackupDirectory> {
         let manifest = target.select(self.at.as_deref())?;
-        let mut browser = Browser::open(&target)?;
+        let mut browser = Browser::open(target)?;
         let directory = browser.find(&manifest, &self.path)?;
         if directory.kind != FileKind::Directory {
             return Err(usage(format!("{} is not a directory", printable_path(&self.path))));
@@ -99,10 +109,16 @@ impl Operation for BrowseBackup {
 impl Operation for DownloadBackup {
     fn run(self, context: Context<'_>) -> Result<()> {
         let mut job = Job::of(context);
-        let mut out = client_output(job.client, self.fd)?;
+        let out = client_output(job.client, self.fd)?;
         let target = job.open_named(&self.target)?;
+        job.watch(&target, |job| self.download(job, &target, out))
+    }
+}
+
+impl DownloadBackup {
+    fn download(&self, job: &mut Job<'_>, target: &Repository, mut out: impl Write) -> Result<()> {
         let manifest = target.select(self.at.as_deref())?;
-        let mut browser = Browser::open(&target)?;
+        let mut browser = Browser::open(target)?;
         let top = browser.find(&manifest, &self.path)?;
         if !self.as_tar && top.kind != FileKind::File {
             return Err(usage(format!("/{} is not a regular file", printable_path(&self.path))));
@@ -124,7 +140,10 @@ impl Operation for VerifyBackups {
     fn run(self, context: Context<'_>) -> Result<Verified> {
         let mut job = Job::of(context);
         let target = job.open_named(&self.target)?;
-        job.run("the verification", |progress| verify(&target, self.fraction, progress))
+        let report =
+            job.run("the verification", |progress| verify(&target, self.fraction, progress))?;
+        job.review(&target, Evidence::Verified(&report));
+        Ok(report)
     }
 }
 
@@ -133,11 +152,14 @@ impl Operation for DrillBackup {
         let mut job = Job::of(context);
         let scratch = std::env::temp_dir();
         let target = job.open_named(&self.target)?;
-        let manifest = target.select(self.at.as_deref())?;
+        let manifest = job.watch(&target, |_| Ok(target.select(self.at.as_deref())?))?;
         job.refuse_in_mount(&scratch)?;
 
-        let report =
-            job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))?;
+        let report = job.watch(&target, |job| {
+            job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))
+        })?;
+        job.review(&target, Evidence::Restored(&report));
+
         // A target may also hold backups of other volumes, whose drills do not belong in this log.
         if manifest.volume == job.volume.identity.id.to_string() {
             let location = locate(job.volume, &self.target)?.location;
@@ -155,19 +177,29 @@ impl Operation for PruneBackups {
         let mut job = Job::of(context);
         let target = job.open_named(&self.target)?;
         let pruning = Pruning { rules: self.rules, now: job.volume.clock.now(), schedule: None };
-        job.run("the prune", |progress| prune(&target, &pruning, self.dry_run, progress))
+        let pruned = job.watch(&target, |job| {
+            job.run("the prune", |progress| prune(&target, &pruning, self.dry_run, progress))
+        })?;
+        if !self.dry_run {
+            job.review(&target, Evidence::Removal);
+        }
+        Ok(pruned)
     }
 }
 
 impl Operation for ChangeBackup {
     fn run(self, context: Context<'_>) -> Result<ChangedBackup> {
-        let target = Job::of(context).open_named(&self.target)?;
+        let mut job = Job::of(context);
+        let target = job.open_named(&self.target)?;
         match self.change {
             BackupChange::Held | BackupChange::Released => {
                 let is_held = self.change == BackupChange::Held;
                 target.set_hold(&self.id, is_held)?;
             }
-            BackupChange::Removed => target.remove(&self.id)?,
+            BackupChange::Removed => {
+                target.remove(&self.id)?;
+                job.review(&target, Evidence::Removal);
+            }
         }
         Ok(ChangedBackup { id: self.id, state: self.change })
     }

@@ -8,6 +8,7 @@
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use super::damage::{Evidence, review};
 use super::interruption::Interruption;
 use crate::admin::operation::Context;
 use crate::archive::backup::error::BackupError;
@@ -26,9 +27,11 @@ use crate::volume::Volume;
 /// Number of steps between progress reports.
 const STEPS_PER_REPORT: u64 = 64;
 
-/// Reads the current `cairn.toml`.
+/// Reads the current `cairn.toml`, with the schedules as they take effect.
 pub(crate) fn settings(volume: &Volume) -> Result<Settings> {
-    Settings::load(&volume.dir).map_err(usage)
+    let mut settings = Settings::load(&volume.dir).map_err(usage)?;
+    ScheduleSpec::share_removable_targets(&mut settings.schedules);
+    Ok(settings)
 }
 
 pub(crate) fn find_schedule<'s>(settings: &'s Settings, name: &str) -> Result<&'s ScheduleSpec> {
@@ -73,7 +76,8 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
         folders.iter().map(Path::new).find(|folder| is_plain_path && path.starts_with(folder))
     else {
         let folder_list = printable(&folders.join(" or "));
-        return Err(denied(format!("{} is outside the backup folders", printable(text)))
+        let shown = printable(&crate::backends::url_secrets::without_secrets(text));
+        return Err(denied(format!("{shown} is outside the backup folders"))
             .with_hint(format!("use a path in {folder_list}")));
     };
 
@@ -173,6 +177,29 @@ impl<'j> Job<'j> {
     pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository> {
         let LocatedTarget { location, credentials } = locate(self.volume, name)?;
         self.open(&location, &credentials)
+    }
+
+    /// Updates what the volume knows about the damage in `target`.
+    pub fn review(&mut self, target: &Repository, evidence: Evidence<'_>) {
+        let volumes = [self.volume.dir.clone()];
+        let reviewed = self.run("the check of the backups", |progress| {
+            review(&volumes, target, evidence, progress);
+            Ok(())
+        });
+        debug_assert!(reviewed.is_ok(), "a review only logs its failures");
+    }
+
+    /// Runs `work` on an open target. If damage makes it fail, the volume remembers that.
+    pub fn watch<T>(
+        &mut self,
+        target: &Repository,
+        work: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let result = work(self);
+        if result.as_ref().is_err_and(|error| error.code == ErrorCode::Damaged) {
+            self.review(target, Evidence::Damage);
+        }
+        result
     }
 
     /// Runs `work`, reports its progress, and stops it when the client exits or the volume closes.

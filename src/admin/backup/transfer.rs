@@ -58,7 +58,7 @@ pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
 
 /// Takes a cut of the tree at `ino`. All blocks of the cut stay readable while it exists.
 fn take_cut<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
-    volume.vfs.cut(ino).map_err(|error| vfs_failure(error, display_path))
+    volume.vfs.cut_to_save(ino).map_err(|error| vfs_failure(error, display_path))
 }
 
 pub(super) fn archive_error(error: ArchiveError) -> Error {

@@ -12,7 +12,7 @@ use crate::metadata::CopyState;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
 use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
-use crate::replication::{BackendStatus, CopyStatus, Patience, WriteResult};
+use crate::replication::{BackendStatus, CopyStatus, WriteResult};
 use crate::types::error::{Result, failed};
 use crate::types::{ByteSize, FileKind, Ino};
 use crate::vfs::VfsError;
@@ -38,7 +38,7 @@ impl Operation for GetCid {
 
 impl Operation for SyncPath {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<SyncedPath> {
-        sync(volume, &self.path, Patience::WhileUploading, progress)
+        sync(volume, &self.path, progress)
     }
 }
 
@@ -90,7 +90,6 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
 fn sync_with_progress(
     volume: &Volume,
     ino: Ino,
-    patience: Patience,
     progress: Progress<'_>,
 ) -> Result<Result<WriteResult, VfsError>> {
     let bytes_on = |status: &BackendStatus| volume.registry.stored_bytes(&status.id, status.used);
@@ -103,7 +102,7 @@ fn sync_with_progress(
         // Once the data is stored, advance the newest restore point that each backend holds in
         // full, so that the metadata that is stored next records it.
         let before_metadata = || volume.advance_whole_points();
-        volume.vfs.sync_with(ino, patience, &before_metadata, &mut |synced_count, found_count| {
+        volume.vfs.sync_with(ino, &before_metadata, &mut |synced_count, found_count| {
             // The last file is not counted, because the metadata still has to be stored after it.
             done.store(synced_count.min(found_count - 1), Ordering::Relaxed);
             total.store(found_count, Ordering::Relaxed);
@@ -124,15 +123,10 @@ fn sync_with_progress(
 }
 
 /// Waits until a path reaches its policy's durability level, or cannot make progress.
-pub(crate) fn sync(
-    volume: &Volume,
-    path: &[u8],
-    patience: Patience,
-    progress: Progress<'_>,
-) -> Result<SyncedPath> {
+pub(crate) fn sync(volume: &Volume, path: &[u8], progress: Progress<'_>) -> Result<SyncedPath> {
     let (ino, display_path) = resolve(volume, path)?;
     volume.replicator.probe_removable_disks();
-    let result = sync_with_progress(volume, ino, patience, progress)?;
+    let result = sync_with_progress(volume, ino, progress)?;
     let result = result.map_err(|e| vfs_failure(e, &display_path))?;
 
     if matches!(result, WriteResult::BelowQuorum | WriteResult::NoReplication) {

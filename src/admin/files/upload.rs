@@ -16,7 +16,6 @@ use crate::metadata::{RenameMode, overriding_flags};
 use crate::protocol::auth::Access;
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::request::{decode, encode};
-use crate::replication::Patience;
 use crate::types::error::{ErrorCode, Failure, Result, busy, failed, not_found, usage};
 use crate::types::{FileKind, Name};
 use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
@@ -206,7 +205,7 @@ pub(crate) fn remove(
 
 /// Waits for the replicas that the policy requires, then describes the uploaded path.
 fn sync_and_describe(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written> {
-    let synced = sync(volume, path, Patience::FromStart, &mut |_| {})?;
+    let synced = sync(volume, path, &mut |_| {})?;
     let mut info = describe(volume, path)?;
     // `Info` holds the result as its serialized name.
     info.result = Some(decode(encode(&synced.result)?)?);

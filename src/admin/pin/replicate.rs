@@ -6,9 +6,11 @@ use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closi
 use super::replicate_to::replicate_to;
 use super::select::each_pin;
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::metadata::{ContentRecord, CopyRecord};
 use crate::protocol::handler::Progress;
 use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, What};
 use crate::replication::CopyStatus;
+use crate::replication::machine::copy_count;
 use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::{Cid, counted};
 use crate::volume::Volume;
@@ -135,22 +137,56 @@ fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
         return Ok(TargetState::Reached);
     }
 
+    let shortfall =
+        unreachable_shortfall(volume, &record).or_else(|| off_machine_shortfall(volume, &record));
     let pins = volume.replicator.show_pins(&[(*root, record)]).map_err(failed)?;
     let Some(pin) = pins.into_iter().next() else { return Ok(TargetState::Reached) };
-    if pin.have >= pin.target {
-        return Ok(TargetState::Reached);
-    }
-
-    let is_in_progress = volume.replicator.machine().is_busy(root)
-        || pin.copies.iter().any(|copy| {
-            matches!(copy.state, CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending)
-        });
-    if is_in_progress {
+    let is_uploading = pin.copies.iter().any(|copy| {
+        matches!(copy.state, CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending)
+    });
+    // A pin at its target may still be owed a copy, as on a backend that gets every file.
+    let is_below_target = pin.have < pin.target;
+    let lacks_copies = is_below_target || shortfall.is_some();
+    if is_uploading || (lacks_copies && volume.replicator.machine().is_busy(root)) {
         return Ok(TargetState::InProgress);
     }
 
     let blocked = pin.copies.iter().find(|copy| copy.state == CopyStatus::Blocked);
-    let cause = blocked.map(|copy| copy.reason.clone()).filter(|cause| !cause.is_empty());
-    let cause = cause.unwrap_or(pin.missing);
-    Ok(if cause.is_empty() { TargetState::Reached } else { TargetState::Blocked(cause) })
+    if !is_below_target && blocked.is_none() {
+        return Ok(shortfall.map_or(TargetState::Reached, TargetState::Blocked));
+    }
+
+    let mut causes = blocked.map(|copy| copy.reason.clone()).into_iter().chain([pin.missing]);
+    let cause = causes.find(|cause| !cause.is_empty());
+    Ok(TargetState::Blocked(cause.unwrap_or_else(|| copy_count(pin.have, pin.target))))
+}
+
+/// Describes a pin that needs a copy off this machine, and has none.
+fn off_machine_shortfall(volume: &Volume, record: &ContentRecord) -> Option<String> {
+    let machine = volume.replicator.machine();
+    let locations = machine.locations();
+    let mut holders = record.good_copies().filter_map(|copy| locations.number(&copy.backend));
+    let lacks_copy = locations.places_off_machine(record, &machine.policy_of(record))
+        && !holders.any(|index| locations.is_off_machine(index));
+    lacks_copy.then(|| "no copy is off this machine".to_owned())
+}
+
+/// Describes a pin that has its target only with replicas on unreachable backends. The planner
+/// counts those during the grace period, but nobody knows whether they still exist. A removable
+/// disk that is unplugged is not in doubt.
+fn unreachable_shortfall(volume: &Volume, record: &ContentRecord) -> Option<String> {
+    let machine = volume.replicator.machine();
+    let locations = machine.locations();
+    let policy = machine.policy_of(record);
+    let is_unreachable = |copy: &CopyRecord| {
+        locations.get(&copy.backend).is_some_and(|location| !location.readable)
+            && !volume.registry.is_unplugged(&copy.backend)
+    };
+    let (unreachable, reachable): (Vec<_>, Vec<_>) =
+        record.good_copies().cloned().partition(is_unreachable);
+
+    let have = locations.held(&reachable, policy.distinct).len();
+    let target = usize::from(policy.target);
+    let id = &unreachable.first().filter(|_| have < target)?.backend;
+    Some(format!("{}; {id}: unreachable", copy_count(have, target)))
 }

@@ -19,7 +19,7 @@ use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{PinsUnpinned, Unpin, UnpinnedPath, What};
 use crate::types::error::{Error, Result, busy, failed, usage};
 use crate::types::{Cid, Ino};
-use crate::volume::lookup::{resolve, vfs_failure};
+use crate::volume::lookup::resolve;
 use crate::volume::{Volume, record_event};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<Unpin>()];
@@ -115,7 +115,10 @@ fn resolve_selectors(volume: &Volume, selectors: &[What]) -> Result<Selection> {
             }
             What::Path(path) => {
                 let (ino, text) = resolve(volume, path)?;
-                volume.vfs.check_rule(ino, UNPINNED_POLICY).map_err(|e| vfs_failure(e, &text))?;
+                volume
+                    .vfs
+                    .check_rule(ino, UNPINNED_POLICY)
+                    .map_err(|e| rules::rule_failure(e, &text))?;
                 inodes.insert(ino);
             }
         }

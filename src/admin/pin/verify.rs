@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::select::each_pin;
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::content::is_self_contained;
 use crate::metadata::{ContentRecord, CopyState};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{PinsVerified, VerifyPins, What};
@@ -177,6 +178,11 @@ impl Verification<'_> {
                 "more than {} files are selected; use --wait",
                 grouped(MAX_WITHOUT_WAIT)
             )));
+        }
+
+        let has_no_replica = record.copies.iter().all(|copy| copy.state == CopyState::Released);
+        if has_no_replica && self.filter.backend.is_none() && !is_self_contained(&root) {
+            self.tally.bad.add(label, "no copy is known");
         }
 
         let backends = self.filter.replicas_to_read(volume, label, record, &mut self.tally);

@@ -2,4 +2,5 @@
 
 pub(crate) mod explain;
 pub(crate) mod preview;
+pub(crate) mod rule_change;
 pub(crate) mod rules;

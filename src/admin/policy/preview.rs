@@ -1,55 +1,136 @@
-//! `cairn policy set --dry-run`: previews the effect of changing the volume's policy.
+//! Predicts the effect of changing a policy, by running the planner with the new one.
 //!
 //! The preview counts *pins*. A pin is one distinct file content, which identical files share.
-//! Its good copies are compared with the target and the maximum of the policy that it would have.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 
+use super::rule_change::{AffectedPin, RuleChange};
+use crate::admin::backend::drain::reserve_space;
 use crate::metadata::{ContentRecord, PinState};
-use crate::protocol::handler::ProgressReport;
+use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::policy::{PinStateCounts, PolicyPreview};
-use crate::replication::Policy;
+use crate::replication::machine::{Content, DomainSet, Job, Locations, Standing, forecast};
+use crate::replication::{Policy, PolicyBook};
 use crate::types::error::{Result, busy, failed};
+use crate::types::{Cid, Ino, Timestamp, counted};
 use crate::volume::Volume;
 
 const PINS_PER_PAGE: usize = 1024;
+/// Maximum number of paths in a preview.
+const MAX_LISTED_PATHS: usize = 5;
 
-/// The effect of the proposed policy on the pins that have been evaluated so far.
-#[derive(Default)]
-struct Totals {
-    pins: u64,
-    current_states: PinStateCounts,
-    proposed_states: PinStateCounts,
-    copies_to_make: u64,
-    bytes_to_upload: u64,
-    copies_to_release: u64,
-}
-
-impl Totals {
-    /// Adds a pin that would have the policy `proposed`, and thereby the state `proposed_state`.
-    fn add(&mut self, pin: &ContentRecord, proposed: &Policy, proposed_state: PinState) {
-        self.pins += 1;
-        count_state(&mut self.current_states, pin.pin);
-        count_state(&mut self.proposed_states, proposed_state);
-
-        let good_copies = pin.good_copies().count() as u64;
-        let missing_copies = u64::from(proposed.target).saturating_sub(good_copies);
-        self.copies_to_make += missing_copies;
-        self.bytes_to_upload += missing_copies.saturating_mul(pin.stored_bytes());
-        self.copies_to_release += good_copies.saturating_sub(u64::from(proposed.max));
+/// Says why no file can reach the target of `policy`, if the volume has too few failure domains.
+pub(crate) fn unmet_target(volume: &Volume, policy: &Policy) -> Option<String> {
+    let locations = volume.replicator.machine().locations();
+    let possible = locations.configured(&DomainSet::default(), policy);
+    if possible >= usize::from(policy.target) {
+        return None;
     }
 
-    fn into_preview(self, policy: &Policy) -> PolicyPreview {
-        PolicyPreview {
+    let cause = if is_limited_by_exclusion(&locations, policy) {
+        format!(
+            "exclude= leaves independent locations for only {possible}; exclude fewer backends, \
+             add one, or lower the target"
+        )
+    } else {
+        format!(
+            "the volume has independent locations for only {possible}; add a backend, or lower \
+             the target"
+        )
+    };
+    let target = counted(policy.target.into(), "copy", "copies");
+    Some(format!("the target of {target} cannot be met: {cause}"))
+}
+
+/// Returns whether `policy` would have more failure domains without its `exclude`.
+pub(crate) fn is_limited_by_exclusion(locations: &Locations, policy: &Policy) -> bool {
+    let mut unrestricted = policy.clone();
+    unrestricted.exclude.clear();
+    let domains = |policy: &Policy| locations.configured(&DomainSet::default(), policy);
+    domains(policy) < domains(&unrestricted)
+}
+
+/// Returns the locations as if all existing copies could be read. A policy outlasts an outage or a
+/// pause, which only postpones the release of copies.
+fn locations_without_outages(volume: &Volume) -> Locations {
+    let mut locations = Locations::clone(&volume.replicator.machine().locations());
+    for location in &mut locations.all {
+        location.readable = true;
+        location.given_up = false;
+        location.paused = false;
+        location.trusted_since = Timestamp { seconds: 0, nanoseconds: 0 };
+    }
+    locations
+}
+
+/// The effect of a proposed policy on the pins that have been evaluated so far.
+struct Effect<'v> {
+    volume: &'v Volume,
+    locations: Locations,
+    preview: PolicyPreview,
+    /// The first pins that would have no copy on a backend any more.
+    leaving_examples: Vec<Cid>,
+}
+
+impl<'v> Effect<'v> {
+    fn new(volume: &'v Volume, policy: &Policy) -> Self {
+        let preview = PolicyPreview {
             dry_run: true,
             policy: policy.to_string(),
-            contents: self.pins,
-            before: self.current_states,
-            after: self.proposed_states,
-            copies_to_make: self.copies_to_make,
-            bytes_to_send: self.bytes_to_upload,
-            copies_to_give_up: self.copies_to_release,
+            contents: 0,
+            before: PinStateCounts::default(),
+            after: PinStateCounts::default(),
+            copies_to_make: 0,
+            bytes_to_send: 0,
+            copies_to_give_up: 0,
+            files_leaving_backends: 0,
+            paths_leaving_backends: Vec::new(),
+            replaces: None,
+            unmet_target: unmet_target(volume, policy),
+        };
+        let locations = locations_without_outages(volume);
+        Self { volume, locations, preview, leaving_examples: Vec::new() }
+    }
+
+    fn is_on_a_backend(&self, record: &ContentRecord) -> bool {
+        let mut remote = record.copies.iter().filter(|copy| !copy.backend.is_local());
+        remote.any(|copy| matches!(self.locations.standing(copy), Some((_, Standing::Good))))
+    }
+
+    fn add(&mut self, pin: &AffectedPin<'_>) {
+        let replicator = &self.volume.replicator;
+        let Content { root, record, policy } = pin.content;
+        self.preview.contents += 1;
+        count_state(&mut self.preview.before, record.pin);
+        count_state(&mut self.preview.after, replicator.judge(policy, &record.copies));
+
+        let outcome = forecast(&pin.content, &replicator.machine().moment(&self.locations));
+        for step in &outcome.steps {
+            match step.job {
+                Job::Send | Job::Repair => {
+                    let bytes = record.stored_bytes();
+                    reserve_space(&mut self.locations, &step.place, bytes);
+                    self.preview.copies_to_make += 1;
+                    self.preview.bytes_to_send = self.preview.bytes_to_send.saturating_add(bytes);
+                }
+                Job::Release => self.preview.copies_to_give_up += 1,
+                Job::Verify | Job::Audit => {}
+            }
         }
+
+        if self.is_on_a_backend(record) && !self.is_on_a_backend(&outcome.record) {
+            self.preview.files_leaving_backends += pin.files;
+            if self.leaving_examples.len() < MAX_LISTED_PATHS {
+                self.leaving_examples.push(*root);
+            }
+        }
+    }
+
+    fn into_preview(self) -> Result<PolicyPreview> {
+        let paths = self.volume.paths.paths(self.leaving_examples).map_err(failed)?;
+        let mut paths_leaving_backends: Vec<String> = paths.into_values().collect();
+        paths_leaving_backends.sort_unstable();
+        Ok(PolicyPreview { paths_leaving_backends, ..self.preview })
     }
 }
 
@@ -62,18 +143,16 @@ fn count_state(counts: &mut PinStateCounts, state: PinState) {
     }
 }
 
-/// Evaluates every referenced pin as if the volume had `policy`, and the named policies in
-/// `definitions`. Changes nothing.
-pub(crate) fn preview(
+/// Evaluates every referenced pin as if the volume had the `proposed` default and named policies.
+/// `policy` is the one among them that changes.
+pub(super) fn preview_policies(
     volume: &Volume,
+    proposed: &PolicyBook,
     policy: &Policy,
-    definitions: &BTreeMap<String, String>,
-    progress: &mut dyn FnMut(ProgressReport),
+    progress: Progress<'_>,
 ) -> Result<PolicyPreview> {
-    let proposed_policies =
-        volume.replicator.policies().tried(policy, definitions).map_err(failed)?;
     let total = Some(volume.namespace.stats().pins);
-    let mut totals = Totals::default();
+    let mut effect = Effect::new(volume, policy);
     let mut cursor = None;
     loop {
         let page =
@@ -81,17 +160,32 @@ pub(crate) fn preview(
         let Some((last, _)) = page.last() else { break };
         cursor = Some(*last);
 
-        for (_, pin) in page.iter().filter(|(_, pin)| pin.refs > 0) {
-            let proposed = proposed_policies.of(&pin.policies);
-            let proposed_state = volume.replicator.judge(&proposed, &pin.copies);
-            totals.add(pin, &proposed, proposed_state);
+        for (root, record) in page.iter().filter(|(_, record)| record.is_pin()) {
+            let policy = proposed.of(&record.policies);
+            let content = Content { root, record, policy: &policy };
+            effect.add(&AffectedPin { content, files: record.refs });
         }
 
-        progress(ProgressReport { what: "files checked".into(), done: totals.pins, total });
+        let done = effect.preview.contents;
+        progress(ProgressReport { what: "files checked".into(), done, total });
         if volume.shutdown.is_triggered() {
             return Err(busy("the volume is being unmounted"));
         }
     }
 
-    Ok(totals.into_preview(policy))
+    effect.into_preview()
+}
+
+/// Evaluates the pins at or below `ino` as if it had `rule`, and thereby `policy`.
+pub(super) fn preview_rule(
+    volume: &Volume,
+    ino: Ino,
+    rule: &str,
+    policy: &Policy,
+    progress: Progress<'_>,
+) -> Result<PolicyPreview> {
+    let mut effect = Effect::new(volume, policy);
+    let selected = HashSet::from([ino]);
+    RuleChange::new(volume, &selected, rule)?.each_pin(progress, &mut |pin| effect.add(pin))?;
+    effect.into_preview()
 }

@@ -5,9 +5,8 @@
 //! After a change, the replicator plans the affected *pins* (distinct file contents) again.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 
-use super::preview::preview;
+use super::preview::{preview_policies, preview_rule, unmet_target};
 use crate::admin::backend::shares::{self, PartialBackends};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::config::Config;
@@ -15,12 +14,14 @@ use crate::metadata::EventKind;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::policy::{
     DefinePolicy, DefinedPolicy, ListPolicies, NamedPolicy, PathPolicyChange, Policies,
-    PolicyChange, RemovePolicy, RemovedPolicy, SetPolicy, ShowPolicy, ShownPolicy,
-    VolumePolicyChange,
+    PolicyChange, PolicyPreview, PolicyScope, PreviewPolicy, RemovePolicy, RemovedPolicy,
+    SetPolicy, ShowPolicy, ShownPolicy, VolumePolicyChange,
 };
-use crate::replication::{InvalidPolicy, Policy, check_definition, split_rule};
+use crate::replication::{
+    InvalidPolicy, Policy, PolicyBook, canonical_rule, check_definition, split_rule,
+};
+use crate::types::Ino;
 use crate::types::error::{Error, Result, busy, failed, not_found, usage};
-use crate::types::{Ino, printable_path};
 use crate::vfs::VfsError;
 use crate::volume::lookup::{resolve, vfs_failure};
 use crate::volume::settings::policy_fingerprint;
@@ -30,12 +31,10 @@ pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ShowPolicy>(),
     register::<SetPolicy>(),
     register::<DefinePolicy>(),
+    register::<PreviewPolicy>(),
     register::<ListPolicies>(),
     register::<RemovePolicy>(),
 ];
-
-/// Maximum number of paths named in an error.
-const MAX_LISTED_PATHS: usize = 10;
 
 impl Operation for ShowPolicy {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<ShownPolicy> {
@@ -52,10 +51,8 @@ impl Operation for SetPolicy {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PolicyChange> {
         match &self.path {
             Some(path) => set_path(volume, path, &self.text, progress).map(PolicyChange::Path),
-            None if self.dry_run => {
-                let VolumePolicies { policy, definitions } = changed_policy(volume, &self.text)?;
-                preview(volume, &policy, &definitions, progress).map(PolicyChange::Preview)
-            }
+            None if self.dry_run => preview(volume, &PolicyScope::Volume, &self.text, progress)
+                .map(PolicyChange::Preview),
             None => set_volume(volume, &self.text, progress).map(PolicyChange::Volume),
         }
     }
@@ -64,6 +61,12 @@ impl Operation for SetPolicy {
 impl Operation for DefinePolicy {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<DefinedPolicy> {
         define(volume, &self.name, &self.text)
+    }
+}
+
+impl Operation for PreviewPolicy {
+    fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<PolicyPreview> {
+        preview(volume, &self.scope, &self.text, progress)
     }
 }
 
@@ -93,7 +96,7 @@ impl Operation for RemovePolicy {
 }
 
 /// Converts an error of the VFS. An invalid rule is reported as a usage error.
-fn rule_failure(error: VfsError, path: &str) -> Error {
+pub(crate) fn rule_failure(error: VfsError, path: &str) -> Error {
     match error {
         VfsError::InvalidPolicy(text) => usage(text),
         error => vfs_failure(error, path),
@@ -113,7 +116,7 @@ fn progress_reporter(progress: Progress<'_>) -> impl FnMut(u64) {
     |done| progress(ProgressReport { what: "files updated".into(), done, total: None })
 }
 
-fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {
+pub(crate) fn definitions_of(volume: &Volume) -> BTreeMap<String, String> {
     let definitions = volume.replicator.policies().definitions();
     definitions.into_iter().map(|(name, definition)| (name, definition.text)).collect()
 }
@@ -145,8 +148,24 @@ pub(crate) struct VolumePolicies {
     pub definitions: BTreeMap<String, String>,
 }
 
+impl VolumePolicies {
+    /// Returns the book that the volume would have with these policies.
+    fn tried(&self, volume: &Volume) -> Result<PolicyBook> {
+        volume.replicator.policies().tried(&self.policy, &self.definitions).map_err(usage)
+    }
+
+    /// Fails if these policies would invalidate the rule of a path.
+    fn checked(self, volume: &Volume) -> Result<Self> {
+        let objection = volume.replicator.objection_to_policies(&self.tried(volume)?);
+        match objection.map_err(failed)? {
+            Some(objection) => Err(usage(objection)),
+            None => Ok(self),
+        }
+    }
+}
+
 /// Returns the volume's policy with the options in `text` applied, and the named policies. Fails if
-/// a named policy would be invalid on top of it.
+/// a named policy or the rule of a path would be invalid on top of it.
 pub(crate) fn changed_policy(volume: &Volume, text: &str) -> Result<VolumePolicies> {
     if let (Some(name), _) = split_rule(text) {
         return Err(usage(format!(
@@ -163,7 +182,54 @@ pub(crate) fn changed_policy(volume: &Volume, text: &str) -> Result<VolumePolici
             usage(format!("this change would make policy `{name}` invalid: {error}"))
         })?;
     }
-    Ok(VolumePolicies { policy, definitions })
+    VolumePolicies { policy, definitions }.checked(volume)
+}
+
+/// Returns the volume's policies with `name` defined as `text`, and the policy of that name. Fails
+/// if the rule of a path would be invalid on top of it.
+fn changed_definition(volume: &Volume, name: &str, text: &str) -> Result<(VolumePolicies, Policy)> {
+    let policy = volume.policy.read().clone();
+    let named_policy = check_definition(&policy, name, text).map_err(usage)?;
+    refuse_excluded_voter(volume, &named_policy)?;
+
+    let mut definitions = definitions_of(volume);
+    definitions.insert(name.to_owned(), text.trim().to_owned());
+    Ok((VolumePolicies { policy, definitions }.checked(volume)?, named_policy))
+}
+
+/// Validates `rule` for the inode at `path`, and returns the policy that it would have.
+fn checked_rule(volume: &Volume, ino: Ino, path: &str, rule: &str) -> Result<Policy> {
+    let policy = volume.vfs.check_rule(ino, rule).map_err(|e| rule_failure(e, path))?;
+    refuse_excluded_voter(volume, &policy)?;
+    Ok(policy)
+}
+
+/// Predicts the effect of giving `scope` the policy `text`. Fails where the change would.
+fn preview(
+    volume: &Volume,
+    scope: &PolicyScope,
+    text: &str,
+    progress: Progress<'_>,
+) -> Result<PolicyPreview> {
+    match scope {
+        PolicyScope::Volume => {
+            let policies = changed_policy(volume, text)?;
+            preview_policies(volume, &policies.tried(volume)?, &policies.policy, progress)
+        }
+        PolicyScope::Name(name) => {
+            let (policies, policy) = changed_definition(volume, name, text)?;
+            let effect = preview_policies(volume, &policies.tried(volume)?, &policy, progress)?;
+            let current = definitions_of(volume).remove(name);
+            let replaces = current.filter(|current| *current != canonical_rule(text.trim()));
+            Ok(PolicyPreview { replaces, ..effect })
+        }
+        PolicyScope::Path(path) => {
+            let (ino, path) = resolve(volume, path)?;
+            let rule = text.trim();
+            let policy = checked_rule(volume, ino, &path, rule)?;
+            preview_rule(volume, ino, &canonical_rule(rule), &policy, progress)
+        }
+    }
 }
 
 /// Changes options of the volume's policy.
@@ -192,7 +258,13 @@ pub(crate) fn set_volume(
     let effective_policy = volume.policy_in_effect();
     let root_policy = (effective_policy != policy).then(|| effective_policy.to_string());
     let warning = shares::warning_since(volume, &partial_before);
-    Ok(VolumePolicyChange { root_policy, policy: policy.to_string(), contents, warning })
+    Ok(VolumePolicyChange {
+        root_policy,
+        policy: policy.to_string(),
+        contents,
+        warning,
+        unmet_target: unmet_target(volume, &policy),
+    })
 }
 
 /// Sets the policy of a file or directory tree. An empty `text` restores inheritance.
@@ -204,8 +276,7 @@ pub(crate) fn set_path(
 ) -> Result<PathPolicyChange> {
     let (ino, path) = resolve(volume, path)?;
     let text = text.trim();
-    let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &path))?;
-    refuse_excluded_voter(volume, &policy)?;
+    let policy = checked_rule(volume, ino, &path, text)?;
 
     let previous_policy = volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &path))?;
     let partial_before = PartialBackends::under_policy(volume, &previous_policy);
@@ -222,6 +293,7 @@ pub(crate) fn set_path(
         unknown_backends,
         warning: PartialBackends::under_policy(volume, &policy)
             .warning_since(&partial_before, &policy),
+        unmet_target: unmet_target(volume, &policy),
     })
 }
 
@@ -235,13 +307,11 @@ fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
 }
 
 /// Creates or changes a named policy, and replans the pins that use it.
-fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
-    let policy = volume.policy.read().clone();
-    let named_policy = check_definition(&policy, name, text).map_err(usage)?;
-    refuse_excluded_voter(volume, &named_policy)?;
+pub(crate) fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
+    let (VolumePolicies { policy, definitions }, named_policy) =
+        changed_definition(volume, name, text)?;
+    let changed = definitions_of(volume).contains_key(name);
 
-    let mut definitions = definitions_of(volume);
-    let changed = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
     Config::set_definition(&volume.dir, name, Some(text.trim())).map_err(failed)?;
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.vfs.definitions_changed();
@@ -256,6 +326,7 @@ fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
         changed,
         contents_considered: contents,
         unknown_backends: unknown_backends(volume, &named_policy),
+        unmet_target: unmet_target(volume, &named_policy),
     })
 }
 
@@ -298,41 +369,12 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
 
 /// Deletes a named policy from `cairn.toml`, unless a path uses it.
 fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
-    let paths = paths_using(volume, name)?;
-    if paths.is_empty() {
+    let Some(paths) = volume.replicator.paths_using_policy(name).map_err(failed)? else {
         return Config::set_definition(&volume.dir, name, None).map_err(failed);
-    }
+    };
     Err(busy(format!(
-        "policy `{name}` is used by {}; assign another policy there first (`cairn policy set`)",
-        paths.join(", ")
+        "policy `{name}` is used by {paths}; assign another policy there first (`cairn policy set`)"
     )))
-}
-
-/// Returns some paths that use a named policy, followed by the number of further ones.
-fn paths_using(volume: &Volume, name: &str) -> Result<Vec<String>> {
-    let mut inos = Vec::new();
-    let mut unlisted = 0u64;
-    let scan = volume.namespace.each_policy(&mut |ino, text| {
-        let (rule_name, _) = split_rule(text);
-        if rule_name == Some(name) {
-            if inos.len() < MAX_LISTED_PATHS { inos.push(ino) } else { unlisted += 1 }
-        }
-        ControlFlow::Continue(())
-    });
-    scan.map_err(failed)?;
-
-    let mut paths = Vec::new();
-    for ino in inos {
-        paths.push(match volume.namespace.path_of(ino).map_err(failed)? {
-            Some(path) => printable_path(&path),
-            None => format!("inode {ino} (deleted but still open)"),
-        });
-    }
-
-    if unlisted > 0 {
-        paths.push(format!("{unlisted} more"));
-    }
-    Ok(paths)
 }
 
 #[cfg(test)]

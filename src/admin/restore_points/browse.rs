@@ -10,7 +10,9 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::cursor::cursor_error;
 use crate::metadata::{MetadataError, TreeNode, TreeView};
 use crate::protocol::operations::files::{FileOrder, SortBy};
-use crate::protocol::operations::past::{BrowsePast, ListMoments, PastDirectory, PastEntry};
+use crate::protocol::operations::past::{
+    BrowsePast, ListMoments, PastDirectory, PastEntry, ResolveTime,
+};
 use crate::protocol::operations::restore_points::Moment;
 use crate::types::error::{Result, failed};
 use crate::types::input::time::rfc3339;
@@ -18,7 +20,8 @@ use crate::types::{FileKind, Ino, Name};
 use crate::volume::Volume;
 use crate::volume::lookup::split_path;
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<ListMoments>(), register::<BrowsePast>()];
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<ListMoments>(), register::<ResolveTime>(), register::<BrowsePast>()];
 
 const NAME_ORDER: FileOrder = FileOrder { by: SortBy::Name, descending: false };
 
@@ -27,6 +30,12 @@ impl Operation for ListMoments {
         let (names, _) = split_path(&self.path)?;
         let states = State::earlier(volume)?;
         Ok(states.iter().filter(|state| state.scope(&names).is_some()).map(State::moment).collect())
+    }
+}
+
+impl Operation for ResolveTime {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<String> {
+        State::selector_for(volume, self.time)
     }
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod deleted;
 pub(crate) mod diff;
 mod in_place;
 mod last_state;
+mod other_snapshots;
 pub(crate) mod other_tree;
 pub(crate) mod preview;
 pub(crate) mod restore;

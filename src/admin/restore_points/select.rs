@@ -11,11 +11,14 @@ use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::input::time::{
     exact_local_time, local_time, parse_time, rfc3339, rfc3339_exact, rfc3339_rounded_up,
 };
+use crate::types::input::zoneless::ZonelessTime;
 use crate::types::{Ino, Name, Timestamp, printable, printable_path};
 use crate::volume::Volume;
 
 /// The name of the current tree.
 const NOW: &str = "now";
+/// The name that selects a snapshot which is called [`NOW`]. No snapshot's own name has a slash.
+const SNAPSHOT_NOW: &str = ".snapshots/now";
 
 /// The storage of a [`State`]'s tree.
 enum Source {
@@ -66,6 +69,7 @@ impl State {
             volume.namespace.points.list().all.iter().map(Self::of_point).collect();
         for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
+            let name = if name == NOW { SNAPSHOT_NOW.to_owned() } else { name };
             states.push(Self::new(name, note.created, Source::Snapshot { top, path: note.path }));
         }
 
@@ -81,7 +85,8 @@ impl State {
     }
 
     /// Returns the state with this name, or else the newest one at or before this time. A time
-    /// selects no snapshot of a single directory.
+    /// selects no snapshot of a single directory. The caller's zone is not known here, so a time
+    /// without one must select the same state in every zone.
     pub fn select(volume: &Volume, text: &str) -> Result<Self> {
         let text = text.trim();
         let mut states = Self::earlier(volume)?;
@@ -100,6 +105,9 @@ impl State {
         })?;
 
         states.retain(Self::covers_whole_volume);
+        if let Some(zoneless) = ZonelessTime::parse(text, None, volume.clock.now()) {
+            Self::resolve(&states, &zoneless)?;
+        }
         let hint = Self::hint_for_too_early(volume, states.first());
 
         let is_earlier = |state: &Self| state.time.as_nanos() <= time.as_nanos();
@@ -107,6 +115,24 @@ impl State {
             let time = local_time(&rfc3339(time));
             not_found(format!("there is no restore point from {time} or earlier")).with_hint(hint)
         })
+    }
+
+    /// Returns the text for [`Self::select`] that stands for `time`, whose zone the caller knew.
+    /// Fails if its readings select different states.
+    pub fn selector_for(volume: &Volume, time: ZonelessTime) -> Result<String> {
+        let mut states = Self::earlier(volume)?;
+        // A snapshot may be named like a date.
+        if states.iter().any(|state| state.name == time.text) {
+            return Ok(time.text);
+        }
+
+        states.retain(Self::covers_whole_volume);
+        Self::resolve(&states, &time).map(rfc3339_exact)
+    }
+
+    /// Returns a reading of `time`, if they all select the same one of `states`.
+    fn resolve(states: &[Self], time: &ZonelessTime) -> Result<Timestamp> {
+        time.resolve("restore points", |time| states.partition_point(|state| state.time <= time))
     }
 
     /// Returns the advice for a time before the `oldest` state, or for a volume that has none.
@@ -156,7 +182,8 @@ impl State {
         let folder = if is_point { RESTORE_POINTS_FOLDER } else { SNAPSHOTS_FOLDER };
         let names_in_scope = self.scope(names).map_or(names, |(_, below)| below);
 
-        let mut components: Vec<&[u8]> = vec![folder, self.name.as_bytes()];
+        let name = if self.name == SNAPSHOT_NOW { NOW } else { self.name.as_str() };
+        let mut components: Vec<&[u8]> = vec![folder, name.as_bytes()];
         components.extend(names_in_scope.iter().map(Name::as_bytes));
         components.join(&b'/')
     }

@@ -6,11 +6,14 @@
 //! checked against its target and its source before it is saved, so that a mistake shows at once
 //! and not at its first run.
 
+use super::daily;
+use super::removable::is_away;
 use super::run::{Permit, status};
 use crate::admin::backup::locks::test_lock;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, settings};
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::archive::backup::Location;
 use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
@@ -20,7 +23,7 @@ use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
     Schedules, SetSchedule,
 };
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
 use crate::types::{FileKind, printable};
 use crate::volume::lookup::resolve;
 use crate::volume::settings::shared::is_shared;
@@ -48,9 +51,15 @@ fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()>
     let is_known_target = spec.location().is_ok()
         && settings.schedules.iter().any(|other| other.location() == spec.location());
     if !is_known_target {
-        let path =
-            confine(&settings.backup.folders, &target).map_err(|error| error.after("target"))?;
-        spec.target = Some(path.to_string_lossy().into_owned());
+        let confine_target = |text: &str| {
+            confine(&settings.backup.folders, text).map_err(|error| error.after("target"))
+        };
+        let (address, options) = ScheduleSpec::split_removable(&target);
+        spec.target = Some(format!("{}{options}", confine_target(address)?.to_string_lossy()));
+        // Other settings may follow the path too, and are no part of the directory that is used.
+        if let Ok(Location::Directory(path)) = spec.location() {
+            confine_target(&path.to_string_lossy())?;
+        }
     }
 
     let same_target: Vec<_> =
@@ -124,6 +133,25 @@ fn prepare_backup(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
     Ok(())
 }
 
+/// Forgets the failures of the schedules whose target is away, and was not removable in their
+/// `earlier` form. They have failed for lack of the disk, which is no fault any more.
+fn forget_failures_of_absent_disk(volume: &Volume, earlier: &[ScheduleSpec]) -> Result<()> {
+    let now = volume.clock.now();
+    for spec in settings(volume)?.schedules {
+        let was_fixed =
+            earlier.iter().any(|other| other.name == spec.name && other.removable().is_none());
+        if was_fixed && is_away(volume, &spec) {
+            volume.schedule_log.update(&spec, now, |record| {
+                if record.damage_found_at().is_none() {
+                    record.forget_failure(now);
+                }
+                ((), true)
+            });
+        }
+    }
+    Ok(())
+}
+
 impl Operation for SetSchedule {
     fn run(self, context: Context<'_>) -> Result<ScheduleStatus> {
         let job = Job::of(context);
@@ -137,15 +165,19 @@ impl Operation for SetSchedule {
 
         spec.check()?;
         spec.check_encryption()?;
-        let exists = settings.schedules.iter().any(|other| other.name == spec.name);
-        if exists && !self.replace {
+        if let Some(target) = &spec.target {
+            ScheduleSpec::check_max_away(target)?;
+        }
+
+        let existing = settings.schedules.iter().find(|other| other.name == spec.name);
+        if !self.replace && existing.is_some_and(|other| !daily::is_default(&volume.dir, other)) {
             let duplicate_name =
                 InvalidKey::new("name", format!("schedule `{}` already exists", spec.name));
             let hint = format!("choose another name{}", Self::OR_REPLACE);
             return Err(Error::from(duplicate_name).with_hint(hint));
         }
 
-        if !exists && settings.schedules.len() >= MAX_SCHEDULES {
+        if existing.is_none() && settings.schedules.len() >= MAX_SCHEDULES {
             return Err(usage(format!("a volume can have at most {MAX_SCHEDULES} schedules")));
         }
 
@@ -155,6 +187,9 @@ impl Operation for SetSchedule {
         }
 
         Config::set_schedule(&volume.dir, &spec.name, Some(&spec)).map_err(failed)?;
+        daily::note_change(&volume.dir, &spec.name)?;
+        forget_failures_of_absent_disk(volume, &settings.schedules)?;
+
         let detail = spec.summary();
         record_event(
             volume,
@@ -172,6 +207,7 @@ impl Operation for RemoveSchedule {
         let mut settings = settings(volume)?;
         let name = find_schedule(&settings, &self.name)?.name.clone();
         Config::set_schedule(&volume.dir, &name, None).map_err(failed)?;
+        daily::note_change(&volume.dir, &name)?;
         settings.schedules.retain(|spec| spec.name != name);
         volume.schedule_log.retain(&settings.schedules);
         record_event(volume, EventKind::SettingChanged, &format!("schedules.{name}"), "removed");
@@ -204,6 +240,13 @@ impl Operation for RunSchedule {
                 None => error,
             }
         })?;
+
+        if is_away(volume, spec) {
+            return Err(not_found(format!("the disk of {} is not plugged in", spec.location()?))
+                .with_hint(
+                    "plug it in; to start a target on a new disk, run `cairn backup create`",
+                ));
+        }
 
         let permit = Permit::acquire(volume, spec).map_err(|name| {
             busy(format!("schedule `{name}` is running"))

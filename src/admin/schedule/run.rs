@@ -1,24 +1,24 @@
-//! Runs a schedule once, records the result, and derives its state and alarms.
+//! Runs a schedule once, records the result, and describes its state.
 //!
 //! A run needs a [`Permit`], which enters it in the volume's table of active runs. Its result is
 //! added to the schedule's history, from which the status and the alarms are computed.
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use super::faults::{find_fault, update_alarms};
+use super::removable::is_away;
 use super::tasks::{TaskOutcome, perform};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::target::Job;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::archive::backup::schedule::ScheduleSpec;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
-use crate::replication::AlarmKind;
 use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::input::time::{local_time, rfc3339};
-use crate::types::{Timestamp, printable};
+use crate::types::input::time::rfc3339;
 use crate::volume::Volume;
-use crate::volume::schedule_log::{ALARM_PREFIX, ActiveRun, NODE_SEPARATOR, ScheduleRecord};
+use crate::volume::schedule_log::ActiveRun;
 use crate::volume::settings::shared::is_shared;
 
 /// The right to run a schedule. One run at a time uses a schedule or a target.
@@ -111,7 +111,8 @@ impl Permit {
         });
 
         if volume.is_served() && !volume.shutdown.is_triggered() {
-            update_alarms(volume, spec)?;
+            let may_run = true;
+            update_alarms(volume, spec, may_run)?;
         }
         task_result.map(|()| run)
     }
@@ -122,6 +123,10 @@ impl Permit {
         // Reads fail while the volume closes, which is not damage. The next session repeats the
         // run.
         if volume.shutdown.is_triggered() {
+            return RunResult::Interrupted;
+        }
+        // So do the reads of a disk that is pulled out. The run is repeated when it returns.
+        if is_away(volume, &self.spec) {
             return RunResult::Interrupted;
         }
         if failure.code == ErrorCode::Damaged {
@@ -139,102 +144,16 @@ impl Permit {
     }
 }
 
-/// A reason for an alarm.
-struct Problem {
-    kind: AlarmKind,
-    text: String,
-    /// Whether the run is only overdue. It may still catch up, so its alarm is raised after a
-    /// delay.
-    is_delay: bool,
-}
-
-/// Returns the reason for a schedule's alarm, if its last run failed or its next one is overdue.
-fn find_problem(
-    volume: &Volume,
-    spec: &ScheduleSpec,
-    record: &ScheduleRecord,
-) -> Result<Option<Problem>> {
-    let task = spec.task.as_str();
-    let timing = spec.timing()?;
-    if let Some(run) = record.failure() {
-        let is_damage = run.result == RunResult::Damaged;
-        let kind = if is_damage { AlarmKind::Corrupt } else { AlarmKind::BelowMin };
-        let text = format!("the {task} schedule \"{}\" failed: {}", spec.name, run.detail);
-        return Ok(Some(Problem { kind, text, is_delay: false }));
-    }
-
-    let Some(due) = record.overdue(spec.task, timing, volume.clock.now()) else { return Ok(None) };
-    let text = describe_delay(spec.task, &spec.name, due);
-    Ok(Some(Problem { kind: AlarmKind::BelowMin, text, is_delay: true }))
-}
-
-fn describe_delay(task: ScheduleTask, name: &str, due: Timestamp) -> String {
-    let due = local_time(&rfc3339(due));
-    format!("the {} schedule \"{name}\" is overdue since {due}", task.as_str())
-}
-
-/// Raises or clears the alarms of the schedules that only another node can run. That node may be
-/// down, and then cannot raise them itself.
-pub(super) fn update_remote_alarms(volume: &Volume) {
-    let now = volume.clock.now();
-    let alarm_delay = Duration::from_secs(volume.config.events.alarm_after_s);
-    let mut current_subjects = Vec::new();
-    for (node, deadlines) in volume.schedule_log.remote() {
-        let node = printable(&node);
-        for deadline in deadlines {
-            let name = printable(&deadline.name);
-            let is_overdue = now.seconds > deadline.overdue_after.seconds;
-            let cause = is_overdue.then(|| {
-                format!(
-                    "on node \"{node}\", {}",
-                    describe_delay(deadline.task, &name, deadline.due)
-                )
-            });
-            let subject = format!("{ALARM_PREFIX}{name}{NODE_SEPARATOR}{node}");
-            volume.events.observe(AlarmKind::BelowMin, &subject, cause.as_deref(), alarm_delay);
-            current_subjects.push(subject);
-        }
-    }
-
-    for alarm in volume.events.alarms() {
-        let name = alarm.subject.strip_prefix(ALARM_PREFIX).unwrap_or_default();
-        if name.contains(NODE_SEPARATOR) && !current_subjects.contains(&alarm.subject) {
-            volume.events.clear(alarm.kind, &alarm.subject);
-        }
-    }
-}
-
-/// Raises or clears the alarms of a schedule. They reuse existing alarm kinds instead of adding
-/// one, so that hooks which are already configured receive them.
-pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
-    let current_problem = volume
-        .schedule_log
-        .read(spec, volume.clock.now(), |record| find_problem(volume, spec, record))?;
-    let subject = format!("{ALARM_PREFIX}{}", spec.name);
-    for kind in [AlarmKind::BelowMin, AlarmKind::Corrupt] {
-        let problem = current_problem.as_ref().filter(|problem| problem.kind == kind);
-        let is_delay = problem.is_some_and(|problem| problem.is_delay);
-        let alarm_delay =
-            Duration::from_secs(if is_delay { volume.config.events.alarm_after_s } else { 0 });
-        volume.events.observe(
-            kind,
-            &subject,
-            problem.map(|problem| problem.text.as_str()),
-            alarm_delay,
-        );
-    }
-    Ok(())
-}
-
 /// Describes a schedule: its next run, its problem, the run in progress and its history.
 pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleStatus> {
     let log = &volume.schedule_log;
     let now = volume.clock.now();
+    let problem = find_fault(volume, spec)?.map(|fault| fault.text);
     let record = log.read(spec, now, Clone::clone);
     Ok(ScheduleStatus {
         schedule: spec.clone(),
         next: rfc3339(record.next(spec.task, spec.timing()?, now)),
-        problem: find_problem(volume, spec, &record)?.map(|problem| problem.text),
+        problem,
         running: log.active.lock().get(&spec.name).map(|run| run.progress.clone()),
         history: record.runs,
     })
@@ -243,6 +162,7 @@ pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleSta
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::archive::backup::schedule::ScheduleTask;
     use crate::volume::{CreateOptions, VolumeMode};
 
     #[test]

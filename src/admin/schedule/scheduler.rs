@@ -9,10 +9,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::run::{Permit, update_alarms, update_remote_alarms};
+use super::faults::{update_alarms, update_remote_alarms};
+use super::removable::is_away;
+use super::run::Permit;
 use crate::admin::backup::interruption::Interruption;
+use crate::admin::backup::target::settings;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::config::{Config, Settings};
+use crate::config::Config;
 use crate::runtime::{Next, Schedule, Worker};
 use crate::types::error::{Result, failed};
 use crate::volume::Volume;
@@ -77,7 +80,7 @@ impl Scheduler {
             return;
         }
 
-        match Settings::load(&volume.dir) {
+        match settings(volume) {
             Ok(settings) => self.specs = settings.schedules,
             Err(error) => {
                 tracing::warn!(%error, "cannot read the schedules; the previous ones stay in effect");
@@ -112,8 +115,9 @@ impl Scheduler {
     /// Updates the alarms of each schedule, and starts those that are due and not running.
     fn start_due(&self, volume: &Arc<Volume>) -> Result<()> {
         for spec in &self.specs {
-            update_alarms(volume, spec)?;
-            if !self.may_run(volume, spec) {
+            let may_run = self.may_run(volume, spec);
+            update_alarms(volume, spec, may_run)?;
+            if !may_run {
                 continue;
             }
 
@@ -125,7 +129,7 @@ impl Scheduler {
                     .read(spec, now, |record| record.next(spec.task, timing, now));
                 next.seconds <= now.seconds
             };
-            if !is_due() {
+            if !is_due() || is_away(volume, spec) {
                 continue;
             }
             let is_interrupted =

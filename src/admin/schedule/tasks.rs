@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use jiff::tz::TimeZone;
 
 use crate::admin::backup::create::create_backup;
+use crate::admin::backup::damage::Evidence;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::backup::target::{Job, credentials_of, settings};
 use crate::archive::backup::create::Options;
@@ -49,6 +50,7 @@ pub(super) fn perform(
     spec: &ScheduleSpec,
     outcome: &mut TaskOutcome,
 ) -> Result<()> {
+    job.volume.await_replay()?;
     match spec.task {
         ScheduleTask::Snapshot => snapshot(job.volume, spec, outcome),
         ScheduleTask::Backup => backup(job, spec, outcome),
@@ -221,14 +223,21 @@ fn prune_own_backups(
     let scope = ScheduleScope { name: &spec.name, series: (&volume_id, &path, None), others };
     let pruning = Pruning { rules, now: job.volume.clock.now(), schedule: Some(scope) };
     let repository = job.open(&request.target, &request.credentials)?;
-    job.run("the prune", |progress| {
-        if !pruning.has_expired(&repository)? {
-            return Ok(false);
-        }
-        let dry_run = false;
-        prune(&repository, &pruning, dry_run, progress)?;
-        Ok(true)
-    })
+    let has_pruned = job.watch(&repository, |job| {
+        job.run("the prune", |progress| {
+            if !pruning.has_expired(&repository)? {
+                return Ok(false);
+            }
+            let dry_run = false;
+            prune(&repository, &pruning, dry_run, progress)?;
+            Ok(true)
+        })
+    })?;
+
+    if has_pruned {
+        job.review(&repository, Evidence::Removal);
+    }
+    Ok(has_pruned)
 }
 
 /// Returns whether two locations may be one target. Symbolic links are resolved, and the settings
@@ -251,6 +260,7 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     let fraction = spec.fraction()?;
     let report =
         job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
+    job.review(&target, Evidence::Verified(&report));
     outcome.bytes = report.bytes_read;
     outcome.detail = format!("{} of {}", report.parts_read, counted(report.parts, "part", "parts"));
 
@@ -273,7 +283,7 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> R
     let target = open_target(job, spec)?;
     let volume_id = job.volume.identity.id.to_string();
     let path = spec.source_path();
-    let mut manifests = target.newest_of_each()?;
+    let mut manifests = job.watch(&target, |_| Ok(target.newest_of_each()?))?;
     manifests.retain(|manifest| {
         manifest.volume == volume_id && (spec.path.is_none() || manifest.path == path)
     });
@@ -286,8 +296,10 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> R
     let location = spec.location()?;
     let mut ids = Vec::new();
     for (position, manifest) in manifests.iter().enumerate() {
-        let drill_report =
-            job.run("the drill", |progress| restore::drill(&target, manifest, &scratch, progress))?;
+        let drill_report = job.watch(&target, |job| {
+            job.run("the drill", |progress| restore::drill(&target, manifest, &scratch, progress))
+        })?;
+        job.review(&target, Evidence::Restored(&drill_report));
         BackupLog::of(&job.volume.dir).note_drill(&BackupRecord::of_drill(
             &manifests[..=position],
             &location,

@@ -1,5 +1,6 @@
 //! `cairn status`, `stats`, `events` and `history`.
 
+pub(crate) mod backups;
 pub(crate) mod events;
 mod file_events;
 pub(crate) mod history;

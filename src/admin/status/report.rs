@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use super::memory;
 use super::summary::{Diagnosis, Verdict};
+use crate::admin::backend::migration::replacement_advice;
 use crate::admin::backend::{migration, shares};
 use crate::admin::backup::locks::LockedTargets;
 use crate::admin::backup::log::BackupLog;
@@ -90,6 +91,15 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         for alarm in status.alarms.iter_mut().filter(|alarm| alarm.alarm == "backend_down") {
             "reconnect the backend, then wait for the next probe".clone_into(&mut alarm.advice);
         }
+    }
+
+    // A backend that is being replaced need not be reconnected.
+    for alarm in status.alarms.iter_mut().filter(|alarm| alarm.alarm == "backend_down") {
+        let Some(advice) = replacement_advice(volume, &alarm.subject) else { continue };
+        if status.next_step == Some(as_sentence(&alarm.advice)) {
+            status.next_step = Some(as_sentence(&advice));
+        }
+        alarm.advice = advice;
     }
 
     name_volume_in_commands(&mut status, &volume.dir);
@@ -190,11 +200,17 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         .verdict(&safety, over_budget.as_deref());
     add_inode_shortage(volume, &mut verdict);
     add_transitions(volume, &mut verdict, &mut safety);
+    super::backups::add_faults(volume, &mut verdict, &mut safety);
 
     let mut alarms = volume.events.alarms();
     let all_files_readable =
         safety.conditions.iter().all(|condition| !condition.kind.needs_operator());
-    safety.awaits_disk = verdict.awaits_disk && all_files_readable && alarms.is_empty();
+    // The subject of a capacity alarm has a `/` if it reports a failure, and not mere size.
+    let is_about_size = |alarm: &replication::Alarm| {
+        alarm.kind == AlarmKind::Capacity && !alarm.subject.contains('/')
+    };
+    safety.awaits_disk =
+        verdict.awaits_disk && all_files_readable && alarms.iter().all(is_about_size);
     refresh_outage_details(&mut alarms, &statuses, &assessor);
     let next_step = next_step_with_alarms(verdict.next_step, &alarms);
     file_names::name_in_alarms(&volume.paths, &mut alarms);
@@ -361,7 +377,7 @@ fn count_failure_domains(volume: &Volume, statuses: &[BackendStatus]) -> u64 {
 }
 
 /// Capitalizes a clause and ends it with a period.
-fn as_sentence(clause: &str) -> String {
+pub(super) fn as_sentence(clause: &str) -> String {
     let mut letters = clause.chars();
     let Some(first) = letters.next() else { return ".".to_owned() };
     format!("{}{}.", first.to_uppercase(), letters.as_str())

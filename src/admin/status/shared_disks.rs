@@ -82,7 +82,7 @@ fn storage_by_location<'p>(
     for location in locations.all.iter().filter(|location| location.holds_copies()) {
         let domain = location.domains[0].as_str();
         let path = match specs.iter().find(|spec| spec.id == location.id) {
-            Some(spec) if location.readable => spec.path(),
+            Some(spec) if location.readable => spec.data_path(),
             Some(_) => None,
             // Only the local store has no backend specification.
             None => Some(volume.dir.clone()),

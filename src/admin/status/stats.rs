@@ -7,28 +7,30 @@ use std::time::Duration;
 use super::memory::{self, PartUse};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::operations::status::history::{GetStats, MetricsText};
+use crate::protocol::operations::status::report::{GetStatus, VolumeState};
+use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::replication::BackendState;
 use crate::runtime::Worker;
 use crate::telemetry::{metrics, resident_bytes};
 use crate::types::error::Result;
 use crate::volume::Volume;
-use crate::volume::safety::Assessor;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStats>()];
 
 impl Operation for GetStats {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<MetricsText> {
-        Ok(MetricsText { text: render_metrics(volume) })
+    fn run(self, context: Context<'_>) -> Result<MetricsText> {
+        let volume = context.volume;
+        let status = GetStatus {}.run(context)?;
+        Ok(MetricsText { text: render_metrics(volume, &status) })
     }
 }
 
 /// Updates, for each backend, the number of files that it lacks, and the time of the newest state
 /// for which it has all the data.
-fn update_coverage_gauges(volume: &Volume) {
-    let backends = Assessor::new(volume).assess().backends;
+fn update_coverage_gauges(status: &VolumeStatus) {
     metrics().clear_backend_coverage();
 
-    for backend in &backends {
+    for backend in status.safety.iter().flat_map(|safety| &safety.backends) {
         let time = backend.whole.as_ref().and_then(|whole| whole.time.parse().ok());
         let time_s = time.map_or(0, jiff::Timestamp::as_second);
         let missing_files = backend.total_files.saturating_sub(backend.files);
@@ -37,11 +39,17 @@ fn update_coverage_gauges(volume: &Volume) {
 }
 
 /// Refreshes the gauges and returns all metrics as text. Makes no backend requests.
-fn render_metrics(volume: &Volume) -> String {
+fn render_metrics(volume: &Volume, status: &VolumeStatus) -> String {
+    metrics().replication_state.set(match status.state {
+        VolumeState::Ok => 0,
+        VolumeState::Degraded => 1,
+        VolumeState::AtRisk => 2,
+    });
+
     update_process_gauges(volume);
     update_store_gauges(volume);
     update_replication_gauges(volume);
-    update_coverage_gauges(volume);
+    update_coverage_gauges(status);
     update_checkpoint_gauges(volume);
     metrics().encode()
 }

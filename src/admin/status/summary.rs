@@ -12,6 +12,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::admin::backend::migration::replacement_advice;
+use crate::admin::policy::preview::is_limited_by_exclusion;
 use crate::backends::Removable;
 use crate::metadata::{MetadataError, Stats};
 use crate::protocol::operations::status::report::{ADD_BACKEND, VolumeState};
@@ -302,6 +304,12 @@ impl<'a> Diagnosis<'a> {
             ConditionKind::UnreadableFiles => match self.outage().or_else(|| self.unplugged_disk())
             {
                 Some(cause) => with_cause(cause),
+                None if !self.volume.vfs.staging_repair().damaged_files().is_empty() => {
+                    with_remedy(format!(
+                        "List the files with {}, then overwrite, restore or remove them.",
+                        self.command("fsck")
+                    ))
+                }
                 None => with_remedy(format!(
                     "List the files with {}, then add a backend that held them or restore them \
                      from their source.",
@@ -324,6 +332,12 @@ impl<'a> Diagnosis<'a> {
                 self.command("heal"),
                 self.command("backend replace ID URL")
             )),
+            ConditionKind::BackupDamaged
+            | ConditionKind::ScheduleFailed
+            | ConditionKind::ScheduleOverdue
+            | ConditionKind::ScheduleDisabled => {
+                with_remedy(format!("See {}.", self.command("schedule ls")))
+            }
             ConditionKind::RecoveryUnverified => with_remedy(
                 "Keep the volume mounted for writing until the check has finished.".to_owned(),
             ),
@@ -337,7 +351,17 @@ impl<'a> Diagnosis<'a> {
             ConditionKind::LocalOnlyFiles if self.policy.target < 2 && self.stats.queued == 0 => {
                 with_remedy(format!("Keep a second copy with {}.", self.set_copies_command(2, 2)))
             }
+            ConditionKind::NoOffMachineCopy if self.locations.defers_off_machine_copies() => {
+                with_remedy(format!(
+                    "Start the upload with {}.",
+                    self.command("heal --off-machine")
+                ))
+            }
+            ConditionKind::NoOffMachineCopy if self.stats.queued > 0 => {
+                with_cause(self.shortage_cause(&self.policy, 0))
+            }
             ConditionKind::CheckpointNotReplicated
+            | ConditionKind::NoOffMachineCopy
             | ConditionKind::LocalOnlyFiles
             | ConditionKind::LocalSyncs
             | ConditionKind::OpenFilesOverdue => {
@@ -519,6 +543,13 @@ impl<'a> Diagnosis<'a> {
         }
 
         let domains = counted(available as u64, "failure domain", "failure domains");
+        if is_limited_by_exclusion(&self.locations, policy) {
+            return Some(Finding::new(
+                format!("The policy's exclude= leaves {domains}, and it needs {needed}."),
+                format!("{}, or exclude fewer backends.", self.add_backend_advice()),
+            ));
+        }
+
         let mut problem = format!(
             "No backend is left for more copies: the volume has {domains} and needs {needed}."
         );
@@ -567,7 +598,7 @@ impl<'a> Diagnosis<'a> {
         Some(Finding::new(
             format!("The replication of {files} is failing or blocked."),
             format!(
-                "See the errors with {}, then run {}.",
+                "Fix the causes that {} shows, then run {}.",
                 self.command("queue ls"),
                 self.command("heal --wait")
             ),
@@ -615,6 +646,10 @@ impl<'a> Diagnosis<'a> {
     /// Returns the remedy for a failing backend, which starts with `action`.
     fn recovery_advice(&self, backend: &BackendStatus, action: &str) -> String {
         let id = &backend.id;
+        if let Some(advice) = replacement_advice(self.volume, id.as_str()) {
+            return super::report::as_sentence(&advice);
+        }
+
         let table = self.volume.registry.backend_table();
         let lacks_key = table.read().get(id).is_some_and(|member| member.health.lacks_key());
         if lacks_key {

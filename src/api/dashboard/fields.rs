@@ -64,6 +64,11 @@ impl Fields {
         named.map(|(_, value)| value.clone()).collect()
     }
 
+    /// Returns all names and values, in form order.
+    pub fn pairs(&self) -> &[(String, String)] {
+        &self.values
+    }
+
     /// Returns the percent-decoded bytes of a hidden path field.
     pub fn path(&self, name: &str) -> Vec<u8> {
         percent_decode_str(self.value(name)).collect()

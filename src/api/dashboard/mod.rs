@@ -15,6 +15,7 @@ mod assets;
 mod backend_form;
 mod chart;
 mod components;
+mod confirm_policy;
 mod copies;
 mod fields;
 mod input;

@@ -365,21 +365,13 @@ fn describe_delete(response: &EditedFiles) -> String {
     }
 }
 
-fn describe_replicate(response: &PinsReplicated) -> Outcome {
-    let complete = response.complete.unwrap_or_default();
-    let pins_have = counted(complete, "pin has", "pins have");
-    let text = match &response.to {
+/// The request has waited, so it has failed unless every selected pin has its copies.
+fn describe_replicate(response: &PinsReplicated) -> String {
+    let pins_have = counted(response.contents, "pin has", "pins have");
+    match &response.to {
         Some(backend) => format!("{pins_have} a copy on {backend}."),
         None => format!("{pins_have} the target number of copies."),
-    };
-
-    let mut outcome = Outcome::from(text);
-    let incomplete = response.contents.saturating_sub(complete);
-    if incomplete > 0 {
-        let subject = pins(incomplete);
-        outcome.warnings.push(format!("{subject} could not be copied yet; Activity shows why."));
     }
-    outcome
 }
 
 fn describe_verify(response: &PinsVerified) -> Outcome {
@@ -440,14 +432,9 @@ fn describe_heal(response: &HealReport) -> Outcome {
     Outcome::from(text).with_warnings(warnings)
 }
 
-fn describe_checkpoint(response: &CheckpointStatus) -> Outcome {
+fn describe_checkpoint(response: &CheckpointStatus) -> String {
     let locations: Vec<String> = response.places.iter().map(ToString::to_string).collect();
-    Outcome::from(format!(
-        "Checkpoint {} is stored on {}.",
-        response.sequence,
-        locations.join(", ")
-    ))
-    .with_warnings(response.refused.iter().cloned())
+    format!("Checkpoint {} is stored on {}.", response.sequence, locations.join(", "))
 }
 
 fn describe_test_backend(response: &BackendTestReport) -> String {
@@ -566,13 +553,17 @@ fn describe_rebalance(response: &RebalanceReport) -> Outcome {
 
 fn describe_set_policy(response: &PolicyChange) -> Outcome {
     match response {
-        PolicyChange::Preview(preview) => reports::preview(preview).into(),
+        PolicyChange::Preview(preview) => Outcome::from(reports::preview(preview))
+            .with_warnings(preview.last_copy_warning())
+            .with_warnings(preview.unmet_target.clone()),
         PolicyChange::Volume(change) => Outcome::from("Saved the volume policy.".to_owned())
-            .with_warnings(change.warning.clone()),
+            .with_warnings(change.warning.clone())
+            .with_warnings(change.unmet_target.clone()),
         PolicyChange::Path(change) => {
             Outcome::from(format!("Saved the policy of {}.", change.path))
                 .with_warnings(unknown_backend_warnings(&change.unknown_backends))
                 .with_warnings(change.warning.clone())
+                .with_warnings(change.unmet_target.clone())
         }
     }
 }
@@ -580,6 +571,7 @@ fn describe_set_policy(response: &PolicyChange) -> Outcome {
 fn describe_define_policy(response: &DefinedPolicy) -> Outcome {
     Outcome::from(format!("Saved the policy {}.", response.name))
         .with_warnings(unknown_backend_warnings(&response.unknown_backends))
+        .with_warnings(response.unmet_target.clone())
 }
 
 fn describe_remove_policy(response: &RemovedPolicy) -> String {

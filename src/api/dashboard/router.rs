@@ -50,7 +50,8 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/trash", get(trash::trash).post(trash::restore))
         .route("/cluster", get(cluster::cluster).post(cluster::change))
         .route("/backends", get(backends::backends).post(backends::change))
-        .route("/backends/add", get(add_backend::choose).post(add_backend::add))
+        // This is not below `/backends/`, where it would hide the page of a backend with that ID.
+        .route("/add-backend", get(add_backend::choose).post(add_backend::add))
         .route("/backends/{id}", get(backend::backend).post(backend::change))
         .route("/backends/{id}/drain", get(drain::preview_page))
         .route("/backends/{id}/remove", get(backend::removal))

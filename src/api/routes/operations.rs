@@ -32,6 +32,10 @@ pub(super) enum Operation {
         backend: Option<String>,
         /// Heal only files under this path.
         path: Option<String>,
+        /// Also upload the files that an earlier release left without a copy off this machine.
+        /// Cannot be combined with `backend` or `path`.
+        #[serde(default)]
+        off_machine: bool,
         /// Keep the job running until healing finishes or can make no more progress.
         #[serde(default)]
         wait: bool,
@@ -138,8 +142,11 @@ impl Operation {
     fn into_request(self) -> Result<Message, Problem> {
         let path_bytes = |path: Option<String>| path.map(String::into_bytes);
         let message = match self {
-            Self::Heal { backend, path, wait } => {
-                Heal { backend, path: path_bytes(path), wait }.into_message()
+            Self::Heal { backend, path, off_machine, wait } => {
+                if off_machine && (backend.is_some() || path.is_some()) {
+                    return Err(usage("off_machine cannot be combined with backend or path"));
+                }
+                Heal { backend, path: path_bytes(path), wait, off_machine }.into_message()
             }
             Self::Scrub { backend, path, audit, older_than_s } => {
                 let selectors = vec![What::Path(path_bytes(path).unwrap_or_default())];
@@ -204,5 +211,15 @@ mod tests {
             assert_eq!(sent_backend.as_deref(), backend);
             assert_eq!(sent_path.as_deref(), path.map(str::as_bytes));
         }
+    }
+
+    #[test]
+    fn off_machine_heal_covers_the_whole_volume() {
+        let heal = parse(json!({ "operation": "heal", "off_machine": true }));
+        let Heal { off_machine, .. } = heal.into_request().unwrap().decode().unwrap();
+        assert!(off_machine);
+
+        let scoped = parse(json!({ "operation": "heal", "off_machine": true, "path": "docs" }));
+        assert!(scoped.into_request().is_err());
     }
 }

@@ -8,6 +8,8 @@
 //! each backup with a [`BlockMarker`] to find the paths that need a lost block. A prune uses the
 //! same walk to learn which blocks are still needed.
 
+use std::collections::HashSet;
+
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -15,7 +17,7 @@ use utoipa::ToSchema;
 use super::Progress;
 use super::error::{BackupError, catch_damage};
 use super::heads::{Head, HeadRepair};
-use super::index::{HEADS, Index, PartKind, RebuiltIndexes};
+use super::index::{HEADS, Index, Part, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, Problems, join};
 use super::reader::{Listing, Piece, Reader, missing};
@@ -61,6 +63,11 @@ impl Verified {
     /// Returns whether the verification has found no damage.
     pub fn is_sound(&self) -> bool {
         self.damaged_parts.count == 0 && self.backups.iter().all(BackupState::is_whole)
+    }
+
+    /// Returns whether the target has data, but lists no backup.
+    pub fn has_lost_heads(&self) -> bool {
+        self.damaged_parts.first.iter().any(|problem| problem.path == HEADS)
     }
 }
 
@@ -252,12 +259,40 @@ pub(crate) fn verify(
 ) -> Result<Verified, BackupError> {
     // If no lock can be stored, for example on a read-only target, nothing is repaired.
     let lock = Lock::for_reading(target.store.as_ref())?;
+    check(target, lock.as_ref(), &|index| sample_parts(index, fraction), progress)
+}
+
+/// Checks that every backup is whole, and repairs nothing. Of the data parts, it reads only the
+/// suspect ones and those whose objects are in `damaged_objects`.
+pub(crate) fn recheck(
+    target: &Repository,
+    damaged_objects: &HashSet<String>,
+    progress: Progress<'_>,
+) -> Result<Verified, BackupError> {
+    let _lock = Lock::for_reading(target.store.as_ref())?;
+    let select = |index: &Index| -> Vec<usize> {
+        let is_needed = |part: &Part| {
+            part.suspect || part.kind == PartKind::Tree || damaged_objects.contains(&part.object())
+        };
+        (0..index.parts.len()).filter(|number| is_needed(&index.parts[*number])).collect()
+    };
+    check(target, None, &select, progress)
+}
+
+/// Reads the parts whose positions `select` returns, and checks every backup. With a `lock`, it also
+/// repairs what it can.
+fn check(
+    target: &Repository,
+    lock: Option<&Lock<'_>>,
+    select: &dyn Fn(&Index) -> Vec<usize>,
+    progress: Progress<'_>,
+) -> Result<Verified, BackupError> {
     // Heads are read first, so that the index has the parts of a backup that completes meanwhile.
     let heads = target.heads()?;
     let rebuilt = if lock.is_some() { RebuiltIndexes::Store } else { RebuiltIndexes::Discard };
     let mut reader = Reader::new(target, Index::load(target, rebuilt)?)?;
-    let part_numbers = sample_parts(&reader.index, fraction);
-    let bytes_read = read_parts(target, &mut reader, &part_numbers, lock.as_ref(), progress)?;
+    let part_numbers = select(&reader.index);
+    let bytes_read = read_parts(target, &mut reader, &part_numbers, lock, progress)?;
 
     let repaired_copies = match lock {
         Some(_) => {

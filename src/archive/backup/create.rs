@@ -579,10 +579,19 @@ fn store_tree(
 /// Returns `VOLUME-YYYYMMDD-HHMMSS-NONCE`, with the time in UTC.
 fn new_id(volume: VolumeId, created: Timestamp) -> String {
     let time = jiff::Timestamp::from_second(created.seconds).unwrap_or_default();
-    let volume = volume.to_string();
-    let volume = &volume[volume.len().saturating_sub(ID_VOLUME_DIGITS)..];
     let nonce = uuid::Uuid::new_v4().simple().to_string();
-    format!("{volume}-{}-{}", time.strftime("%Y%m%d-%H%M%S"), &nonce[..ID_NONCE_DIGITS])
+    format!("{}{}-{}", id_prefix(volume), time.strftime("%Y%m%d-%H%M%S"), &nonce[..ID_NONCE_DIGITS])
+}
+
+/// Returns the start of the IDs of a volume's backups.
+fn id_prefix(volume: VolumeId) -> String {
+    let volume = volume.to_string();
+    format!("{}-", &volume[volume.len().saturating_sub(ID_VOLUME_DIGITS)..])
+}
+
+/// Returns whether the backup `id` was made of `volume`, even if its manifest is unreadable.
+pub(crate) fn is_backup_of(id: &str, volume: VolumeId) -> bool {
+    id.starts_with(&id_prefix(volume))
 }
 
 /// Deletes the cached indexes of parts that the target has not listed for a long time. They are not

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{Cursor, Write};
 
 use bytes::Bytes;
+use jiff::tz::TimeZone;
 
 use super::codec::Compression;
 use super::copies::{Duplicated, SPARE};
@@ -22,6 +23,7 @@ use crate::content::car::{encode_header, put_section};
 use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
 use crate::runtime::{Clock, SystemClock};
 use crate::types::input::time::parse_time;
+use crate::types::input::zoneless::ZonelessTime;
 use crate::types::{Block, Cid, Timestamp, printable};
 
 /// The folder with one marker object for each backup that has a hold.
@@ -183,8 +185,18 @@ impl Repository {
     }
 
     /// Returns the backup that `selector` names: the one with that ID, or the newest at or before
-    /// that time. Without a selector, returns the newest backup.
+    /// that time. Without a selector, returns the newest backup. A time without a zone must select
+    /// the same backup in every zone.
     pub fn select(&self, selector: Option<&str>) -> Result<Manifest> {
+        self.select_in_zone(selector, None)
+    }
+
+    /// Like [`Self::select`], for a user who is in the time zone of this process.
+    pub fn select_locally(&self, selector: Option<&str>) -> Result<Manifest> {
+        self.select_in_zone(selector, Some(&TimeZone::system()))
+    }
+
+    fn select_in_zone(&self, selector: Option<&str>, zone: Option<&TimeZone>) -> Result<Manifest> {
         let selector = match selector.map(str::trim) {
             None | Some("latest") => return self.newest(None),
             Some(selector) => selector,
@@ -194,7 +206,12 @@ impl Repository {
             (Ok(head), _) => head.manifest.map_err(|reason| {
                 BackupError::Damaged(format!("{} is damaged: {reason}", printable(selector)))
             }),
-            (Err(BackupError::NotFound(_)), Ok(time)) => self.newest(Some(time)),
+            (Err(BackupError::NotFound(_)), Ok(time)) => {
+                if let Some(zoneless) = ZonelessTime::parse(selector, zone, SystemClock.now()) {
+                    self.refuse_ambiguous(&zoneless)?;
+                }
+                self.newest(Some(time))
+            }
             (Err(BackupError::NotFound(_)), Err(reason)) => {
                 Err(BackupError::NotFound(Message::with_hint(
                     format!("--at is neither a backup's ID nor a time: {reason}"),
@@ -203,6 +220,16 @@ impl Repository {
             }
             (Err(error), _) => Err(error),
         }
+    }
+
+    /// Fails if the readings of `time` select different backups.
+    fn refuse_ambiguous(&self, time: &ZonelessTime) -> Result<()> {
+        let manifests = self.manifests()?;
+        let count_until =
+            |time| manifests.partition_point(|manifest| manifest.created <= last_instant(time));
+        time.resolve("backups", count_until)
+            .map(drop)
+            .map_err(|error| BackupError::Usage(error.into()))
     }
 
     /// Returns the backup with this id.

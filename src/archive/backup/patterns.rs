@@ -17,6 +17,9 @@ use crate::types::printable;
 pub(super) const CACHE_TAG: &[u8] = b"CACHEDIR.TAG";
 pub(super) const CACHE_SIGNATURE: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
+/// The size limit of a file of patterns.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+
 /// The ways in which a pattern may begin with the home directory.
 const HOME_PREFIXES: [&str; 3] = ["~/", "$HOME/", "${HOME}/"];
 
@@ -105,7 +108,7 @@ impl Patterns {
             BackupError::Usage(format!("cannot read {path}: {reason}").into())
         };
 
-        let bytes = crate::runtime::own_mount::read_file(path)
+        let bytes = crate::runtime::own_mount::read_file(path, MAX_FILE_BYTES)
             .map_err(|error| unreadable(error.to_string()))?;
         let text = decode_text(&bytes).map_err(|error| unreadable(error.into()))?;
         Ok(text.lines().map(str::to_owned).collect())

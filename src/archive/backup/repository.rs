@@ -18,6 +18,7 @@ pub(crate) mod fuzz;
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
+use std::path::Path;
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
@@ -27,7 +28,7 @@ pub(super) use self::archive_reader::read_archive;
 use super::codec::{self, Compression, Encoder};
 use super::copies::{Duplicated, SPARE};
 use super::error::{BackupError, Message, Result, catch_damage};
-use super::index::{HEADS, PARTS, PartIndex};
+use super::index::{DAMAGED, HEADS, PARTS, PartIndex};
 use super::keys::{Credentials, Keys};
 use super::lock::{self, Lock};
 use super::manifest::FORMAT;
@@ -200,6 +201,27 @@ impl Repository {
             result => result?,
         };
         is_target(store.as_ref())
+    }
+
+    /// Returns whether `directory` may hold a target, in either layout. Unlike [`Self::exists`], it
+    /// opens nothing, so it can be polled without keeping a disk awake or busy.
+    pub fn may_exist_in(directory: &Path) -> bool {
+        let is_absent = |name: &&str| directory.join(name).try_exists().is_ok_and(|exists| !exists);
+        ![CONFIG_FOLDER, SPARE, "names"].iter().all(is_absent)
+    }
+
+    pub fn location(&self) -> &Location {
+        &self.location
+    }
+
+    /// Returns whether the target is still where it was opened.
+    pub fn is_present(&self) -> Result<bool> {
+        Ok(is_target(self.store.as_ref())? || !self.head_objects()?.is_empty())
+    }
+
+    /// Returns the names of the markers that commands have left for damaged objects.
+    pub fn damage_markers(&self) -> Result<Vec<String>> {
+        self.store.list(DAMAGED)
     }
 
     /// Returns how the target at `location` is encrypted, or `None` if there is none.
@@ -430,7 +452,7 @@ impl Repository {
     }
 
     /// Returns whether the keys can decrypt the target's objects.
-    pub(super) fn can_read(&self) -> bool {
+    pub fn can_read(&self) -> bool {
         !self.is_encrypted() || self.keys.can_decrypt()
     }
 

@@ -18,6 +18,7 @@ use super::codec::Compression;
 use super::patterns::Patterns;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
+use crate::backends::{BackendSpec, Removable, UrlOptions};
 use crate::metadata::AUTOMATIC;
 use crate::types::error::{Error, Result, usage};
 use crate::types::input::duration::parse_duration;
@@ -71,7 +72,8 @@ pub(crate) struct ScheduleSpec {
     /// The directory to back up, from the volume's root (default: the root).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Directory or backend URL of the backups.
+    /// Directory or backend URL of the backups. A directory may end in `?removable=1`, and then
+    /// `&max_away=14d`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// `zstd` (default), `gzip` or `none`.
@@ -265,6 +267,42 @@ impl ScheduleSpec {
             return Err(InvalidKey::new("target", "use an absolute path or a backend URL"));
         }
         Location::parse(text).map_err(|error| InvalidKey::new("target", Error::from(error)))
+    }
+
+    /// Returns the settings of the target, if it is a directory with `removable=1`.
+    pub fn removable(&self) -> Option<Removable> {
+        let text = self.target.as_deref().filter(|text| text.contains('?'))?;
+        let removable = Removable::of(&BackendSpec::absolute_url(text.trim()).ok()?)?;
+        matches!(self.location(), Ok(Location::Directory(_))).then_some(removable)
+    }
+
+    /// Refuses a new target whose `max_away=` would have no effect.
+    pub fn check_max_away(target: &str) -> Result<()> {
+        let url = BackendSpec::absolute_url(target.trim()).map_err(usage)?;
+        let options = UrlOptions::of(&url);
+        if options.max_away.is_some() && !options.removable {
+            return Err(usage("max_away= applies only to a removable disk")
+                .with_hint("add removable=1 to the target, or remove max_away="));
+        }
+        Ok(())
+    }
+
+    /// Splits the text of a target before the `?` of `removable=` or `max_away=`. The second half is
+    /// empty if it has neither.
+    pub fn split_removable(target: &str) -> (&str, &str) {
+        let start = target.find("?removable=").or_else(|| target.find("?max_away="));
+        target.split_at(start.unwrap_or(target.len()))
+    }
+
+    /// Makes a target removable for all of `schedules` that use it, if it is so for one of them.
+    pub fn share_removable_targets(schedules: &mut [Self]) {
+        let sources: Vec<Self> =
+            schedules.iter().filter(|spec| spec.removable().is_some()).cloned().collect();
+        for spec in schedules.iter_mut().filter(|spec| spec.removable().is_none()) {
+            if let Some(source) = sources.iter().find(|other| other.location() == spec.location()) {
+                spec.target.clone_from(&source.target);
+            }
+        }
     }
 
     /// Refuses a target whose URL asks for an encryption that would not be applied.

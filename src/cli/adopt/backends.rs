@@ -55,7 +55,7 @@ fn failure_domains(spec: &BackendSpec) -> Result<BTreeSet<String>> {
     if let Some(domain) = url_setting(spec, "domain") {
         return Ok([format!("domain {domain}")].into());
     }
-    if let Some(path) = spec.path() {
+    if let Some(path) = spec.find_data_path().map_err(failed)? {
         return disks_at(&path);
     }
     let url = Url::parse(&spec.url).map_err(usage)?;

@@ -18,7 +18,8 @@ use super::dialogue::{
     with_volume,
 };
 use super::offers::{
-    describe_autostart, enable_autostart, schedule_snapshots, wants_autostart, wants_snapshots,
+    describe_autostart, enable_autostart, lacks_snapshots, schedule_snapshots, wants_autostart,
+    wants_snapshots,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
 use super::refusals::{check_mountable, refuse_other_folders_volume};
@@ -65,7 +66,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
         cairn adopt ~/Pictures     (continues after an interruption)\n\n\
         Without --volume, the volume is the one last mounted on the folder, the one that it has \
         left, or a new one on its filesystem.\n\
-        At a terminal and without --yes, it proposes --autostart and daily snapshots.")]
+        At a terminal and without --yes, it proposes --autostart and daily snapshots. With --yes, \
+        it sets up the snapshots.")]
 #[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct Adopt {
     /// The folder, which becomes the mountpoint.
@@ -83,6 +85,9 @@ pub(crate) struct Adopt {
     /// Mount the folder at each login, or for root at each boot, with a systemd unit.
     #[arg(long)]
     autostart: bool,
+    /// Do not keep a snapshot of each day for 30 days.
+    #[arg(long)]
+    no_snapshots: bool,
     /// Move a folder that is encrypted at rest into a volume directory that is not.
     #[arg(long)]
     allow_plaintext: bool,
@@ -114,7 +119,13 @@ impl Extras {
     fn choose(request: &Adopt, folder: &Path, volume: &Path) -> Result<Self> {
         let may_prompt = !request.yes && is_interactive();
         let autostart = request.autostart || (may_prompt && wants_autostart(folder)?);
-        let snapshots = may_prompt && wants_snapshots(volume)?;
+        let snapshots = if request.no_snapshots {
+            false
+        } else if request.yes {
+            lacks_snapshots(volume)?
+        } else {
+            may_prompt && wants_snapshots(volume)?
+        };
         Ok(Self { autostart, snapshots })
     }
 }
@@ -351,8 +362,15 @@ fn raise_capacity_alarms(plan: &Plan, config: &Settings, output: &Output) -> Res
     Ok(())
 }
 
-/// Returns the status once it is `ok`, or once the replication queue has not shrunk for
-/// [`SETTLE_TIME`].
+/// Returns whether the state is `ok`, apart from the schedules and backups. They are not the job of
+/// an adoption.
+fn is_protected(status: &VolumeStatus) -> bool {
+    status.state == VolumeState::Ok
+        || status.safety.as_ref().is_some_and(|safety| safety.backups_only)
+}
+
+/// Returns the status once the files are protected, or once the replication queue has not shrunk
+/// for [`SETTLE_TIME`].
 fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
     let target = Target::of_volume(Some(volume.to_owned()))?;
     let mut least_pending = u64::MAX;
@@ -364,7 +382,7 @@ fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
             last_progress = Instant::now();
         }
 
-        if status.state == VolumeState::Ok
+        if is_protected(&status)
             || last_progress.elapsed() >= SETTLE_TIME
             || Shutdown::default().wait(STATUS_INTERVAL)
         {
@@ -401,7 +419,7 @@ fn recovery_lines(url: &str, folder: &Path, volume: &Path) -> Vec<String> {
 }
 
 /// Schedules the snapshots if they are wanted, and prints the result of the adoption. Fails if the
-/// state of the volume does not become `ok`.
+/// files do not become protected.
 fn finish_and_report(
     extras: &Extras,
     folder: &Path,
@@ -413,8 +431,9 @@ fn finish_and_report(
         schedule_snapshots(volume, output)?;
     }
 
-    let VolumeStatus { state, files, bytes, summary, next_step, .. } =
-        settled_status(volume, output)?;
+    let status = settled_status(volume, output)?;
+    let is_done = is_protected(&status);
+    let VolumeStatus { state, files, bytes, summary, next_step, .. } = status;
     let mut lines = vec![format!(
         "{} is a Cairn mount with {} ({}), not counting links.",
         shown(folder),
@@ -423,6 +442,11 @@ fn finish_and_report(
     )];
     if state == VolumeState::Ok {
         lines.push(format!("Its state is ok. {summary}"));
+    } else if is_done {
+        let step = next_step.as_deref().unwrap_or_default();
+        lines.push(format!(
+            "The files have their copies, but its state is degraded. {summary} {step}"
+        ));
     }
 
     let config = Settings::load(volume).map_err(usage)?;
@@ -436,7 +460,7 @@ fn finish_and_report(
     output.lines(&AdoptOutput { mountpoint, volume: dir, files, bytes, state, moved }, &lines);
     output.note(&describe_autostart(folder, volume)?);
 
-    if state == VolumeState::Ok {
+    if is_done {
         return Ok(());
     }
     let problem = format!("the state is not ok: {summary}");

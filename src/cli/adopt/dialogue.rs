@@ -143,16 +143,13 @@ pub(super) fn with_volume<T>(
     Ok(value)
 }
 
-/// Prints the entries that a move had to rename, and the attributes that it could not set.
+/// Prints the entries that a move had to rename.
 pub(super) fn report_exceptions(moved: &Moved, output: &Output) {
     if !moved.renamed.is_empty() {
         output.note(&format!(
             "the volume has other entries with these names, so both were kept:{}",
             moved.renamed
         ));
-    }
-    if !moved.warnings.is_empty() {
-        output.note(&format!("warning: some attributes were not set:{}", moved.warnings));
     }
 }
 

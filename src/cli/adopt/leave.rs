@@ -137,7 +137,13 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
         moved,
     };
     output.lines(&result, &lines);
-    Ok(())
+
+    let unset = &result.moved.warnings;
+    if unset.is_empty() {
+        return Ok(());
+    }
+    Err(failed(format!("the files have moved, but some attributes were not set:{unset}"))
+        .with_hint("keep the volume or a backend if you need them"))
 }
 
 /// Fails if the volume is adopting, or has left, a folder other than this one.

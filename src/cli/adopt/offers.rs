@@ -1,9 +1,10 @@
-//! The optional set-up that is offered for a folder at a terminal: a systemd unit that mounts it at
+//! The optional set-up that is offered for a folder: a systemd unit that mounts it at
 //! each login or boot, and daily snapshots.
 
 use std::path::Path;
 
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::admin::schedule::daily::{self, RETENTION_DAYS};
+use crate::archive::backup::schedule::ScheduleTask;
 use crate::cli::client::Target;
 use crate::cli::mount::unit::{Unit, boot_or_login, check_program, has_systemd};
 use crate::cli::output::{Output, propose};
@@ -12,9 +13,7 @@ use crate::protocol::operations::schedule::SetSchedule;
 use crate::types::Suggestion;
 use crate::types::error::{Error, Result, failed};
 use crate::volume::mountpoint::memory::remember;
-
-const SCHEDULE_NAME: &str = "daily";
-const RETENTION_DAYS: u32 = 30;
+use crate::volume::settings::protections::Protections;
 
 fn autostart_error(error: std::io::Error) -> Error {
     failed(format!("cannot set up the mount at {}: {error}", boot_or_login()))
@@ -56,14 +55,21 @@ pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String>
     })
 }
 
-/// Asks whether to take daily snapshots. Returns `false` without asking if the volume has such a
-/// schedule already. The volume need not exist yet.
-pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
+/// Returns whether the volume has no schedule of snapshots, not even a disabled one. The volume need
+/// not exist yet.
+pub(super) fn lacks_snapshots(volume: &Path) -> Result<bool> {
     let schedules = Settings::load(volume).map(|settings| settings.schedules).unwrap_or_default();
-    let is_scheduled = schedules
+    let disabled = Protections::disabled(volume)?.schedules;
+    Ok(schedules
         .iter()
-        .any(|schedule| schedule.task == ScheduleTask::Snapshot || schedule.name == SCHEDULE_NAME);
-    if is_scheduled {
+        .chain(&disabled)
+        .all(|schedule| schedule.task != ScheduleTask::Snapshot && schedule.name != daily::NAME))
+}
+
+/// Asks whether to take daily snapshots. Returns `false` without asking if the volume has such a
+/// schedule already.
+pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
+    if !lacks_snapshots(volume)? {
         return Ok(false);
     }
     propose(&format!("Keep a snapshot of each day for {RETENTION_DAYS} days?")).map_err(failed)
@@ -71,17 +77,11 @@ pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
 
 /// Adds a schedule that takes a snapshot every day, and keeps `RETENTION_DAYS` of them.
 pub(crate) fn schedule_snapshots(volume: &Path, output: &Output) -> Result<()> {
-    let schedule = ScheduleSpec {
-        name: SCHEDULE_NAME.to_owned(),
-        task: ScheduleTask::Snapshot,
-        every: "1d".to_owned(),
-        keep_daily: Some(RETENTION_DAYS),
-        ..ScheduleSpec::default()
-    };
-    let request = SetSchedule { schedule, replace: false };
+    let request = SetSchedule { schedule: daily::spec(), replace: false };
     Target::of_volume(Some(volume.to_owned()))?.call(&request, output)?;
-    output.note(&format!(
-        "the schedule \"{SCHEDULE_NAME}\" keeps snapshots for {RETENTION_DAYS} days"
-    ));
+    daily::mark(volume)?;
+
+    let name = daily::NAME;
+    output.note(&format!("the schedule \"{name}\" keeps snapshots for {RETENTION_DAYS} days"));
     Ok(())
 }

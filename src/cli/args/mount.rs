@@ -45,7 +45,7 @@ pub(crate) struct Mount {
     pub local: Local,
     #[command(flatten)]
     pub http: Http,
-    /// Mount the volume that was last mounted on this directory, even if the default volume exists.
+    /// Mount only the volume that was last mounted on this directory, and fail if there is none.
     #[arg(long)]
     pub remembered: bool,
     /// Create the mountpoint if it does not exist.

@@ -4,10 +4,13 @@ use std::time::SystemTime;
 
 use jiff::tz::TimeZone;
 
-use crate::cli::output::print_stderr;
+use crate::cli::client::Target;
+use crate::cli::output::{Output, print_stderr};
+use crate::protocol::operations::past::ResolveTime;
 use crate::types::Timestamp;
 use crate::types::error::{Result, usage};
 use crate::types::input::time::{civil_time, local_time, rfc3339};
+use crate::types::input::zoneless::ZonelessTime;
 
 /// Compares the two readings of a time without a zone: as UTC, and in the local `zone`.
 ///
@@ -33,7 +36,17 @@ fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Optio
     Ok(Some(format!("{reading}; {advice}")))
 }
 
-/// Checks an argument that may be a time.
+/// Prepares an argument that selects a restore point or a snapshot of `target`. A time without a
+/// zone gets one, or is refused if it selects different states as UTC and in this process's zone.
+pub(in crate::cli) fn state_selector(target: &Target, at: &str, output: &Output) -> Result<String> {
+    let now = Timestamp::from_system(SystemTime::now());
+    match ZonelessTime::parse(at, Some(&TimeZone::system()), now) {
+        Some(time) => target.call(&ResolveTime { time }, output),
+        None => Ok(at.to_owned()),
+    }
+}
+
+/// Checks a time that filters a listing, and so is read as UTC.
 pub(in crate::cli) fn check_time_zone(text: Option<&str>) -> Result<()> {
     let Some(text) = text else { return Ok(()) };
     let now = Timestamp::from_system(SystemTime::now());

@@ -32,7 +32,7 @@ use crate::protocol::operations::backend::migration::{
     DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
 };
 use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-use crate::types::error::{Result, failed, usage};
+use crate::types::error::{Result, damaged, failed, usage};
 use crate::types::{BackendId, counted, printable};
 use crate::volume::lookup::unknown_backend;
 
@@ -256,7 +256,8 @@ pub(crate) enum BackendVerb {
         /// Backend ID, or the path or URL of any location.
         #[arg(value_name = "ID|URL")]
         url: String,
-        /// Set up a new location first, as `cairn backend add` would.
+        /// Test a new location. A server is set up as `cairn backend add` would; a local
+        /// directory is left as it was.
         #[arg(long)]
         make: bool,
         #[arg(from_global)]
@@ -355,7 +356,14 @@ fn import(request: &ImportBackend, volume: Option<PathBuf>, output: &Output) -> 
     for damage in &response.archives_damaged {
         output.note(&format!("an archive was only partly read: {damage}"));
     }
-    Ok(())
+
+    match response.archives_damaged.len() as u64 {
+        0 => Ok(()),
+        count => Err(damaged(format!(
+            "{} damaged, so copies may be missing",
+            counted(count, "archive is", "archives are")
+        ))),
+    }
 }
 
 /// Writes the content of the backend `id` to `file`, as a CAR archive of that `version`.
@@ -406,16 +414,19 @@ fn replace(
 
     let report = target.call(&request, output)?;
     print_move_report(&report, output);
-    if let Some(versions) = report.unreachable_versions {
-        output.note(&format!(
-            "warning: the restore points lose {} that only the unreachable backend has",
-            counted(versions, "earlier version", "earlier versions")
-        ));
-    }
-
     if request.url.is_some() {
         note_safety_warnings(&target, output)?;
     }
+
+    let Some(versions) = report.unreachable_versions else { return Ok(()) };
+    let loss = format!(
+        "the restore points lose {} that only the unreachable backend has",
+        counted(versions, "earlier version", "earlier versions")
+    );
+    if report.done {
+        return Err(damaged(loss));
+    }
+    output.note(&format!("warning: {loss}"));
     Ok(())
 }
 

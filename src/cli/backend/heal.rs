@@ -15,7 +15,7 @@ use crate::cli::pins::select::{Scope, resolve_scope};
 use crate::cli::pins::text::files;
 use crate::protocol::operations::backend::heal::{self, HealReport, Trim};
 use crate::types::error::Result;
-use crate::types::{ByteSize, grouped, printable, printable_path};
+use crate::types::{ByteSize, printable, printable_path};
 
 /// Runs `cairn heal`.
 pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
@@ -28,7 +28,8 @@ pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
         scope = format!("{scope} with a copy on {}", printable(id));
     }
 
-    let request = heal::Heal { backend: args.backend, path, wait: args.wait };
+    let request =
+        heal::Heal { backend: args.backend, path, wait: args.wait, off_machine: args.off_machine };
     let report = target.call(&request, output)?;
     let due_files = files(report.due);
     let size = ByteSize(report.due_bytes);
@@ -36,15 +37,9 @@ pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
         (0, _) if report.cannot.is_empty() => {
             format!("Nothing to heal: checked {} {scope}.", files(report.contents))
         }
-        (0, _) => format!("No missing copy {scope} can be created now."),
+        (0, _) => format!("No missing copy {scope} was created."),
         (_, false) => format!("Healing {due_files} ({size}) {scope}{}.", time_left(report.eta_s)),
-        (_, true) if report.left == 0 => format!("Healed {due_files} ({size}) {scope}."),
-        (_, true) => {
-            format!(
-                "Healed {} of {due_files} {scope}; the rest stay queued.",
-                grouped(report.healed)
-            )
-        }
+        (_, true) => format!("Healed {due_files} ({size}) {scope}."),
     };
     print_report(&report, summary, output);
     Ok(())
@@ -65,11 +60,7 @@ pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result
         }
         (0, _) => "No surplus copy can be released now.".to_owned(),
         (_, false) => format!("Releasing the surplus copies of {due_files}."),
-        (_, true) if report.left == 0 => format!("Released the surplus copies of {due_files}."),
-        (_, true) => format!(
-            "Released the surplus copies of {} of {due_files}; the rest stay queued.",
-            grouped(report.healed)
-        ),
+        (_, true) => format!("Released the surplus copies of {due_files}."),
     };
     print_report(&report, summary, output);
     Ok(())
@@ -81,9 +72,13 @@ fn print_report(report: &HealReport, summary: String, output: &Output) {
     for blocked in &report.cannot {
         let names = if blocked.paths.is_empty() { &blocked.first } else { &blocked.paths };
         let ellipsis = if (names.len() as u64) < blocked.contents { ", ..." } else { "" };
+        let examples = match names.as_slice() {
+            [] => String::new(),
+            names => format!(" ({}{ellipsis})", names.join(", ")),
+        };
         let count = files(blocked.contents);
         let reason = printable(&blocked.reason);
-        output.note(&format!("{count} left unchanged ({}{ellipsis}): {reason}", names.join(", ")));
+        output.note(&format!("{count} left unchanged{examples}: {reason}"));
     }
 }
 
@@ -93,7 +88,8 @@ fn print_report(report: &HealReport, summary: String, output: &Output) {
         cairn heal ~/data --wait\n  \
         cairn heal ~/data --backend disk-b\n  \
         cairn heal ~/data/thesis --wait\n\n\
-        Exits with code 4 and reports the reason if any file stays below its minimum.")]
+        Exits with code 4 and reports the reason if any file stays below its minimum. With --wait, \
+        it does so too if a backend that should get a copy cannot take it.")]
 pub(crate) struct Heal {
     /// Mount or volume to heal, or a file or directory in a mount.
     #[arg(value_name = "PATH")]
@@ -104,6 +100,9 @@ pub(crate) struct Heal {
     /// The same as the PATH argument.
     #[arg(long, value_name = "PATH", conflicts_with = "mountpoint")]
     pub path: Option<PathBuf>,
+    /// Also upload the files that an earlier release left without a copy off this machine.
+    #[arg(long, conflicts_with_all = ["backend", "path"])]
+    pub off_machine: bool,
     /// Wait until healing finishes or can make no more progress.
     #[arg(long)]
     pub wait: bool,

@@ -108,7 +108,8 @@ pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
         cairn migrate disk-b disk-c ~/data/old --wait\n  \
         cairn migrate disk-b disk-c ~/data --stop\n\n\
         Each new copy is written and verified before the old one is released.\n\
-        Copies that a policy requires in their current location are not moved.")]
+        Copies that a policy requires in their current location are not moved; --wait then exits \
+        with code 4.")]
 pub(crate) struct Migrate {
     /// ID of the source backend.
     pub from: String,

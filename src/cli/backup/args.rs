@@ -59,13 +59,16 @@ pub(crate) enum BackupVerb {
     /// Read the archives, and report the files and backups that damage affects.
     ///
     /// Damaged parts are marked, so that the next backup stores their data again. Missing indexes
-    /// are rebuilt.
+    /// are rebuilt. The volume of a damaged backup is degraded until that is repaired or removed.
     Verify {
         #[command(flatten)]
         target: Target,
         /// Read only this share of the file data, chosen at random, such as 5%.
         #[arg(long, value_name = "PERCENT", value_parser = parse_sample)]
         sample: Option<f64>,
+        /// Read nothing, and make the status forget the damage of a target that is gone for good.
+        #[arg(long, conflicts_with = "sample")]
+        dismiss: bool,
     },
     /// Restore a backup into a directory or a mount; needs no volume.
     ///
@@ -329,6 +332,8 @@ pub(crate) struct Target {
     /// Directory or backend URL that holds the backups.
     #[arg(long, value_name = "TARGET")]
     from: String,
+    #[arg(from_global)]
+    pub(super) volume: Option<PathBuf>,
     #[command(flatten)]
     keys: KeyArguments,
 }

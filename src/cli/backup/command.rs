@@ -5,7 +5,7 @@
 //!
 //! `create` asks the volume to write the backup. The commands that read or prune a target open it
 //! in this process, so they work after the volume is lost. Those that find damage print their
-//! report first, and then fail.
+//! report first, and then fail. The volumes on this machine whose backups it affects remember it.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::args::{BackupVerb, Create, OneBackup, Prune, Restore, path_in_backup};
 use super::mount::Mount;
 use super::text;
+use crate::admin::backup::damage::{self, DamageRecord, Evidence};
 use crate::admin::backup::locks::{self, LockedTargets};
 use crate::admin::backup::log::BackupLog;
 use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
@@ -27,9 +28,8 @@ use crate::archive::backup::restore::{Restored, drill};
 use crate::archive::backup::{Location, Progress, check, create, prune, restore};
 use crate::backends::{BackendSpec, public_warning};
 use crate::cli::args::path::expand_home;
-use crate::cli::args::time::check_time_zone;
 use crate::cli::client::{Target, TargetPath, mount_containing, mounts};
-use crate::cli::exit::termination_flag;
+use crate::cli::exit::{require_attributes, termination_flag};
 use crate::cli::key::plaintext::warn_of_plaintext_backup;
 use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
@@ -45,6 +45,7 @@ use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use crate::types::{ByteSize, counted, printable, printable_path};
 use crate::volume::identity::{Identity, default_volume};
 use crate::volume::lookup::unknown_backend;
+use crate::volume::mountpoint::memory::remembered_volumes;
 use crate::volume::owner::own_volume;
 
 /// Number of steps between updates of the progress display.
@@ -53,6 +54,11 @@ const PROGRESS_EVERY: u64 = 16;
 #[derive(Serialize)]
 struct Unlocked {
     removed_locks: u64,
+}
+
+#[derive(Serialize)]
+struct Dismissed {
+    volumes: u64,
 }
 
 #[derive(Serialize)]
@@ -101,6 +107,63 @@ fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
     dirs.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
 }
 
+/// Returns the directories of this user's volumes whose backups a target may hold.
+fn possible_sources(arguments: &super::args::Target) -> Vec<PathBuf> {
+    let unmounted = remembered_volumes().chain(arguments.volume.clone());
+    let unmounted = unmounted.filter(|dir| Identity::exists(dir));
+    let mut dirs: Vec<PathBuf> =
+        known_volumes(None).chain(unmounted.filter_map(|dir| own_volume(&dir).ok())).collect();
+    dirs.sort();
+    dirs.dedup();
+    dirs
+}
+
+/// An open target, with the volumes that remember its damage.
+struct OpenTarget {
+    repository: Repository,
+    volumes: Vec<PathBuf>,
+}
+
+impl OpenTarget {
+    /// Opens a target and runs `work` on it. If damage makes that fail, the volumes remember it.
+    fn with(
+        arguments: &super::args::Target,
+        output: &Output,
+        work: impl FnOnce(&Self) -> Result<()>,
+    ) -> Result<()> {
+        let target = Self { repository: arguments.open()?, volumes: possible_sources(arguments) };
+        let result = work(&target);
+        if result.as_ref().is_err_and(|error| error.code == ErrorCode::Damaged) {
+            target.review(Evidence::Damage, output)?;
+        }
+        result
+    }
+
+    /// Updates what the volumes know about the target's damage.
+    fn review(&self, evidence: Evidence<'_>, output: &Output) -> Result<()> {
+        with_progress(output, None, |progress| {
+            damage::review(&self.volumes, &self.repository, evidence, progress);
+            Ok(())
+        })
+    }
+}
+
+/// Makes the volumes forget the damage of a target, which need not exist.
+fn dismiss_damage(arguments: &super::args::Target, output: &Output) -> Result<()> {
+    let target = arguments.location()?;
+    let mut volumes = 0;
+    for dir in possible_sources(arguments) {
+        volumes += u64::from(DamageRecord::dismiss(&dir, &target)?);
+    }
+
+    if volumes == 0 {
+        return Err(not_found(format!("no volume knows of damage in {target}"))
+            .with_hint("name the target as `cairn status` does, and its volume with --volume"));
+    }
+    output.sentence(&Dismissed { volumes }, &format!("The damage in {target} is forgotten."));
+    Ok(())
+}
+
 /// Extends the object lock of the target `from`, or with `stop` ends its renewal.
 fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Location::parse(from)?;
@@ -147,15 +210,15 @@ fn stop_renewing(
 
 /// Drills the backup that `at` selects, or the newest of each directory.
 fn drill_backups(
-    arguments: &super::args::Target,
+    open: &OpenTarget,
     at: Option<&str>,
     scratch: &Path,
     output: &Output,
 ) -> Result<()> {
-    let target = arguments.open()?;
+    let target = &open.repository;
     let mut manifests = if at.is_none() { target.newest_of_each()? } else { Vec::new() };
     if manifests.is_empty() {
-        manifests.push(target.select(at)?);
+        manifests.push(target.select_locally(at)?);
     }
 
     // A signal ends the drill by an error, so that its files are deleted.
@@ -163,22 +226,23 @@ fn drill_backups(
     let mut outcome = Ok(());
     for (position, manifest) in manifests.iter().enumerate() {
         let drilled = with_progress(output, Some(&terminated), |progress| {
-            drill(&target, manifest, scratch, progress)
+            drill(target, manifest, scratch, progress)
         })?;
         output.lines(&drilled, &text::describe_drill(&drilled, target.has_encountered_archived()));
+        open.review(Evidence::Restored(&drilled), output)?;
 
         // The result is recorded in the log of the volume that was backed up, if that is on this
         // machine. After a failed drill nothing more is recorded, so that the failure stays the
         // latest entry.
-        let is_source = |dir: &PathBuf| {
+        let is_source = |dir: &&PathBuf| {
             Identity::load(dir).is_ok_and(|identity| identity.id.to_string() == manifest.volume)
         };
-        if let Some(dir) = known_volumes(None).find(is_source)
+        if let Some(dir) = open.volumes.iter().find(is_source)
             && outcome.is_ok()
         {
-            BackupLog::of(&dir).note_drill(&BackupRecord::of_drill(
+            BackupLog::of(dir).note_drill(&BackupRecord::of_drill(
                 &manifests[..=position],
-                &arguments.location()?,
+                target.location(),
                 &drilled,
             ));
         }
@@ -239,7 +303,7 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
 /// skipped, and make the command fail at the end.
 fn list_files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
     let mut browser = Browser::open(target)?;
-    let mut walk = Walk::new(path, browser.find(&target.select(at)?, path)?);
+    let mut walk = Walk::new(path, browser.find(&target.select_locally(at)?, path)?);
     let mut damaged_directories = 0;
     while let Some(visit) = walk.step(&mut browser)? {
         match visit {
@@ -294,11 +358,10 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
 
 /// Runs `cairn backup restore`. In a mount, it then sets the quotas and waits for the copies that
 /// the policy requires.
-fn restore(arguments: Restore, output: &Output) -> Result<()> {
-    check_time_zone(arguments.at.as_deref())?;
-    let target = arguments.target.open()?;
-    let manifest = target.select(arguments.at.as_deref())?;
-    let destination = expand_home(arguments.to).map_err(usage)?;
+fn restore(open: &OpenTarget, arguments: &Restore, output: &Output) -> Result<()> {
+    let target = &open.repository;
+    let manifest = target.select_locally(arguments.at.as_deref())?;
+    let destination = expand_home(arguments.to.clone()).map_err(usage)?;
     let destination = std::path::absolute(destination).map_err(usage)?;
     let volume = volume_of(&destination)?;
     if let Some(dir) = &volume
@@ -325,13 +388,15 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let mount = volume.as_deref().map(Mount::of).transpose()?;
     let grafter = mount.as_ref().map(|mount| mount as &dyn Grafter);
     let mut restored = with_progress(output, None, |progress| {
-        restore::restore(&target, &manifest, &options, grafter, progress)
+        restore::restore(target, &manifest, &options, grafter, progress)
     })
     .map_err(|error| target.explain_damage(error))?;
+    open.review(Evidence::Restored(&restored), output)?;
+
     for (directory, limits) in std::mem::take(&mut restored.quotas) {
         if let Err(error) = set_quota(&directory, &limits, output) {
             let reason = format!("cannot set the quota: {error}");
-            restored.warnings.add(shown(&directory).as_bytes(), reason);
+            restored.add_unset_attribute(shown(&directory).as_bytes(), reason);
         }
     }
 
@@ -349,8 +414,8 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         ),
     );
 
-    if let Some(id) = arguments.backend {
-        replicate_restored(&options.destination, &id, output)?;
+    if let Some(id) = &arguments.backend {
+        replicate_restored(&options.destination, id, output)?;
     }
     check_restored(&restored).map_err(|error| target.explain_damage(error))?;
     sync_result
@@ -366,7 +431,7 @@ fn replicate_restored(destination: &Path, id: &str, output: &Output) -> Result<(
     Ok(())
 }
 
-/// Fails if a restore has left out any path.
+/// Fails if a restore has left out any path or attribute.
 fn check_restored(restored: &Restored) -> Result<()> {
     let paths = |count| counted(count, "path", "paths");
     if restored.damaged.count > 0 {
@@ -379,20 +444,21 @@ fn check_restored(restored: &Restored) -> Result<()> {
     if restored.failed.count > 0 {
         return Err(failed(format!("{} could not be restored", paths(restored.failed.count))));
     }
-    Ok(())
+    require_attributes(restored.unset_attributes)
 }
 
 /// Holds, releases or removes one backup.
 fn change_backup(backup: &OneBackup, state: BackupChange, output: &Output) -> Result<()> {
     let id = backup.id.trim();
-    let target = backup.target.open()?;
-    match state {
+    OpenTarget::with(&backup.target, output, |open| match state {
         BackupChange::Held | BackupChange::Released => {
-            target.set_hold(id, matches!(state, BackupChange::Held))?;
+            Ok(open.repository.set_hold(id, matches!(state, BackupChange::Held))?)
         }
-        BackupChange::Removed => target.remove(id)?,
-    }
-    drop(target);
+        BackupChange::Removed => {
+            open.repository.remove(id)?;
+            open.review(Evidence::Removal, output)
+        }
+    })?;
 
     let sentence = format!("Backup {} is {}.", printable(id), state.as_str());
     output.sentence(&ChangedBackup { id: id.to_owned(), state }, &sentence);
@@ -400,13 +466,15 @@ fn change_backup(backup: &OneBackup, state: BackupChange, output: &Output) -> Re
 }
 
 /// Reads `fraction` of the target's data and reports the damage. Fails if there is any.
-fn verify(target: &Repository, fraction: f64, output: &Output) -> Result<()> {
+fn verify(open: &OpenTarget, fraction: f64, output: &Output) -> Result<()> {
+    let target = &open.repository;
     let verified =
         with_progress(output, None, |progress| check::verify(target, fraction, progress))?;
     output.lines(
         &verified,
         &text::describe_verification(&verified, target.has_encountered_archived()),
     );
+    open.review(Evidence::Verified(&verified), output)?;
     if verified.is_sound() {
         return Ok(());
     }
@@ -421,40 +489,47 @@ fn verify(target: &Repository, fraction: f64, output: &Output) -> Result<()> {
     Err(target.explain_damage(error))
 }
 
-fn prune(arguments: &Prune, output: &Output) -> Result<()> {
-    let target = arguments.target.open()?;
+fn prune(open: &OpenTarget, arguments: &Prune, output: &Output) -> Result<()> {
     let rules = arguments.keep.retention(output);
     let pruning = prune::Pruning { rules, now: SystemClock.now(), schedule: None };
     let pruned = with_progress(output, None, |progress| {
-        prune::prune(&target, &pruning, arguments.dry_run, progress)
+        prune::prune(&open.repository, &pruning, arguments.dry_run, progress)
     })?;
     output.lines(&pruned, &text::describe_prune(&pruned));
-    Ok(())
+    if arguments.dry_run { Ok(()) } else { open.review(Evidence::Removal, output) }
 }
 
 /// Runs a subcommand of `cairn backup`.
 pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
     match verb {
         BackupVerb::Create(arguments) => create(arguments, output),
-        BackupVerb::Ls(target) => {
-            let listed = ListedBackups::from_heads(target.open()?.heads()?);
+        BackupVerb::Ls(target) => OpenTarget::with(&target, output, |open| {
+            let listed = ListedBackups::from_heads(open.repository.heads()?);
             output.lines(&listed, &text::describe_listing(&listed));
-            Ok(())
-        }
+            let has_damage = listed.backups.iter().any(|backup| backup.damage.is_some());
+            if has_damage { open.review(Evidence::Damage, output) } else { Ok(()) }
+        }),
         BackupVerb::Files { target, at, path } => {
-            check_time_zone(at.as_deref())?;
             let path = path.as_deref().map(path_in_backup).unwrap_or_default();
-            list_files(&target.open()?, at.as_deref(), &path, output)
+            OpenTarget::with(&target, output, |open| {
+                list_files(&open.repository, at.as_deref(), &path, output)
+            })
         }
-        BackupVerb::Verify { target, sample } => {
-            verify(&target.open()?, sample.unwrap_or(1.0), output)
+        BackupVerb::Verify { target, dismiss: true, .. } => dismiss_damage(&target, output),
+        BackupVerb::Verify { target, sample, .. } => {
+            OpenTarget::with(&target, output, |open| verify(open, sample.unwrap_or(1.0), output))
         }
-        BackupVerb::Restore(arguments) => restore(arguments, output),
-        BackupVerb::Prune(arguments) => prune(&arguments, output),
+        BackupVerb::Restore(arguments) => {
+            OpenTarget::with(&arguments.target, output, |open| restore(open, &arguments, output))
+        }
+        BackupVerb::Prune(arguments) => {
+            OpenTarget::with(&arguments.target, output, |open| prune(open, &arguments, output))
+        }
         BackupVerb::Drill { target, at, scratch } => {
-            check_time_zone(at.as_deref())?;
             let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
-            drill_backups(&target, at.as_deref(), &scratch, output)
+            OpenTarget::with(&target, output, |open| {
+                drill_backups(open, at.as_deref(), &scratch, output)
+            })
         }
         BackupVerb::Hold(backup) => change_backup(&backup, BackupChange::Held, output),
         BackupVerb::Release(backup) => change_backup(&backup, BackupChange::Released, output),

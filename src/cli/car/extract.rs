@@ -15,7 +15,7 @@ use crate::archive::{Archive, Step, Tolerance, Tree};
 use crate::cli::args::path::expand_home;
 use crate::cli::backup::args::path_in_backup;
 use crate::cli::backup::command::with_progress;
-use crate::cli::exit::termination_flag;
+use crate::cli::exit::{require_attributes, termination_flag};
 use crate::cli::output::{Output, line, print_stderr, shown};
 use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
 use crate::types::{ByteSize, FileKind, counted, printable, printable_path};
@@ -131,7 +131,7 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
             counted(extracted.failed.count, "path was", "paths were")
         )));
     }
-    not_found_error.map_or(Ok(()), Err)
+    not_found_error.map_or_else(|| require_attributes(extracted.unset_attributes), Err)
 }
 
 /// Returns the error for the requested `paths` that the archive lacks, if there are any.

@@ -1,42 +1,36 @@
 //! Chooses the volume that `cairn mount` uses.
 //!
 //! Each mountpoint remembers the volume that was last mounted on it. If the command names no
-//! volume, that one competes with the default volume, and the wrong choice would show the user an
-//! empty folder. That matters most for an *adopted* folder, whose files `cairn adopt` has moved
-//! into a volume.
+//! volume, that one wins over the default volume: any other would show the user a folder without
+//! their files, and a mirror of the folder would then lose them too.
 
 use std::path::{Path, PathBuf};
 
 use super::options::Options;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::is_same_directory;
-use crate::cli::output::{print_stderr, shown};
+use crate::cli::output::shown;
 use crate::cli::volume::setup::volume_dir;
 use crate::runtime::is_closed;
 use crate::types::Suggestion;
 use crate::types::error::{Error, Result, not_found, usage};
 use crate::volume::identity::Identity;
-use crate::volume::mountpoint::adopted::{AdoptedFolder, was_adopted};
 use crate::volume::mountpoint::memory::{
     remember, remembered, with_same_identity, with_same_owner,
 };
-use crate::volume::mountpoint::transition::Transition;
 
 /// The volume that was chosen for a mount.
 pub(super) struct Choice {
     pub volume: PathBuf,
-    /// The mountpoint belongs to another volume, and the user has not asked for this one by name.
-    is_guest: bool,
 }
 
 impl Choice {
     fn new(volume: PathBuf) -> Self {
-        Self { volume, is_guest: false }
+        Self { volume }
     }
 
     /// Chooses the volume for `mountpoint`. A volume that the user names is used as it is.
-    /// Otherwise the remembered one is used with `--remembered`, if the mountpoint was adopted into
-    /// it, or if there is no default volume.
+    /// Otherwise the remembered one is used, and the default volume only if there is none.
     pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self> {
         let named_volume = request.volume.as_ref().or(options.volume.as_ref());
         let remembered_volume = remembered(mountpoint);
@@ -55,12 +49,7 @@ impl Choice {
         // From here on, `candidate` is the default volume.
         let may_create = !request.backends.is_empty() || options.create;
         if let Some(remembered_volume) = remembered_volume {
-            return Self::default_or_remembered(
-                mountpoint,
-                candidate,
-                &remembered_volume,
-                may_create,
-            );
+            return Self::remembered_or_new(mountpoint, candidate, &remembered_volume, may_create);
         }
 
         // The mountpoint of an adopted folder is closed: only root can list it while unmounted.
@@ -77,9 +66,9 @@ impl Choice {
         Ok(Self::new(candidate))
     }
 
-    /// Chooses between the default volume and the one that `mountpoint` remembers. If neither can
-    /// be used, it fails unless `may_create` is set, and then chooses the default one.
-    fn default_or_remembered(
+    /// Chooses the volume that `mountpoint` remembers. If that one is missing, fails unless
+    /// `may_create` is set and the default volume can be created in its place.
+    fn remembered_or_new(
         mountpoint: &Path,
         default_volume: PathBuf,
         remembered_volume: &Path,
@@ -88,35 +77,19 @@ impl Choice {
         if is_same_directory(remembered_volume, &default_volume) {
             return Ok(Self::new(default_volume));
         }
-
-        // Any other volume would make an adopted folder look empty.
-        let is_adopted = is_adopted_into(remembered_volume, mountpoint);
-        let can_use_default = Identity::exists(&default_volume) && !is_adopted;
-        match (can_use_default, Identity::exists(remembered_volume)) {
-            (true, true) => {
-                print_stderr(format_args!(
-                    "cairn: warning: mounting the default volume, but {} was last the mountpoint of \
-                     {}; for those files, unmount it and run {}",
-                    shown(mountpoint),
-                    shown(remembered_volume),
-                    Suggestion::cairn("mount").path(mountpoint).on(remembered_volume)
-                ));
-                Ok(Self { volume: default_volume, is_guest: true })
-            }
-            (false, true) => Ok(Self::new(with_same_owner(mountpoint, remembered_volume)?)),
-            (false, false) if !may_create => {
-                Err(missing_volume_error(mountpoint, remembered_volume))
-            }
-            (_, false) => Ok(Self::new(default_volume)),
+        if Identity::exists(remembered_volume) {
+            return Ok(Self::new(with_same_owner(mountpoint, remembered_volume)?));
         }
+        if may_create && !Identity::exists(&default_volume) {
+            return Ok(Self::new(default_volume));
+        }
+        Err(missing_volume_error(mountpoint, remembered_volume))
     }
 
-    /// Records the volume as the one that belongs to `mountpoint`, unless it is only a guest there.
-    /// A failure does not stop the mount, because a service account may have no home directory.
+    /// Records the volume as the one that belongs to `mountpoint`. A failure does not stop the
+    /// mount, because a service account may have no home directory.
     pub fn remember_at(&self, mountpoint: &Path) {
-        if !self.is_guest
-            && let Err(error) = remember(mountpoint, &self.volume)
-        {
+        if let Err(error) = remember(mountpoint, &self.volume) {
             tracing::debug!(%error, "cannot remember the mountpoint's volume");
         }
     }
@@ -142,13 +115,6 @@ fn require_remembered(mountpoint: &Path, remembered_volume: Option<PathBuf>) -> 
     }
 }
 
-/// Returns whether `volume` has adopted `mountpoint`, or has an unfinished adoption.
-fn is_adopted_into(volume: &Path, mountpoint: &Path) -> bool {
-    AdoptedFolder::of_volume(volume).is_some_and(|folder| folder.is_at(mountpoint))
-        || was_adopted(volume, mountpoint)
-        || Transition::Adopting.folder(volume).is_ok_and(|folder| folder.is_some())
-}
-
 fn missing_volume_error(mountpoint: &Path, volume: &Path) -> Error {
     not_found(format!(
         "{} is the mountpoint of the volume {}, which is missing",
@@ -156,8 +122,8 @@ fn missing_volume_error(mountpoint: &Path, volume: &Path) -> Error {
         shown(volume)
     ))
     .with_hint(format!(
-        "if its disk is not mounted, mount it; if it is lost, run {}; to create an empty volume, \
-         use -o create",
+        "if its disk is not mounted, mount it; if it is lost, run {}; to mount or create \
+         another volume there, name it with --volume DIR",
         Suggestion::cairn("recover --from URL").on(volume)
     ))
 }

@@ -103,7 +103,7 @@ impl Options {
             Some((key, value)) => (key, Some(value)),
             None => (word, None),
         };
-        if self.set_kernel_flag(word, key) {
+        if self.set_kernel_flag(word) {
             return Ok(());
         }
 
@@ -121,7 +121,7 @@ impl Options {
             ("remount", None) => self.remount = true,
             ("create", None) => self.create = true,
             ("take_over", None) => self.take_over = true,
-            ("nofail", _) => self.nofail = true,
+            ("nofail", None) => self.nofail = true,
             ("nonempty", None) => self.nonempty = true,
             ("ro", None) => self.read_only = true,
             ("rw", None) => self.read_only = false,
@@ -151,10 +151,10 @@ impl Options {
     }
 
     /// Applies `word` if it sets or clears one of the [`KERNEL_FLAGS`], and returns whether it
-    /// does. `key` is its part before any `=`.
-    fn set_kernel_flag(&mut self, word: &str, key: &str) -> bool {
+    /// does. A flag takes no value: `suid=0` must not be read as `suid`.
+    fn set_kernel_flag(&mut self, word: &str) -> bool {
         let Some((flag, opposite)) =
-            KERNEL_FLAGS.iter().find(|(on, off)| word == *on || key == *off)
+            KERNEL_FLAGS.iter().find(|(on, off)| word == *on || word == *off)
         else {
             return false;
         };
@@ -210,6 +210,14 @@ mod tests {
             assert_eq!(parse(&format!("{on},{off}")).unwrap(), parse(off).unwrap());
             assert!(!parse(off).unwrap().kernel.contains(&on.to_owned()));
             assert_eq!(parse(&format!("{on},{off},{on},{on}")).unwrap().kernel, [on]);
+        }
+    }
+
+    #[test]
+    fn flags_take_no_value() {
+        let kernel_flags = KERNEL_FLAGS.into_iter().flat_map(|(on, off)| [on, off]);
+        for flag in kernel_flags.chain(["ro", "rw", "nofail", "allow_other", "take_over"]) {
+            assert!(parse(&format!("{flag}=0")).is_err(), "{flag}");
         }
     }
 

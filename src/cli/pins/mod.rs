@@ -20,7 +20,8 @@ use self::select::{
 };
 use super::args::target::MountOrVolume;
 use super::client::Target;
-use super::output::Output;
+use super::output::{Output, is_interactive, print_stderr};
+use super::policy::confirm_release;
 use crate::protocol::operations::pins::{
     GetPinStatus, ListPins, MapPins, PinListing, PinStatus, PinsReplicated, PinsUnpinned,
     PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
@@ -134,8 +135,8 @@ pub(super) enum PinVerb {
     /// Create missing copies now, skipping retry delays.
     #[command(after_help = "\
             Examples:\n  \
-            cairn pin replicate ~/data/thesis --wait     (exit code 4 if no further progress is \
-            possible)\n  \
+            cairn pin replicate ~/data/thesis --wait     (exit code 4 if a file stays below its \
+            target)\n  \
             cairn pin replicate ~/data/thesis --to disk-c --wait")]
     Replicate {
         #[command(flatten)]
@@ -213,13 +214,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
             replicate(selection, |of| ReplicatePins { of, to: to.clone(), wait }, output)?;
         }
         PinVerb::Unpin { named, files, dry_run } => {
-            let Selection { target, selectors } = resolve_exact_selectors(named)?;
-            let request = |of| Unpin { of, files, dry_run };
-            let total = call_in_batches(&target, selectors, output, request, merge_unpinned)?;
-            output.lines(&total, &text::unpinned_lines(&total));
-            if dry_run {
-                output.note("this was a dry run: nothing was changed");
-            }
+            unpin(resolve_exact_selectors(named)?, files, dry_run, output)?;
         }
     }
 
@@ -256,6 +251,31 @@ fn replicate(
     let merge = |total: &mut PinsReplicated, batch: PinsReplicated| merge_replicated(total, &batch);
     let total = call_in_batches(&target, selectors, output, request, merge)?;
     output.lines(&total, &[text::replicated_line(&total)]);
+    Ok(())
+}
+
+/// Unpins the selected paths and, with `files`, the files with the selected CIDs. At a terminal, it
+/// first asks if that releases copies.
+fn unpin(selection: Selection, files: bool, dry_run: bool, output: &Output) -> Result<()> {
+    let Selection { target, selectors } = selection;
+    let call = |dry_run| {
+        let request = |of| Unpin { of, files, dry_run };
+        call_in_batches(&target, selectors.clone(), output, request, merge_unpinned)
+    };
+
+    if !dry_run && is_interactive() {
+        let preview = call(true)?;
+        if !preview.released.is_empty() {
+            print_stderr(text::unpinned_lines(&preview).join("\n"));
+            confirm_release()?;
+        }
+    }
+
+    let total = call(dry_run)?;
+    output.lines(&total, &text::unpinned_lines(&total));
+    if dry_run {
+        output.note("this was a dry run: nothing was changed");
+    }
     Ok(())
 }
 

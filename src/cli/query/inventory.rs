@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::save::TableFile;
-use crate::cli::args::time::check_time_zone;
+use crate::cli::args::time::state_selector;
 use crate::cli::client::{Target, TargetPath, from_root};
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::Output;
@@ -53,7 +53,7 @@ pub(in crate::cli) struct Inventory {
 impl Inventory {
     /// Writes the inventory of `path`, which is relative to the root of `target`, to `file`.
     fn save(&self, target: &Target, path: Vec<u8>, file: TableFile, output: &Output) -> Result<()> {
-        let at = self.at.clone();
+        let at = self.at.as_deref().map(|at| state_selector(target, at, output)).transpose()?;
         file.save(output, |fd, format| {
             target.call(&WriteInventory { path, at, fd, format }, output)
         })
@@ -123,7 +123,6 @@ fn report_gaps(recovery: &Recovery, output: &Output) -> Result<()> {
 }
 
 pub(in crate::cli) fn inventory(request: &Inventory, output: &Output) -> Result<()> {
-    check_time_zone(request.at.as_deref())?;
     if let Some(from) = &request.from {
         return request.save_from_backend(from, output);
     }

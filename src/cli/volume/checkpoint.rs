@@ -28,8 +28,5 @@ pub(crate) fn checkpoint(
 
     lines.extend(status.cid.as_ref().map(|cid| format!("CID: {cid}")));
     output.lines(&status, &lines);
-    for reason in &status.refused {
-        output.note(&format!("warning: not written to {reason}"));
-    }
     Ok(())
 }

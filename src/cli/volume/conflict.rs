@@ -144,7 +144,11 @@ fn resolve(target: &Target, id: Option<String>, keep: Side, output: &Output) -> 
         Side::Mine => "kept this volume's files",
         Side::Theirs => "replaced this volume's files with the other side's",
     };
-    output.sentence(&resolution, &format!("Resolved conflict {}: {action}.", resolution.id));
+    let added = match resolution.snapshots.as_slice() {
+        [] => String::new(),
+        names => format!(" Added its snapshots: {}.", names.join(", ")),
+    };
+    output.sentence(&resolution, &format!("Resolved conflict {}: {action}.{added}", resolution.id));
     Ok(())
 }
 

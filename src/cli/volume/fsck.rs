@@ -2,14 +2,15 @@
 //!
 //! A volume with damaged metadata may not open at all. With `--repair`, this process therefore
 //! first rebuilds such metadata, unless the volume is in use. The check that follows a rebuild is
-//! always a deep one, which hashes every local block.
+//! always a deep one, which hashes every local block. The command fails if the rebuild may have
+//! lost changes.
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::daemon::cluster::join::needs_cluster;
 use crate::protocol::operations::maintenance::{Fsck, FsckReport};
-use crate::types::error::{ErrorCode, Result};
+use crate::types::error::{ErrorCode, Result, damaged};
 use crate::types::{ByteSize, Suggestion, counted};
 use crate::volume::identity::Lock;
 use crate::volume::rebuild::repair::{Rebuilt, Tables, check_tables, repair_metadata};
@@ -34,6 +35,13 @@ pub(crate) fn fsck(target: MountOrVolume, repair: bool, deep: bool, output: &Out
     };
     let report = FsckReport { rebuilt, ..report };
     output.lines(&report, &describe(&report, &target, may_lack_files));
+
+    if may_lack_files {
+        let text = "the volume was repaired and can be mounted, but it may lack its latest changes";
+        return Err(damaged(text).with_hint(
+            "mount it with every backend attached, and check the files that changed last",
+        ));
+    }
     Ok(())
 }
 

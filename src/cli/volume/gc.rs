@@ -21,7 +21,7 @@ use crate::protocol::operations::gc::{
 };
 use crate::replication::Collected;
 use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Result, damaged, failed, usage};
+use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
 use crate::types::input::cid::is_cid_reference;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Timestamp, counted, printable};
@@ -123,7 +123,7 @@ fn has_deleted_from_backend(pass: &GcPass) -> bool {
 /// Describes the garbage collection in one location. `run` is false for a dry run.
 fn describe(pass: &GcPass, run: bool) -> String {
     match pass {
-        GcPass::Failed { backend, error } => {
+        GcPass::Failed { backend, error, .. } => {
             format!("{backend}: skipped: {}", printable_once(error))
         }
         GcPass::Backend { backend, collected } => describe_counts(backend, collected, run),
@@ -246,7 +246,8 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
     if report.locations.iter().all(|pass| matches!(pass, GcPass::Failed { .. })) {
         return Err(failed("no location could be scanned"));
     }
-    Ok(())
+
+    report.unfinished.map_or(Ok(()), |text| Err(Error::new(ErrorCode::Degraded, text)))
 }
 
 fn trash_table(page: &TrashPage) -> Table {

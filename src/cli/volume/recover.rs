@@ -18,6 +18,7 @@ use super::setup::volume_dir;
 use super::whole_state::{self, WholeReport};
 use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
+use crate::cli::args::time::state_selector;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::{Output, line, print_repeats, print_stderr, shown};
@@ -26,7 +27,7 @@ use crate::config::{LocalRole, RestorePointsConfig};
 use crate::protocol::operations::maintenance::{FetchAll, Fetched};
 use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
 use crate::replication::{LossList, NamedFiles, Unreadable, Unsent};
-use crate::types::error::{Error, ErrorCode, Result, damaged};
+use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::{
     BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
 };
@@ -35,6 +36,7 @@ use crate::volume::identity::Identity;
 use crate::volume::owner::own_new_volume;
 use crate::volume::recovery::Recovery;
 use crate::volume::recovery::held_folders::folders_below;
+use crate::volume::recovery::totals::FileCount;
 use crate::volume::recovery::whole::{Wanted, WholeState};
 use crate::volume::startup::Intent;
 
@@ -46,6 +48,7 @@ struct RecoveryReport<'r, S> {
     checkpoint: u64,
     cid: String,
     rows: u64,
+    /// This field, `bytes` and `readable_files` describe the volume as the command leaves it.
     files: u64,
     bytes: u64,
     /// The checkpoints and journal records that were incomplete, with the reason.
@@ -63,6 +66,8 @@ struct RecoveryReport<'r, S> {
     lost_changes: Option<FileSample<'r>>,
     unreadable: &'r Unreadable,
     unreachable_backends: Vec<&'r BackendId>,
+    /// The snapshots with files that no backend has.
+    incomplete_snapshots: &'r [String],
     settings: &'r S,
     conflicts: usize,
     /// The result of the download, if `--full` was given.
@@ -73,7 +78,8 @@ struct RecoveryReport<'r, S> {
     /// The last whole state, if that is not the newest one.
     #[serde(skip_serializing_if = "Option::is_none")]
     whole: Option<WholeReport<'r>>,
-    /// The changes that `--at` or `--whole` made to the newest state, which the other fields describe.
+    /// The changes that `--at` or `--whole` made to the newest state, whose losses the other
+    /// fields list.
     #[serde(skip_serializing_if = "Option::is_none")]
     restored: Option<&'r RestoredPath>,
 }
@@ -95,7 +101,6 @@ impl<'r> From<&'r NamedFiles> for FileSample<'r> {
 fn parse_options(request: &Recover) -> Result<RecoverOptions> {
     let usage = |text: &str| Error::new(ErrorCode::Usage, text);
     let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
-    crate::cli::args::time::check_time_zone(request.at.as_deref())?;
     let volume_id = volume_id.map_err(|error| usage(&format!("--volume-id: {error}")))?;
 
     let mut local = request.local.change();
@@ -154,32 +159,32 @@ fn recover_into(
 
     note_age_if_encrypted(&recovery, output);
 
-    let readable = readable_files(&recovery);
     let display_dir = crate::types::named_path(&dir).display().to_string();
 
     // `--at` and `--whole` recover the newest state first, and then restore an earlier one.
     let whole = request.whole_state(&recovery);
     let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
     let restored = at.map(|at| restore_earlier_state(&dir, at, output)).transpose()?;
-    if whole.is_some()
-        && let Some(RestoredPath { undo: Some(undo), .. }) = &restored
-    {
-        whole_state::keep_newest_state(&dir, undo)?;
-    }
+    let count = match &restored {
+        Some(restored) => {
+            let newest_state = restored.undo.as_deref().filter(|_| whole.is_some());
+            whole_state::finish_restore(&dir, newest_state)?
+        }
+        None => FileCount::of_newest_state(&recovery),
+    };
 
     // A failed download is returned only after the report.
     let fetched = if request.full { fetch_all(&dir, output).map(Some) } else { Ok(None) };
     if let Ok(fetched) = &fetched {
-        let summary = summarize(&recovery, display_dir, fetched.clone(), restored.as_ref());
-        let amount = recovered_amount(&recovery, whole);
-        output.lines(&summary, &summary_lines(&summary, &amount, &dir));
+        let summary = summarize(&recovery, display_dir, count, fetched.clone(), restored.as_ref());
+        output.lines(&summary, &summary_lines(&summary, &dir));
     }
 
     report_differences(&recovery, &dir);
     let is_verified = matches!(fetched, Ok(Some(_)));
     match whole {
         Some(state) => report_whole_files(state, &dir, is_verified),
-        None => report_files(&recovery, &dir, readable, is_verified),
+        None => report_files(&recovery, &dir, is_verified),
     }
     offer_owner_mapping(recovery.owner, request.map_owner, &dir, output)?;
 
@@ -190,10 +195,11 @@ fn recover_into(
         }
         let error =
             error.after("the volume was recovered, but not all of its files were downloaded");
+        let error = if count.unreadable_files > 0 { recovery.unless_curable(error) } else { error };
         error.with_hint(format!("to use the files that are readable, run {mount}"))
     })?;
 
-    let outcome = check_complete(request, &recovery, restored.as_ref(), &dir, output);
+    let outcome = check_complete(request, &recovery, count, restored.as_ref(), &dir, output);
     let folder = recovery.folder.as_deref();
     // After damage, the user should read the report before anything else happens.
     if outcome.is_ok() && may_prompt(output) && offer_mount(&options.from, folder, &dir, output)? {
@@ -216,29 +222,25 @@ fn print_next_step(fetched: Option<&Fetched>, mount: &Suggestion) {
     line(&format!("  {}", mount.line()));
 }
 
-/// Returns the number of files of the newest state that the reachable backends can supply.
-fn readable_files(recovery: &Recovery) -> u64 {
-    recovery.files.saturating_sub(recovery.unreadable.files + recovery.removed_files)
-}
-
 /// Builds the JSON output for a recovery into the directory that the user knows as `dir`.
 fn summarize<'r>(
     recovery: &'r Recovery,
     dir: String,
+    count: FileCount,
     fetched: Option<Fetched>,
     restored: Option<&'r RestoredPath>,
 ) -> RecoveryReport<'r, impl Serialize> {
     let Recovery { recovered, unreadable, settings, .. } = recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
-    let readable = readable_files(recovery);
+    let readable = count.readable_files();
     RecoveryReport {
         volume: recovered.manifest.volume,
         dir,
         checkpoint: recovered.manifest.sequence,
         cid: recovered.cid.to_string(),
         rows: recovered.rows,
-        files: recovery.files,
-        bytes: recovery.bytes,
+        files: count.files,
+        bytes: count.bytes,
         skipped: &recovered.skipped,
         rolled_back: earlier.into(),
         missing: missing.into(),
@@ -247,6 +249,7 @@ fn summarize<'r>(
         lost_changes: recovery.lost_changes.as_ref().map(FileSample::from),
         unreadable,
         unreachable_backends: recovery.unreachable.iter().map(|spec| &spec.id).collect(),
+        incomplete_snapshots: &recovery.incomplete_snapshots,
         settings,
         conflicts: recovery.conflicts,
         fetched,
@@ -256,24 +259,12 @@ fn summarize<'r>(
     }
 }
 
-/// Says how many files the volume now has: those of the `whole` state, if that was recovered.
-fn recovered_amount(recovery: &Recovery, whole: Option<&WholeState>) -> String {
-    let with_size =
-        |files, bytes| format!("{} ({})", counted(files, "file", "files"), ByteSize(bytes));
-    match whole {
-        Some(state) => with_size(state.files, state.bytes),
-        None if recovery.recovered.unsent == Unsent::default() => {
-            with_size(recovery.files, recovery.bytes)
-        }
-        // The totals are from before files were rolled back or removed, so the size is unknown.
-        None => counted(recovery.files.saturating_sub(recovery.removed_files), "file", "files"),
-    }
-}
-
 /// Returns the text output.
-fn summary_lines<S>(summary: &RecoveryReport<'_, S>, amount: &str, dir: &Path) -> Vec<String> {
+fn summary_lines<S>(summary: &RecoveryReport<'_, S>, dir: &Path) -> Vec<String> {
     let mut lines = vec![format!(
-        "Recovered {amount} into {} from checkpoint {}.",
+        "Recovered {} ({}) into {} from checkpoint {}.",
+        counted(summary.files, "file", "files"),
+        ByteSize(summary.bytes),
         shown(dir),
         summary.checkpoint
     )];
@@ -303,39 +294,32 @@ fn fetch_all(dir: &Path, output: &Output) -> Result<Fetched> {
 fn check_complete(
     request: &Recover,
     recovery: &Recovery,
+    count: FileCount,
     restored: Option<&RestoredPath>,
     dir: &Path,
     output: &Output,
 ) -> Result<()> {
     if let Some(restored) = restored {
-        restore_outcome(restored)?;
+        restore_outcome(restored).map_err(|loss| recovery.unless_curable(loss))?;
     }
     if let Some(state) = request.whole_state(recovery) {
-        return whole_state::check_whole_state(state);
+        let unreadable_files = state.unreadable_files.max(count.unreadable_files);
+        return whole_state::check_whole_state(recovery, unreadable_files);
     }
 
     if request.at.is_none() {
-        whole_state::check_newest_state(
-            &recovery.wholeness,
-            request.requested_state(),
-            dir,
-            output,
-        )?;
+        whole_state::check_newest_state(recovery, request.requested_state(), dir, output)?;
     }
-
-    if recovery.has_lost_data() {
-        let text = "the volume was recovered and can be mounted, but the backends have lost or \
-                    damaged some of its data";
-        return Err(damaged(text).with_hint("restore what is missing from a backup"));
-    }
-    Ok(())
+    recovery.check(count.unreadable_files)
 }
 
 /// Returns the recovered tree to an earlier state, without writing to a backend.
 fn restore_earlier_state(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath> {
-    let request = RestorePath { path: Vec::new(), at: Some(at.to_owned()), to: None, delete: true };
-    let restored =
-        Target::of_volume(Some(dir.to_owned()))?.call_as(Intent::Inspect, &request, output);
+    let target = Target::of_volume(Some(dir.to_owned()))?;
+    let restored = state_selector(&target, at, output).and_then(|at| {
+        let request = RestorePath { path: Vec::new(), at: Some(at), to: None, delete: true };
+        target.call_as(Intent::Inspect, &request, output)
+    });
     restored.map_err(|error| {
         error.after("the volume was recovered, but not taken back to that time").with_hint(format!(
             "list the times with {}, then run {}",
@@ -383,6 +367,13 @@ fn report_differences(recovery: &Recovery, dir: &Path) {
     }
 
     report_lost_changes(recovery, dir);
+    if !recovery.incomplete_snapshots.is_empty() {
+        print_stderr(format_args!(
+            "cairn: incomplete snapshots (no backend has some of their files): {}",
+            recovery.incomplete_snapshots.join(", ")
+        ));
+    }
+
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");
         print_stderr(format_args!(
@@ -452,7 +443,8 @@ fn report_whole_files(state: &WholeState, dir: &Path, is_verified: bool) {
 }
 
 /// Reports the files of the newest state that are rolled back, lost, unreadable or unchecked.
-fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: bool) {
+fn report_files(recovery: &Recovery, dir: &Path, is_verified: bool) {
+    let readable = FileCount::of_newest_state(recovery).readable_files();
     let recovered = &recovery.recovered;
     let NamedFiles { count, paths } = &recovered.unsent.earlier;
     if *count > 0 {
@@ -481,7 +473,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             Suggestion::cairn("status").on(dir)
         ));
     }
-    report_count(readable, recovery.files, is_verified);
+    report_count(readable, recovery.files + recovery.removed_files, is_verified);
 }
 
 /// Lists the files that no reachable backend can supply, and how to get them back.

@@ -13,7 +13,9 @@ use crate::cli::output::Output;
 use crate::types::error::{Result, damaged, failed};
 use crate::types::input::time::{local_time, rfc3339_rounded_up};
 use crate::types::{Suggestion, counted};
-use crate::volume::recovery::whole::{Wanted, WholeState, Wholeness};
+use crate::volume::recovery::Recovery;
+use crate::volume::recovery::totals::FileCount;
+use crate::volume::recovery::whole::{Wanted, WholeState, Wholeness, mixed_error};
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::workers::restore_points::mass_change::HOLD_S;
 use crate::volume::{Volume, VolumeMode};
@@ -42,28 +44,33 @@ pub(super) fn format_time(state: &WholeState) -> String {
     local_time(&rfc3339_rounded_up(state.time))
 }
 
-/// Keeps the restore point `name` for a week. It has the newest state, so the user can still get
-/// the changes that the rollback to the whole state has undone.
-pub(super) fn keep_newest_state(dir: &Path, name: &str) -> Result<()> {
+/// Counts the files of the volume in `dir`, after it has been returned to an earlier state.
+///
+/// `newest_state` names the restore point with the newest state, if that is to be kept for a week,
+/// so that the user can still get the changes that have been undone.
+pub(super) fn finish_restore(dir: &Path, newest_state: Option<&str>) -> Result<FileCount> {
     let volume = Volume::start(dir, &VolumeMode::default(), &StartOptions::new(Intent::Inspect))?;
     let points = volume.namespace.points.list();
-    let point = points.all.iter().find(|point| point.name() == name);
+    let point = points.all.iter().find(|point| Some(point.name().as_str()) == newest_state);
     let hold_result = point.map(|point| volume.namespace.points.keep(point.number, HOLD_S, None));
+    let count = FileCount::of(&volume);
 
     // The volume is closed even if the hold has failed.
     volume.close()?;
-    hold_result.transpose().map(drop).map_err(failed)
+    hold_result.transpose().map_err(failed)?;
+    count
 }
 
-/// Fails if the backends have lost files of the whole state that was recovered.
-pub(super) fn check_whole_state(state: &WholeState) -> Result<()> {
-    if state.unreadable_files == 0 {
+/// Fails if the whole state that was recovered has `unreadable_files`.
+pub(super) fn check_whole_state(recovery: &Recovery, unreadable_files: u64) -> Result<()> {
+    if unreadable_files == 0 {
         return Ok(());
     }
-    let files = counted(state.unreadable_files, "file", "files");
-    let text =
-        format!("the volume was recovered, but the backends have lost {files} of that state");
-    Err(damaged(text).with_hint("restore what is missing from a backup"))
+    let files = counted(unreadable_files, "file", "files");
+    let verb =
+        if recovery.unreachable.is_empty() { "backends lack" } else { "reachable backends lack" };
+    let text = format!("the volume was recovered, but the {verb} {files} of that state");
+    Err(recovery.unless_curable(damaged(text).with_hint("restore what is missing from a backup")))
 }
 
 /// Returns the message that names the commands for restoring `state`.
@@ -71,7 +78,7 @@ fn rollback_advice(state: &WholeState, dir: &Path) -> String {
     let restore = |words| Suggestion::cairn(words).arg(&state.name).words("--delete").on(dir);
     let loss_note = match state.unreadable_files {
         0 => String::new(),
-        count => format!(" (it has since lost {} too)", counted(count, "file", "files")),
+        count => format!(" (it lacks {} too)", counted(count, "file", "files")),
     };
 
     format!(
@@ -94,17 +101,20 @@ pub(super) fn suggest_whole_state(wholeness: &Wholeness, dir: &Path, output: &Ou
 /// Judges a recovery of the newest state. Fails if a whole state was `wanted` and this one has
 /// gaps, or if it has later changes without some earlier ones.
 pub(super) fn check_newest_state(
-    wholeness: &Wholeness,
+    recovery: &Recovery,
     wanted: Wanted,
     dir: &Path,
     output: &Output,
 ) -> Result<()> {
+    let wholeness = &recovery.wholeness;
     if wanted == Wanted::Whole && wholeness.has_gaps {
-        return Err(damaged(
+        let error = damaged(
             "the reachable backends have no whole state, so the newest one was recovered, with the \
              gaps above",
-        )
-        .with_hint("attach the other backends, or restore what is missing from a backup"));
+        );
+        return Err(
+            recovery.unless_curable(error.with_hint("restore what is missing from a backup"))
+        );
     }
 
     if !wholeness.is_mixed {
@@ -113,10 +123,7 @@ pub(super) fn check_newest_state(
     }
 
     let advice = wholeness.whole.as_ref().map(|state| rollback_advice(state, dir));
-    Err(damaged(
-        "the volume was recovered and can be mounted, but it mixes moments: the reachable backends \
-         lack some saved changes and have later ones, so files that belong together, such as those \
-         of a repository or a database, may not match",
-    )
-    .with_hint(advice.unwrap_or_else(|| "check those files, or restore them from a backup".into())))
+    Err(mixed_error().with_hint(
+        advice.unwrap_or_else(|| "check those files, or restore them from a backup".into()),
+    ))
 }

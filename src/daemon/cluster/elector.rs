@@ -35,6 +35,7 @@ use super::settings::{SettingsExchange, announce};
 use super::stores;
 use super::workers::Workers;
 use crate::admin::conflict::keep_mine;
+use crate::admin::status::backups::add_faults;
 use crate::admin::status::summary::Diagnosis;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
@@ -593,8 +594,10 @@ impl Elector {
         let volume = self.state.volume()?;
         let stats = volume.namespace.stats();
         let backends = volume.registry.statuses();
-        let safety = Assessor::new(&volume).assess();
-        let verdict = Diagnosis::new(&volume, &stats, &backends).verdict(&safety, None);
+        let mut safety = Assessor::new(&volume).assess();
+        let mut verdict = Diagnosis::new(&volume, &stats, &backends).verdict(&safety, None);
+        add_faults(&volume, &mut verdict, &mut safety);
+
         let state = node.state(&volume);
         let lag_ms = safety.following.and_then(|following| following.lag_ms);
         let health_problem = (verdict.state != VolumeState::Ok).then_some(verdict.summary);

@@ -90,6 +90,15 @@ impl MountLink {
         link.is_writable() && !link.ended().is_cancelled()
     }
 
+    /// Returns whether the mount has lost its leader, and has not given up waiting for the next.
+    pub(super) fn awaits_leader(&self) -> bool {
+        let link = self.fs.current_link();
+        // The link ends only at the next tick after its leader has gone.
+        let is_lost = link.ended().is_cancelled()
+            || (link.is_writable() && self.node.leader_problem().is_some());
+        is_lost && !self.stop.is_triggered()
+    }
+
     pub(super) fn problem(&self) -> Option<String> {
         self.problem
             .lock()

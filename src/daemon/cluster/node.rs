@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use super::directory::{Directory, Member, View};
 use super::etcd_members::EtcdError;
 use super::exposure::Exposure;
+use super::mount_link::MountLink;
 use super::peer::client::Peer;
 use super::store_access::StoreAccess;
 use super::url::ClusterUrl;
@@ -101,8 +102,8 @@ pub(crate) struct Node {
     pub(super) conflict: Mutex<Option<String>>,
     /// The reason that no other node could replace this leader, as of the last check.
     pub(super) successor_problem: Mutex<Option<String>>,
-    /// With `writes=forward`, tells whether the mount is linked to a leader.
-    pub(super) is_mount_linked: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Set with `writes=forward`.
+    pub(super) mount: OnceLock<Weak<MountLink>>,
     has_left: AtomicBool,
     pub(super) stop: Shutdown,
 }
@@ -125,7 +126,7 @@ impl Node {
             term: Mutex::default(),
             conflict: Mutex::default(),
             successor_problem: Mutex::default(),
-            is_mount_linked: OnceLock::new(),
+            mount: OnceLock::new(),
             has_left: AtomicBool::new(false),
             stop: Shutdown::default(),
             options,
@@ -320,11 +321,27 @@ impl Node {
         Ok(())
     }
 
+    pub(crate) fn has_forwarding_mount(&self) -> bool {
+        self.options.forwards
+    }
+
+    fn mount_link(&self) -> Option<Arc<MountLink>> {
+        self.mount.get()?.upgrade()
+    }
+
+    /// Waits for as long as the calls on a mount with `writes=forward` wait for a leader.
+    pub(crate) fn await_failover(&self) -> Result<()> {
+        while self.mount_link().is_some_and(|mount| mount.awaits_leader()) {
+            self.pause(LINK_POLL)?;
+        }
+        Ok(())
+    }
+
     /// Waits briefly until a mount with `writes=forward` takes writes. One that had no leader stays
     /// read-only for a moment after an election.
     pub(crate) fn await_mount_link(&self) -> Result<()> {
         let start = Instant::now();
-        while self.is_mount_linked.get().is_some_and(|is_linked| !is_linked())
+        while self.mount_link().is_some_and(|mount| !mount.is_linked())
             && start.elapsed() < LINK_WAIT
         {
             self.pause(LINK_POLL)?;

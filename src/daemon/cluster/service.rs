@@ -190,9 +190,8 @@ impl ClusterService {
         let volume = state.volume()?;
         let node = Arc::new(Node::new(options.clone(), &volume)?);
         let mount = options.forwards.then(|| MountLink::new(&node, active)).transpose()?;
-        if let Some(mount) = mount.as_ref().map(Arc::downgrade) {
-            let is_linked = move || mount.upgrade().is_none_or(|mount| mount.is_linked());
-            node.is_mount_linked.get_or_init(|| Box::new(is_linked));
+        if let Some(mount) = &mount {
+            node.mount.get_or_init(|| Arc::downgrade(mount));
         }
 
         let weak_mount = mount.as_ref().map(Arc::downgrade).unwrap_or_default();

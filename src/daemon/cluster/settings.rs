@@ -181,7 +181,7 @@ impl SettingsExchange {
 
 /// Returns the deadlines of the schedules that only this node can run.
 fn own_deadlines(volume: &Volume) -> Result<Vec<Deadline>> {
-    let settings = Settings::load(&volume.dir).map_err(failed)?;
+    let settings = crate::admin::backup::target::settings(volume)?;
     let now = volume.clock.now();
     let mut deadlines = Vec::new();
     for spec in settings.schedules.iter().filter(|spec| !is_shared(spec)) {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use url::Url;
 
 use crate::backends::http_client;
+use crate::backends::url_secrets::has_password;
 use crate::replication::Host;
 use crate::runtime::SecretSource;
 use crate::types::error::{Result, usage};
@@ -159,7 +160,7 @@ impl FromStr for ClusterUrl {
             _ => return Err(EXPECTED_FORM.to_owned()),
         };
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        if rest.contains('@') {
+        if rest.contains('@') || has_password(text) {
             return Err(http_client::secret_in_url_error(CREDENTIALS_FORM));
         }
 
@@ -212,6 +213,7 @@ mod tests {
             ("etcd://a/la/b", "cluster name"),
             ("etcd://a:port/lab", "etcd member `a:port`"),
             ("etcd://root:hunter2@a/lab", "credentials are not allowed"),
+            ("etcd://root:hunter2/b?c=d@a/lab", "credentials are not allowed"),
             ("etcd://a/lab?auth=root:hunter2", "credentials are not allowed"),
             ("etcd://a/lab?ca=/ca", "need TLS"),
             ("etcd+https://a/lab?cert=/c", "together"),

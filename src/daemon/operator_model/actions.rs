@@ -28,6 +28,7 @@ use crate::protocol::operations::gc::{CollectGarbage, GcPass};
 use crate::runtime::Shutdown;
 use crate::types::error::{ErrorCode, Failure, Result};
 use crate::volume::backend::connect::parse_backends;
+use crate::volume::identity::Identity;
 use crate::volume::startup::{Intent, StartOptions};
 use crate::volume::{CreateOptions, RecoverOptions, Volume, VolumeMode};
 
@@ -285,7 +286,16 @@ impl Model {
         let dir = self.site.new_volume_folder();
         let from = self.site.url(backend);
         let options = RecoverOptions { from, volume_id: None, local: LocalChange::default() };
-        Ok(Volume::recover(&dir, &options).map(|_| dir)?)
+        match Volume::recover(&dir, &options) {
+            // The volume was created with gaps. The caller checks the files that must be there.
+            Err(failure)
+                if matches!(failure.code, ErrorCode::Degraded | ErrorCode::Damaged)
+                    && Identity::exists(&dir) =>
+            {
+                Ok(dir)
+            }
+            recovered => Ok(recovered.map(|_| dir)?),
+        }
     }
 
     fn invalidate_probes(&mut self) {

@@ -20,7 +20,7 @@ use crate::metadata::records::{DentryRecord, Stored, decode};
 use crate::types::macros::component;
 use crate::types::{Ino, Name};
 
-/// The common prefix of these rows. A key continues with one of the four kinds below, and then with
+/// The common prefix of these rows. A key continues with one of the five kinds below, and then with
 /// big-endian `u64` numbers.
 const PREFIX: &[u8] = b"X\0\0\0\0\0\0\0\0c";
 /// The kind of a [`ClientRecord`] row, which is keyed by the client.
@@ -28,6 +28,8 @@ const CLIENT: u8 = b'n';
 /// The kind of a [`Receipt`] row, which is keyed by the client and a slot. Each call in flight
 /// occupies a numbered *slot*, and a client reuses its slots.
 const RECEIPT: u8 = b'r';
+/// The kind of an [`Announcement`] row, which is keyed like a receipt.
+const ANNOUNCEMENT: u8 = b'a';
 /// The kind of a [`WriteMark`] row, which is keyed by the client and an inode number.
 const MARK: u8 = b'm';
 /// The kind of a [`Kept`] row, which is keyed by an inode number.
@@ -56,6 +58,13 @@ pub(crate) struct Receipt {
     pub result: u64,
 }
 
+/// A record, written in advance, of a call that gets its [`Receipt`] only after its change.
+#[derive(Serialize, Deserialize)]
+struct Announcement {
+    /// The serial number of the call.
+    serial: u64,
+}
+
 /// A record, written in advance, that a call is about to change a file's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Intent {
@@ -80,6 +89,7 @@ struct Kept;
 
 impl Stored for ClientRecord {}
 impl Stored for Receipt {}
+impl Stored for Announcement {}
 impl Stored for WriteMark {}
 impl Stored for Kept {}
 
@@ -186,7 +196,7 @@ impl ClientRows {
     /// Removes the rows of every client for which `is_wanted` is false, in one transaction.
     pub fn retain_clients(&self, is_wanted: impl Fn(ClientId) -> bool) -> Result<()> {
         let mut rows = Vec::new();
-        for kind in [CLIENT, RECEIPT, MARK] {
+        for kind in [CLIENT, RECEIPT, ANNOUNCEMENT, MARK] {
             rows.extend(self.keys_below(&row_key(kind, &[]))?);
         }
         rows.retain(|key| number_in(key, 0).is_none_or(|id| !is_wanted(ClientId(id))));
@@ -200,6 +210,30 @@ impl ClientRows {
 
     pub fn set_receipt(&self, client: ClientId, slot: u16, receipt: Receipt) -> Result<()> {
         self.put(&row_key(RECEIPT, &[client.0, slot.into()]), &receipt)
+    }
+
+    /// Records that the call in a client's slot is about to take effect.
+    pub fn announce(&self, client: ClientId, slot: u16, serial: u64) -> Result<()> {
+        self.put(&row_key(ANNOUNCEMENT, &[client.0, slot.into()]), &Announcement { serial })
+    }
+
+    pub fn remove_announcement(&self, client: ClientId, slot: u16) -> Result<()> {
+        self.remove_if_present(row_key(ANNOUNCEMENT, &[client.0, slot.into()]))
+    }
+
+    /// Returns the slot and the serial number of each announced call of a client that has no
+    /// receipt.
+    pub fn unconfirmed_calls(&self, client: ClientId) -> Result<Vec<(u16, u64)>> {
+        let mut calls = Vec::new();
+        for (key, value) in self.db.snapshot()?.below(&row_key(ANNOUNCEMENT, &[client.0]))? {
+            let Announcement { serial } = decode(&key, &value)?;
+            if let Some(slot) = number_in(&key, 1).and_then(|slot| u16::try_from(slot).ok())
+                && self.receipt(client, slot)?.is_none_or(|receipt| receipt.serial < serial)
+            {
+                calls.push((slot, serial));
+            }
+        }
+        Ok(calls)
     }
 
     /// Returns a client's mark on a file, or the default mark if none is stored.

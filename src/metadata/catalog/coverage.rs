@@ -32,6 +32,11 @@ pub(crate) struct Holders {
     pub copies: Vec<Holder>,
     /// Whether the content has no good copy, and at least one that is known to be corrupt or lost.
     pub all_bad: bool,
+    /// The numbers of the policies that apply to the content. They decide which copies it needs.
+    pub policies: Vec<u32>,
+    /// Whether every location has answered that it cannot supply the content.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
 }
 
 impl Holders {
@@ -46,7 +51,7 @@ impl Holders {
 
         let all_bad = copies.is_empty()
             && (record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost));
-        Self { copies, all_bad }
+        Self { copies, all_bad, policies: record.policies.clone(), is_lost: record.is_lost() }
     }
 
     pub(crate) fn has_trusted(&self, id: &BackendId) -> bool {
@@ -60,6 +65,8 @@ pub(super) struct Tally {
     /// The references to the pins: one per file, and those of snapshots and restore points.
     files: i64,
     pins: i64,
+    /// The bytes that one copy of each pin occupies.
+    stored_bytes: i64,
     /// The bytes of the pins that are holes of sparse files. They are part of a content's size, but
     /// occupy no space.
     pub(super) hole_bytes: i64,
@@ -71,12 +78,18 @@ impl Tally {
         Self {
             files: record.refs.cast_signed(),
             pins: 1,
+            stored_bytes: record.stored_bytes().cast_signed(),
             hole_bytes: record.holes.min(record.size).cast_signed(),
         }
     }
 
     fn negated(self) -> Self {
-        Self { files: -self.files, pins: -self.pins, hole_bytes: -self.hole_bytes }
+        Self {
+            files: -self.files,
+            pins: -self.pins,
+            stored_bytes: self.stored_bytes.wrapping_neg(),
+            hole_bytes: -self.hole_bytes,
+        }
     }
 }
 
@@ -84,6 +97,7 @@ impl AddAssign for Tally {
     fn add_assign(&mut self, other: Self) {
         self.files += other.files;
         self.pins += other.pins;
+        self.stored_bytes = self.stored_bytes.wrapping_add(other.stored_bytes);
         self.hole_bytes += other.hole_bytes;
     }
 }
@@ -170,6 +184,11 @@ impl FileCoverage {
         } else {
             self.deduplicated_files(matches)
         }
+    }
+
+    /// Returns the bytes that one more copy of each matching content would occupy.
+    pub fn bytes(&self, matches: impl Fn(&Holders) -> bool) -> u64 {
+        self.table.sum(matches, |tally| tally.stored_bytes)
     }
 
     /// Counts each matching pin as one file. If every pin matches, then so does every file, and

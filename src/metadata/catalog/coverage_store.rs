@@ -26,6 +26,9 @@ use crate::types::macros::component;
 #[derive(Serialize, Deserialize)]
 struct SavedCoverage {
     fingerprint: u64,
+    /// Earlier releases stored coarser rows under another name. Each side recounts the table when
+    /// it finds the other's.
+    #[serde(rename = "rows_by_policy")]
     rows: Vec<(Holders, Tally)>,
 }
 
@@ -108,7 +111,7 @@ impl Holdings {
         snapshot.each(&[keys::CONTENT], |key, value| {
             // A damaged row must not prevent the open: `fsck` reports and repairs it.
             if let Ok(record) = decode::<ContentRecord>(key, value)
-                && record.refs > 0
+                && record.is_pin()
             {
                 coverage.add_record(&record, &since);
             }

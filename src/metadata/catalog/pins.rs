@@ -16,6 +16,7 @@
 //! | `AT_RISK` `QUEUED_BY_STATE` state:1 risk:9 cid | the same pins, grouped by [`PinState`] |
 //! | `AT_RISK` `NOT_QUEUED` state:1 risk:9 cid | neither queued nor at their target |
 //! | `DAMAGED` state:1 backend 0 cid | with a corrupt or lost replica ([`CopyState`]) there |
+//! | `DAMAGED` `Released` "local" 0 cid | that are lost, also if they are written off |
 //! | `HELD` backend 0 cid | with an unreleased replica there |
 //! | `SORTED` `BY_SIZE` rank:8 cid | all, largest first |
 //! | `SORTED` `BY_AGE` rank:8 cid | all, oldest first |
@@ -155,6 +156,11 @@ impl PinOrder {
         Self::ByCid(Vec::new(), vec![0xff])
     }
 
+    /// Returns the order that lists the lost contents, including those that are written off.
+    pub(crate) fn lost() -> Self {
+        Self::Damaged(CopyState::Released, Some(BackendId::local()))
+    }
+
     /// Returns the key ranges to scan, in order.
     fn ranges(&self) -> Vec<Range<Vec<u8>>> {
         match self {
@@ -199,7 +205,7 @@ impl PinOrder {
             Self::ByAge(_) => IndexEntry::by_age(record),
             _ => return None,
         };
-        (record.refs > 0).then(|| entry.key(&cid::bytes(root)))
+        record.is_pin().then(|| entry.key(&cid::bytes(root)))
     }
 
     /// Parses the CID at the end of an index key.
@@ -262,6 +268,7 @@ fn prefix_range(prefix: &[u8]) -> Range<Vec<u8>> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IndexEntry<'r> {
     Damaged(CopyState, &'r BackendId),
+    Lost,
     /// `state` is `None` in the section `QUEUED`, whose keys have no state.
     AtRisk {
         section: u8,
@@ -282,8 +289,12 @@ impl<'r> IndexEntry<'r> {
         if record.refs == 0 {
             return Vec::new();
         }
+        if record.is_written_off() {
+            return vec![Self::Lost];
+        }
 
         let mut entries = Vec::with_capacity(4 + record.copies.len());
+        entries.extend(record.is_lost().then_some(Self::Lost));
         entries.extend([Self::by_size(record), Self::by_age(record)]);
         let at_risk = |section, state| Self::AtRisk { section, state, risk: Risk::of(record, row) };
         if row.is_some() {
@@ -316,6 +327,7 @@ impl<'r> IndexEntry<'r> {
     fn key(self, root: &[u8]) -> Vec<u8> {
         match self {
             Self::Damaged(state, id) => [&damage_prefix(state, id), root].concat(),
+            Self::Lost => [&damage_prefix(CopyState::Released, &BackendId::local()), root].concat(),
             Self::AtRisk { section, state, risk } => {
                 let state = state.map(|state| state as u8);
                 [&[keys::AT_RISK, section], state.as_slice(), &risk.encode(), root].concat()
@@ -398,7 +410,7 @@ fn index_contents(tx: &mut Tx<'_>, content_keys: &[Vec<u8>]) -> Vec<ContentRecor
 }
 
 /// Returns the pin to which a row in the key ranges of `order` refers. Returns `None` if its
-/// content record is missing or unreferenced.
+/// content record is missing or unreferenced. Only [`PinOrder::lost`] lists what is written off.
 fn read_pin(
     reader: &dyn Reader,
     order: &PinOrder,
@@ -415,7 +427,7 @@ fn read_pin(
         decode(&record_key, &encoded)?
     };
 
-    if record.refs == 0 {
+    if record.refs == 0 || (record.is_written_off() && *order != PinOrder::lost()) {
         return Ok(None);
     }
     Ok(Some(PinRow { root, record, key: key.to_vec() }))

@@ -156,13 +156,13 @@ pub(crate) fn share_content(
 ) -> Result<()> {
     let key = keys::of_cid(keys::CONTENT, root);
     let before: Option<ContentRecord> = tx.get(&key)?;
-    if let Some(record) = before.as_ref().filter(|record| record.refs > 0) {
+    if let Some(record) = before.as_ref().filter(|record| record.is_pin()) {
         let after = ContentRecord { refs: record.refs + 1, ..record.clone() };
         return put_content(tx, root, before.as_ref(), &after);
     }
 
-    // The last reference was dropped after the snapshot. Queue the content so that its replicas
-    // are checked again.
+    // The last reference was dropped after the snapshot, or the content is written off. Queue it so
+    // that its replicas are checked again.
     let record = if let Some(record) = &before {
         record.clone()
     } else {
@@ -170,7 +170,9 @@ pub(crate) fn share_content(
         decode(&key, &snapshot.get(&key)?.ok_or_else(missing)?)?
     };
 
-    let after = ContentRecord { refs: 1, ..record };
+    let refs = before.as_ref().map_or(0, |record| record.refs) + 1;
+    let mut after = ContentRecord { refs, ..record };
+    after.set_written_off(false);
     let row = QueueRecord::new(now);
     put_content(tx, root, before.as_ref(), &after)?;
     set_queue_row(tx, root, None, Some(&row));
@@ -234,6 +236,12 @@ pub(crate) fn take_content(
     let before: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
     let mut after = merge_records(tx, before.as_ref(), &commit.record);
     after.refs += u64::from(reference == Reference::New);
+    if commit.shared && after.is_lost() {
+        after.set_written_off(false);
+    } else {
+        // The file brings the data along, although a cache records no replica of it.
+        after.forget_loss();
+    }
     if before.as_ref() != Some(&after) {
         put_content(tx, root, before.as_ref(), &after)?;
     }
@@ -306,7 +314,8 @@ pub(crate) fn put_unreferenced(tx: &mut Tx<'_>, commit: &ContentCommit) -> Resul
     }
     let mut copies = before.as_ref().map(|record| record.copies.clone()).unwrap_or_default();
     merge_copies(&mut copies, &commit.record.copies);
-    let after = ContentRecord { refs: 0, copies, ..commit.record.clone() };
+    let mut after = ContentRecord { refs: 0, copies, ..commit.record.clone() };
+    after.forget_loss();
     put_content(tx, root, before.as_ref(), &after)
 }
 
@@ -323,7 +332,10 @@ pub(crate) fn update_content(
     let mut new_row = row.cloned();
     change(root, &mut after, &mut new_row);
     after.refs = before.refs;
-    if after.refs == 0 {
+    if !after.is_lost() {
+        after.forget_loss();
+    }
+    if !after.is_pin() {
         new_row = None;
     }
 

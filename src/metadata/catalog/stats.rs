@@ -32,7 +32,7 @@ pub struct Stats {
     pub directories: u64,
     /// Sum of file sizes.
     pub bytes: u64,
-    /// Number of content records with `refs > 0`.
+    /// Number of content records with `refs > 0`, without lost ones that only snapshots have.
     pub pins: u64,
     /// Pins by state: `below_min`, `below_target`, `at_target`, `over_max`.
     pub pins_by_state: [u64; 4],
@@ -163,7 +163,7 @@ impl StatsDelta {
             self.released += before.tsize;
         }
 
-        let is_pin = |record: &&ContentRecord| record.refs > 0;
+        let is_pin = |record: &&ContentRecord| record.is_pin();
         if let Some(before) = before.filter(is_pin) {
             self.coverage.remove_record(before, since);
             self.count_pin(before, since, Direction::Subtract);

@@ -20,6 +20,9 @@ const DEPARTURE: [&[u8]; 3] =
     [b"X\0\0\0\0\0\0\0\0bf", b"X\0\0\0\0\0\0\0\0bc", b"X\0\0\0\0\0\0\0\0bw"];
 /// The key prefix of the rows that mark a backend as being drained. The backend's id follows it.
 const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
+/// The keys of the two fields of [`PlacementFacts`].
+const MIRRORED_TARGET: &[u8] = b"X\0\0\0\0\0\0\0\0m";
+const OFF_MACHINE_SINCE: &[u8] = b"X\0\0\0\0\0\0\0\0o";
 /// The key of a Unix time after which no write was acknowledged without its replicas. To
 /// acknowledge a write is to report it to the application as stored.
 const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
@@ -39,6 +42,16 @@ pub(crate) struct Departure {
     pub last_change_ns: u64,
     /// A hash that identifies the volume directory.
     pub writer: u64,
+}
+
+/// What a volume has decided about the copies that it makes beyond a policy's target.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct PlacementFacts {
+    /// If set, every backend gets each file whose policy has at least this target.
+    pub mirrored_target: Option<u8>,
+    /// Contents created before this Unix time get no copy off this machine until the owner asks.
+    /// `None` if the volume has not decided yet.
+    pub off_machine_since_s: Option<u64>,
 }
 
 component! {
@@ -85,6 +98,34 @@ impl VolumeFacts {
             for (index, key) in DEPARTURE.into_iter().enumerate() {
                 match values {
                     Some(values) => tx.put(key.to_vec(), &values[index]),
+                    None => tx.remove(key.to_vec()),
+                }
+            }
+            Ok(())
+        })
+    }
+
+    pub fn placement(&self) -> Result<PlacementFacts> {
+        let mirrored_target = self.db.row::<u64>(MIRRORED_TARGET)?;
+        Ok(PlacementFacts {
+            mirrored_target: mirrored_target.and_then(|target| target.try_into().ok()),
+            off_machine_since_s: self.db.row::<u64>(OFF_MACHINE_SINCE)?,
+        })
+    }
+
+    pub fn note_placement(&self, placement: PlacementFacts) -> Result<()> {
+        if self.placement()? == placement {
+            return Ok(());
+        }
+
+        let rows = [
+            (MIRRORED_TARGET, placement.mirrored_target.map(u64::from)),
+            (OFF_MACHINE_SINCE, placement.off_machine_since_s),
+        ];
+        self.db.run(|tx| {
+            for (key, value) in rows {
+                match value {
+                    Some(value) => tx.put(key.to_vec(), &value),
                     None => tx.remove(key.to_vec()),
                 }
             }

@@ -4,7 +4,7 @@
 //! When a row changes, its earlier value is stored as a *version*. A point *sees* either one
 //! version of a file's inode or the present row, so it is enough to visit each of those once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -19,10 +19,19 @@ use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, decode};
 use crate::types::macros::component;
-use crate::types::{Cid, FileKind};
+use crate::types::{Cid, FileKind, Ino};
 
 /// Numbers of files, by the number of the point. A point without such files may be absent.
 pub(crate) type FileCounts = BTreeMap<u64, u64>;
+
+/// One version of a file, with the restore points that have it.
+#[derive(Clone, Copy)]
+pub(crate) struct FileVersion<'v> {
+    pub inode: &'v InodeRecord,
+    pub seen_by: &'v [&'v RestorePoint],
+    /// Whether the present tree has this version.
+    pub is_present: bool,
+}
 
 fn is_linked_file(inode: &InodeRecord) -> bool {
     inode.kind == FileKind::File && inode.nlink > 0
@@ -82,24 +91,24 @@ impl PointCensus {
         Ok(counts)
     }
 
-    /// Counts the files of each point that `sources` cannot supply. `visit` is called for each such
-    /// file in the present tree. This reads every inode.
-    pub fn unreadable_files(
+    /// Visits each version of a file that `sources` cannot supply. This reads every inode.
+    pub fn each_unreadable_file(
         &self,
         sources: &dyn Sources,
-        visit: &mut dyn FnMut(&InodeRecord) -> Result<()>,
-    ) -> Result<FileCounts> {
+        visit: &mut dyn FnMut(FileVersion<'_>) -> Result<()>,
+    ) -> Result<()> {
         let is_unreadable = |root: &Cid| -> Result<bool> {
             let availability = self.deltas.availability(root, sources)?;
             Ok(availability != Availability::Readable)
         };
 
-        let mut counts = FileCounts::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
             if is_linked_file(&version.inode) && is_unreadable(&version.root)? {
-                for point in version.seen_by {
-                    count_file(&mut counts, point);
-                }
+                visit(FileVersion {
+                    inode: &version.inode,
+                    seen_by: version.seen_by,
+                    is_present: false,
+                })?;
             }
             Ok(())
         })?;
@@ -113,20 +122,67 @@ impl PointCensus {
                 && let Some(root) = &inode.content
                 && is_unreadable(root)?
             {
-                visit(&inode)?;
-
                 // The points after the file's last version see its present row, which therefore
                 // acts like a version with the highest number.
                 let present_key = VersionKey { row, number: u64::MAX };
                 let last_version = last_version_number(rows.as_ref(), row)?;
-                for point in points.that_see(present_key, last_version) {
-                    count_file(&mut counts, point);
-                }
+                let seen_by: Vec<_> = points.that_see(present_key, last_version).collect();
+                visit(FileVersion { inode: &inode, seen_by: &seen_by, is_present: true })?;
             }
 
             Ok(ControlFlow::Continue(()))
         })?;
 
-        Ok(counts)
+        Ok(())
+    }
+
+    /// Visits the inodes that have a name and one of these contents, in the present tree and in
+    /// snapshots. This reads every inode, unless `roots` is empty.
+    pub fn each_inode_with(
+        &self,
+        roots: &HashSet<Cid>,
+        visit: &mut dyn FnMut(Ino, &Cid) -> Result<()>,
+    ) -> Result<()> {
+        if roots.is_empty() {
+            return Ok(());
+        }
+
+        let rows = self.db.snapshot()?;
+        rows.try_scan::<MetadataError>(&[keys::INODE], &[keys::INODE + 1], |row, value| {
+            let inode: InodeRecord = decode(row, value)?;
+            if let Some(root) = inode.content.filter(|root| inode.nlink > 0 && roots.contains(root))
+            {
+                visit(Ino(keys::number_in(row).unwrap_or_default()), &root)?;
+            }
+            Ok(ControlFlow::Continue(()))
+        })
+    }
+
+    /// Returns the numbers of the points that have the file `ino` as it is now.
+    pub fn points_with_present_file(&self, ino: Ino) -> Result<Vec<u64>> {
+        let row = keys::inode(ino);
+        let last_version = last_version_number(self.db.snapshot()?.as_ref(), &row)?;
+        let points = self.db.restore_points();
+        let seen_by = points.that_see(VersionKey { row: &row, number: u64::MAX }, last_version);
+        Ok(seen_by.map(|point| point.number).collect())
+    }
+
+    /// Returns the numbers of the points that have an earlier version of a file for whose content
+    /// `is_missing` holds. Only the versions in pinned points are examined.
+    pub fn points_with_missing_version(
+        &self,
+        is_missing: &dyn Fn(&Cid) -> Result<bool>,
+    ) -> Result<BTreeSet<u64>> {
+        let mut numbers = BTreeSet::new();
+        self.versions.each_seen_version::<MetadataError>(&mut |version| {
+            if is_linked_file(&version.inode)
+                && version.seen_by.iter().any(|point| point.is_pinned())
+                && is_missing(&version.root)?
+            {
+                numbers.extend(version.seen_by.iter().map(|point| point.number));
+            }
+            Ok(())
+        })?;
+        Ok(numbers)
     }
 }

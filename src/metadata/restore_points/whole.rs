@@ -124,18 +124,22 @@ impl WholeRows {
         Ok(had_mark)
     }
 
-    /// Returns the number of referenced contents of which a backend has no trusted copy.
-    pub fn lacking_count(&self, backend: &BackendId) -> u64 {
-        self.db.lock().coverage().pins(|holders| !holders.has_trusted(backend))
+    /// Returns the number of referenced contents that a backend awaits, according to `is_awaited`.
+    pub fn lacking_count(&self, is_awaited: &dyn Fn(&Holders) -> bool) -> u64 {
+        self.db.lock().coverage().pins(is_awaited)
     }
 
-    /// Returns every referenced content of which a backend has no trusted copy. Returns `None` if
-    /// there are more than `limit`, or if one of them is not in the replication queue. Only that
-    /// queue is scanned, so the cost does not grow with the size of the volume.
-    pub fn lacking_contents(&self, backend: &BackendId, limit: u64) -> Result<Option<Vec<Cid>>> {
+    /// Returns the contents that [`Self::lacking_count`] counts. Returns `None` if there are more
+    /// than `limit`, or if one of them is not in the replication queue. Only that queue is scanned,
+    /// so the cost does not grow with the size of the volume.
+    pub fn lacking_contents(
+        &self,
+        is_awaited: &dyn Fn(&Holders) -> bool,
+        limit: u64,
+    ) -> Result<Option<Vec<Cid>>> {
         // Commits are locked out, so that the counters and the snapshot describe the same moment.
         let commit_lock = self.db.lock();
-        let lacking_count = commit_lock.coverage().pins(|holders| !holders.has_trusted(backend));
+        let lacking_count = commit_lock.coverage().pins(is_awaited);
         let queue_len = commit_lock.stats().queued;
         let snapshot = self.db.snapshot()?;
         drop(commit_lock);
@@ -156,7 +160,7 @@ impl WholeRows {
             let key = keys::of_cid(keys::CONTENT, &root);
             if let Some(value) = snapshot.get(&key)? {
                 let record: ContentRecord = decode(&key, &value)?;
-                if record.refs > 0 && !Holders::of(&record, &trust_times).has_trusted(backend) {
+                if record.refs > 0 && is_awaited(&Holders::of(&record, &trust_times)) {
                     lacking.push(root);
                 }
             }

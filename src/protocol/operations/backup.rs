@@ -308,6 +308,9 @@ pub(crate) struct ImportedBackup {
     pub damaged: Problems,
     /// Policies and quotas that could not be set, and copies that are still missing.
     pub warnings: Problems,
+    /// Number of the `warnings` that are about a policy or a quota.
+    #[serde(default)]
+    pub unset_attributes: u64,
 }
 
 /// A backup that was made or drilled.

@@ -44,7 +44,7 @@ pub(crate) struct DiscardConflict {
 
 request!(DiscardConflict, "conflict.discard", Resolution);
 
-/// Resolves a conflict by copying the other side's files over those of a mounted volume.
+/// Resolves a conflict by copying the other side's state over that of a mounted volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AdoptConflict {
@@ -101,6 +101,9 @@ pub(crate) enum KeptSide {
 pub(crate) struct Resolution {
     pub id: String,
     pub kept: KeptSide,
+    /// The names under which a cluster has received the other side's snapshots.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<String>,
 }
 
 /// Lists the unresolved conflicts.

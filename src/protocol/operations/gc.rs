@@ -141,6 +141,9 @@ pub(crate) struct GcReport {
     /// For each backend that is behind, the bytes of earlier versions that its last whole state keeps.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub kept_for_whole_state: BTreeMap<String, u64>,
+    /// The part of the job that was not done. The client reports this message as an error.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfinished: Option<String>,
 }
 
 /// The result of garbage collection in one location.
@@ -150,6 +153,9 @@ pub(crate) enum GcPass {
     Failed {
         backend: String,
         error: String,
+        /// The backend's settings or its kind rule out garbage collection, so nothing is amiss.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        exempt: bool,
     },
     Local(LocalGcPass),
     Backend {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::restore_points::Moment;
 use crate::protocol::request::request;
 use crate::types::FileKind;
+use crate::types::input::zoneless::ZonelessTime;
 
 /// Lists the restore points and the snapshots that cover a path, oldest first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -20,6 +21,16 @@ pub(crate) struct ListMoments {
 }
 
 request!(ListMoments, "list_moments", Vec<Moment>, read_only);
+
+/// Checks that a time without a zone selects one state in all of the caller's readings. The
+/// response is a name or a time that selects that state without a doubt.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ResolveTime {
+    pub time: ZonelessTime,
+}
+
+request!(ResolveTime, "resolve_time", String, read_only);
 
 /// Lists a directory as it was at a moment.
 #[derive(Debug, Clone, Serialize, Deserialize)]

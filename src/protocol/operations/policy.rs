@@ -12,8 +12,8 @@ use utoipa::ToSchema;
 use crate::metadata::{CopyRecord, PinState};
 use crate::protocol::request::{Request, request};
 use crate::replication::{BackendState, Policy, ReplicationStatus};
-use crate::types::FileKind;
 use crate::types::error::{Result, usage};
+use crate::types::{FileKind, counted};
 
 /// Returns the policy of a path, a named policy, or the volume's policy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -96,6 +96,29 @@ impl Request for SetPolicy {
     }
 }
 
+/// What a policy text is meant for.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum PolicyScope {
+    Volume,
+    /// A file or directory tree.
+    Path(Vec<u8>),
+    /// A named policy.
+    Name(String),
+}
+
+/// Predicts the effect of a [`SetPolicy`] or a [`DefinePolicy`], and changes nothing. It fails if
+/// that request would.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PreviewPolicy {
+    pub scope: PolicyScope,
+    /// The policy in text form.
+    pub text: String,
+}
+
+request!(PreviewPolicy, "policy_preview", PolicyPreview, read_only);
+
 /// The response to [`ShowPolicy`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ShownPolicy {
@@ -126,6 +149,9 @@ pub(crate) struct DefinedPolicy {
     pub contents_considered: u64,
     /// Backends that the policy names but the volume does not have.
     pub unknown_backends: Vec<String>,
+    /// Present if the backends cannot meet the policy's target: why, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmet_target: Option<String>,
 }
 
 /// The result of removing a named policy.
@@ -145,7 +171,7 @@ pub(crate) enum PolicyChange {
     Volume(VolumePolicyChange),
 }
 
-/// The effect that changing the volume's policy would have.
+/// The effect that changing a policy would have.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct PolicyPreview {
     /// Always true.
@@ -164,6 +190,31 @@ pub(crate) struct PolicyPreview {
     pub bytes_to_send: u64,
     /// Number of replicas to release.
     pub copies_to_give_up: u64,
+    /// Number of files that are on a backend now, and would be on none.
+    #[serde(default)]
+    pub files_leaving_backends: u64,
+    /// The paths of a few of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths_leaving_backends: Vec<String>,
+    /// The definition that would be replaced, for a named policy that has another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<String>,
+    /// Present if the backends cannot meet the policy's target: why, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmet_target: Option<String>,
+}
+
+impl PolicyPreview {
+    /// Says how many files would lose their last copy on a backend, if any would.
+    pub fn last_copy_warning(&self) -> Option<String> {
+        (self.files_leaving_backends > 0).then(|| {
+            format!(
+                "{} would lose the last copy on a backend, and could not be recovered after a loss \
+                 of this machine's disk",
+                counted(self.files_leaving_backends, "file", "files")
+            )
+        })
+    }
 }
 
 /// Number of pins in each [`PinState`].
@@ -195,6 +246,9 @@ pub(crate) struct PathPolicyChange {
     /// Present if a backend has stopped getting every file: which one, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// Present if the backends cannot meet the policy's target: why, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmet_target: Option<String>,
 }
 
 /// The result of changing the volume's policy.
@@ -210,6 +264,9 @@ pub(crate) struct VolumePolicyChange {
     /// Present if a backend has stopped getting every file: which one, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// Present if the backends cannot meet the policy's target: why, and the remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unmet_target: Option<String>,
 }
 
 /// The response to [`ExplainPolicy`]. The released [`Explanation`] can read it, but omits a

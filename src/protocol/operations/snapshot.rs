@@ -93,7 +93,7 @@ pub(crate) struct Snapshot {
     /// It is protected from expiry and removal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
-    /// A full disk has dropped the only copy of some of its files.
+    /// Some of its files are stored nowhere.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
 }

@@ -85,7 +85,7 @@ impl<'c> CatchUp<'c> {
             let page = shared.namespace.contents_page(self.last_listed.as_ref(), WINDOW)?;
             self.last_listed = page.last().map(|(root, _)| *root);
             self.is_listing_complete = page.is_empty();
-            let referenced = page.iter().filter(|(_, record)| record.refs > 0);
+            let referenced = page.iter().filter(|(_, record)| record.is_pin());
             self.window.extend(referenced.map(|(root, _)| (*root, None)));
         }
 
@@ -115,7 +115,7 @@ impl<'c> CatchUp<'c> {
         locations: &Locations,
     ) -> Result<Option<u32>, ReplicationError> {
         let shared = &self.replicator.shared;
-        let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
+        let record = shared.namespace.content(root)?.filter(ContentRecord::is_pin);
         let Some(record) = record else { return Ok(None) };
         let remaining_work = self.remaining_work(root, &record, locations);
         if matches!(remaining_work, RemainingWork::Nothing) {
@@ -168,9 +168,10 @@ impl<'c> CatchUp<'c> {
 
         // The backend has no copy, and none is planned. That is a failure only if it should have
         // one: it gets every file, or the planner cannot satisfy the content's policy elsewhere.
-        let is_wanted = (locations.complete.contains(&index) || matches!(plan, Plan::Stuck(_)))
+        let policy = machine.policy_of(record);
+        let is_wanted = (locations.must_hold(index, &policy) || matches!(plan, Plan::Stuck(_)))
             && !backend.draining
-            && !machine.policy_of(record).exclude.contains(self.id);
+            && !policy.exclude.contains(self.id);
         if is_wanted && !backend.takes(record.stored_bytes()) {
             RemainingWork::Blocked
         } else {

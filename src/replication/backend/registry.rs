@@ -495,6 +495,12 @@ impl Registry {
         self.entries.read().values().map(uploaded).sum()
     }
 
+    /// Like [`Self::uploaded_bytes`], for one backend.
+    pub(crate) fn bytes_uploaded_to(&self, id: &BackendId) -> u64 {
+        let entries = self.entries.read();
+        entries.get(id).map_or(0, |entry| entry.upload_limit.uploaded.load(Ordering::Relaxed))
+    }
+
     /// See [`Backend::stored_bytes`]. It also works for a backend that is down.
     pub(crate) fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
         let backend = self.entries.read().get(id).and_then(|entry| entry.backend.clone());

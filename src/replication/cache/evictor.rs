@@ -210,6 +210,9 @@ impl Evictor {
     /// the bytes evicted.
     pub(crate) fn evict(&self, roots: &HashSet<Cid>) -> Result<u64> {
         let suspended = self.suspended.lock();
+        self.store.sync_appended()?;
+        self.store.close_open_pack();
+
         let mut bytes = 0;
         loop {
             let outcome = if *suspended { None } else { self.evict_among(Some(roots), u64::MAX)? };
@@ -623,7 +626,9 @@ impl Evictor {
             if record.refs > 0 && stays(root, record) {
                 // A pin with no other replica must be marked completely, or the pass fails.
                 let has_replica = record.good_copies().next().is_some();
-                outcome = if has_replica || self.shared.registry.is_following() {
+                outcome = if record.is_lost() {
+                    self.mark_local_blocks(&mut mark, root)
+                } else if has_replica || self.shared.registry.is_following() {
                     self.mark_cached(&mut mark, root)
                 } else {
                     self.mark_complete(&mut mark, root)

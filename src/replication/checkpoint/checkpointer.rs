@@ -53,6 +53,7 @@ use crate::replication::journal::streams::Streams;
 use crate::replication::machine::BackendAccess;
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
+use crate::replication::send::deadline::LevelDeadline;
 use crate::runtime::{Bridge, Clock, Shutdown, Worker};
 use crate::types::{BackendId, Cid, VolumeId, WriterId};
 
@@ -110,7 +111,7 @@ pub struct CheckpointerOptions {
     pub base_bytes: u64,
     /// Number of deltas that triggers a new base.
     pub max_deltas: usize,
-    /// Maximum time that an acknowledgement waits for backends.
+    /// The time for which an acknowledgement waits while no upload that it needs advances.
     pub level_deadline: Duration,
     /// The volume's named policies, which are recorded in the manifest.
     pub definitions: BTreeMap<String, String>,
@@ -273,7 +274,7 @@ pub struct Checkpointer {
     session: Session,
     /// The heads of other copies of the volume that have diverged from this one.
     conflicts: Conflicts,
-    /// Counts the syncs that were acknowledged without a checkpoint.
+    /// Counts the syncs and closes that were acknowledged without a checkpoint.
     local_syncs: AtomicU64,
     remote_checks: RemoteChecks,
     /// This session's journal on each backend.
@@ -557,7 +558,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Records that a sync was acknowledged from the local disk alone.
+    /// Records that a sync or a close was acknowledged while only the local disk has its metadata.
+    /// No backend counts as up to date until it has the next checkpoint.
     pub(crate) fn note_local_sync(&self) {
         self.local_syncs.fetch_add(1, Ordering::Release);
     }
@@ -568,12 +570,15 @@ impl Checkpointer {
     }
 
     /// Writes a delta, or a new base if `base` is set, and waits for the reachable backends to
-    /// receive it.
+    /// receive it, for as long as an upload to them advances.
     ///
     /// # Errors
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
     pub fn checkpoint(&self, base: bool) -> Result<CheckpointStatus> {
-        self.checkpoint_within(base, self.options.level_deadline)
+        let sequence = self.write_awaited(base)?;
+        let mut deadline = LevelDeadline::new(self.options.level_deadline, &self.clock);
+        self.await_reachable(sequence, POLL_INTERVAL, |uploads| deadline.has_expired(uploads));
+        Ok(self.status())
     }
 
     /// Like [`Checkpointer::checkpoint`], but waits at most `timeout` for the backends.
@@ -581,26 +586,24 @@ impl Checkpointer {
     /// # Errors
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
     pub fn checkpoint_within(&self, base: bool, timeout: Duration) -> Result<CheckpointStatus> {
+        let sequence = self.write_awaited(base)?;
+        let start = Instant::now();
+        self.await_reachable(sequence, POLL_INTERVAL.min(timeout), |_| start.elapsed() >= timeout);
+        Ok(self.status())
+    }
+
+    /// Writes a checkpoint whose upload no backend delays, and returns its sequence.
+    fn write_awaited(&self, base: bool) -> Result<u64> {
         self.namespace.engine().persist()?;
         let kind = if base { CheckpointKind::Base } else { CheckpointKind::Delta };
         let sequence = self.write_shared(kind)?;
         self.note_awaited(sequence);
+        Ok(sequence)
+    }
 
-        let start = Instant::now();
-        let mut state = self.state.lock();
-        while start.elapsed() < timeout && self.registry.access() == BackendAccess::Write {
-            let lagging = self.registry.locations().all.iter().any(|location| {
-                location.available
-                    && !location.id.is_local()
-                    && state.complete.get(&location.id).is_none_or(|held| *held < sequence)
-            });
-            if !lagging {
-                break;
-            }
-            self.changed.wait_for(&mut state, POLL_INTERVAL.min(timeout));
-        }
-        drop(state);
-        Ok(self.status())
+    /// Returns whether files have changed since the last checkpoint.
+    pub(crate) fn has_unwritten_file_changes(&self) -> Result<bool> {
+        Ok(self.namespace.marks.has_file_changes(None)?)
     }
 
     /// Writes pending changes to a locally durable delta and returns its sequence. Does not wait

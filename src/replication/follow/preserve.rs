@@ -32,7 +32,11 @@ const PRESENCE_BATCH: usize = 1000;
 fn unsettled_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
     let mut pins = Vec::new();
     namespace.each_content(&mut |root, record| {
-        if record.refs > 0 && !namespace.db.is_settled(record) && !is_self_contained(root) {
+        if record.refs > 0
+            && !record.is_lost()
+            && !namespace.db.is_settled(record)
+            && !is_self_contained(root)
+        {
             pins.push((*root, record.clone()));
         }
         ControlFlow::Continue(())

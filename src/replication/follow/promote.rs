@@ -145,7 +145,9 @@ impl Follower {
 
         let patches = self.save_patches(history)?;
         let has_whole_journal = is_complete || absent_voters.is_some();
-        let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
+        let is_deferred = false;
+        let incomplete =
+            rewind_to_chains(namespace, &patches, survey, has_whole_journal, is_deferred)?;
         roll_back_open_files(namespace, &checked.unsent)?;
         let rolled_back =
             roll_back(namespace, &checked.unsent, &incomplete, &mut LossList::default())?;

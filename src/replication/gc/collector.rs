@@ -14,7 +14,6 @@
 //! *reconcile* the backend: compare the backend's history with the local one.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ use crate::replication::history::volume_of;
 use crate::replication::history_data::whole::is_recorded;
 use crate::replication::machine::{Content, Member};
 use crate::replication::replicator::Replicator;
-use crate::replication::send::deadline::{LevelDeadline, Patience};
+use crate::replication::send::deadline::LevelDeadline;
 use crate::replication::send::executor;
 use crate::replication::shared::Shared;
 use crate::runtime::failpoint;
@@ -429,11 +428,10 @@ impl Pass<'_> {
 
     /// Waits for the metadata uploads in flight. Refuses the pass if they take too long.
     fn wait_for_uploads(&self) -> Result<()> {
-        let mut deadline =
-            LevelDeadline::new(Patience::WhileUploading, UPLOAD_DEADLINE, &self.shared.clock);
+        let mut deadline = LevelDeadline::new(UPLOAD_DEADLINE, &self.shared.clock);
         while !self.tracker.has_no_uploads() {
             self.check_running()?;
-            if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
+            if deadline.has_expired(self.checkpointer.upload_state(self.id)) {
                 return Err(
                     self.refusal("timed out waiting for metadata uploads to finish; try again")
                 );
@@ -457,8 +455,7 @@ impl Pass<'_> {
     /// Waits until the backend has checkpoint `sequence` or a newer one, or is too full for it.
     fn await_checkpoint(&self, sequence: u64) -> Result<()> {
         self.checkpointer.note_awaited(sequence);
-        let mut deadline =
-            LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE, &self.shared.clock);
+        let mut deadline = LevelDeadline::new(CHECKPOINT_DEADLINE, &self.shared.clock);
         // A full backend may still accept the checkpoint in its reserved space.
         let is_full = || {
             let locations = self.shared.registry.locations();
@@ -475,7 +472,7 @@ impl Pass<'_> {
             if self.shared.registry.get(self.id).is_none() {
                 return Err(self.refusal("it failed before it had the newest checkpoint"));
             }
-            if deadline.has_expired(|| self.checkpointer.is_uploading_to(self.id)) {
+            if deadline.has_expired(self.checkpointer.upload_state(self.id)) {
                 return Err(self.refusal(
                     "its newest checkpoint still references blocks that would be deleted",
                 ));
@@ -489,15 +486,17 @@ impl Pass<'_> {
     /// Stops retaining the data of old restore points on the backend. This concerns its *whole
     /// points*: the restore points for which it has all the data.
     ///
-    /// If the backend no longer receives every file, all its whole points expire. Otherwise the
-    /// newest one that a checkpoint on the backend records is kept, and the older ones expire.
+    /// If the volume's policy no longer gives the backend every file, all its whole points expire.
+    /// Otherwise the newest one that a checkpoint on the backend records is kept, and the older
+    /// ones expire.
     fn expire_restore_points(&self) -> Result<()> {
         let namespace = &self.shared.namespace;
         let points = namespace.points.list();
         let whole_points = points.whole_on(self.id);
         let Some((_, newest_marker)) = whole_points.last() else { return Ok(()) };
 
-        if self.is_excluded_from_some_files()? {
+        let locations = self.shared.registry.locations();
+        if !locations.gets_every_file(self.id, &self.shared.policies.base()) {
             namespace.whole.forget(self.id)?;
             let detail = "it no longer gets every file, so it keeps no whole state";
             let events = &self.shared.options.events;
@@ -526,23 +525,6 @@ impl Pass<'_> {
             Err(MetadataError::NotFound) => Ok(()),
             result => Ok(result?),
         }
-    }
-
-    /// Returns whether a policy keeps any referenced content off the backend.
-    fn is_excluded_from_some_files(&self) -> Result<bool> {
-        let locations = self.shared.registry.locations();
-        if !locations.gets_every_file(self.id, &self.shared.policies.base()) {
-            return Ok(true);
-        }
-
-        let mut is_excluded = false;
-        self.shared.namespace.each_content(&mut |_, record| {
-            is_excluded = record.refs > 0
-                && !self.has_replica_record(record)
-                && !locations.gets_every_file(self.id, &self.shared.machine.policy_of(record));
-            if is_excluded { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
-        Ok(is_excluded)
     }
 
     /// Lists all blocks, and returns the garbage among them. `condemned_since` has the times at

@@ -4,8 +4,8 @@
 //! pins, the live blocks include those of work in progress, of retained earlier versions, and of
 //! the metadata that the backend's *names* (its named pointers to blocks) refer to.
 //!
-//! A replica is *released* when it is no longer wanted on the backend. A content is *lost* if it
-//! has no good replica and one of its DAG nodes cannot be read.
+//! A replica is *released* when it is no longer wanted on the backend. A content is *lost* once
+//! every location has answered that it cannot supply it.
 //!
 //! A missed block would be deleted, so every approximation here keeps too much.
 //! `src/docs/design/garbage-collection.md` lists what is live, and why.
@@ -15,7 +15,6 @@ use std::ops::ControlFlow;
 
 use super::collector::{Collected, Marked, Pass, ReleasedPin};
 use super::condemned::{self, Condemned};
-use super::lost_files;
 use super::mark::Mark;
 use super::nodes::NodeReader;
 use crate::backends::ErrorKind;
@@ -26,13 +25,11 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::{Heads, manifest_names, manifest_prefix};
 use crate::replication::history_data::retention::Retention;
 use crate::replication::ownership::claim_prefix;
+use crate::replication::recovery::lost::LostContents;
 use crate::types::{Cid, cid};
 
 /// Maximum number of released replicas handled per pass. The rest stay marked as live.
 const MAX_RELEASED: usize = 4096;
-/// The number of lost contents that a pass tolerates. One more stops it, even if only restore
-/// points have them.
-const MAX_LOST: usize = 100_000;
 /// The filter of spared blocks (see [`Marked::spared`]) is sized for the number of all blocks
 /// divided by this. An undersized filter only spares more blocks than necessary.
 const SPARED_DIVISOR: u64 = 8;
@@ -48,8 +45,12 @@ impl Pass<'_> {
 
         self.mark_names(&mut mark)?;
 
-        let mut lost = HashSet::new();
-        let in_progress = self.mark_work_in_progress(&mut mark, &mut lost)?;
+        // This backend may be the one that has a lost content, whose blocks must then stay.
+        let losses = LostContents::new(self.shared);
+        losses.look_on(self.id, &self.backend)?;
+        losses.search_nodes(&|| self.shared.is_stopped())?;
+
+        let in_progress = self.mark_work_in_progress(&mut mark)?;
 
         let mut released = Vec::new();
         self.try_each_content(|root, record| {
@@ -61,13 +62,10 @@ impl Pass<'_> {
             } else if is_released && released.len() < MAX_RELEASED {
                 released.push(ReleasedPin { root: *root, record: record.clone() });
             } else {
-                self.mark_unless_lost(&mut mark, root, Some(record), &mut lost)?;
+                self.mark_pin(&mut mark, root, Some(record))?;
             }
             self.check_running()
         })?;
-        if let Some(reason) = lost_files::refusal_reason(namespace, &lost)? {
-            return Err(self.refusal(reason));
-        }
 
         // A content can lose its last reference during the scan above, and become a retained
         // version in the same transaction. The retained versions are read after the scan, so that
@@ -78,16 +76,12 @@ impl Pass<'_> {
 
     /// Marks the contents that are being uploaded, and those on which uncommitted writes are based.
     /// Returns the roots that the replication queues are working on.
-    fn mark_work_in_progress(
-        &self,
-        mark: &mut Mark,
-        lost: &mut HashSet<Cid>,
-    ) -> Result<HashSet<Cid>> {
+    fn mark_work_in_progress(&self, mark: &mut Mark) -> Result<HashSet<Cid>> {
         let namespace = &self.shared.namespace;
         let in_progress: HashSet<Cid> =
             self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
         for root in &in_progress {
-            self.mark_unless_lost(mark, root, namespace.content(root)?.as_ref(), lost)?;
+            self.mark_pin(mark, root, namespace.content(root)?.as_ref())?;
         }
 
         let unqueued = self.shared.unqueued_uploads.lock().clone();
@@ -97,7 +91,7 @@ impl Pass<'_> {
 
         for (_, staged) in namespace.staged()? {
             if let Some(base) = staged.base {
-                self.mark_content(mark, &base)?;
+                self.mark_pin(mark, &base, namespace.content(&base)?.as_ref())?;
             }
         }
         Ok(in_progress)
@@ -113,7 +107,12 @@ impl Pass<'_> {
             if retention.is_kept_on(self.id, root, needs)?
                 || self.is_unsent_edit(&retention, root, needs)?
             {
-                self.mark_readable_subtree(mark, root)?;
+                // A node that is missing from a recorded replica is damage. Another backend may
+                // have it, and lack some of the blocks below it.
+                match namespace.content(root)?.filter(|record| self.has_or_had_replica(record)) {
+                    Some(record) => self.mark_remains(mark, root, &record)?,
+                    None => self.mark_readable_subtree(mark, root)?,
+                }
             }
             Ok::<(), ReplicationError>(())
         })
@@ -151,26 +150,18 @@ impl Pass<'_> {
         mark.complete_dag(root, &mut |id| self.shared.fetcher.block(id).map(Some))
     }
 
-    /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached,
-    /// and adds it to `lost`.
-    fn mark_unless_lost(
-        &self,
-        mark: &mut Mark,
-        root: &Cid,
-        record: Option<&ContentRecord>,
-        lost: &mut HashSet<Cid>,
-    ) -> Result<()> {
-        let has_no_copy = record.is_some_and(|record| record.good_copies().next().is_none());
-        // Try the walk on a scratch mark first. A failed walk would leave nodes in `mark` that
-        // count as completely marked, although their descendants are not.
-        if has_no_copy
-            && lost.len() < MAX_LOST
-            && self.mark_content(&mut Mark::new(0), root).is_err()
-        {
-            lost.insert(*root);
-            return self.mark_readable_subtree(mark, root);
+    /// Marks a referenced content. Of one that is lost, it marks what remains.
+    fn mark_pin(&self, mark: &mut Mark, root: &Cid, record: Option<&ContentRecord>) -> Result<()> {
+        match record {
+            Some(record) if record.is_lost() => self.mark_remains(mark, root, record),
+            _ => self.mark_content(mark, root),
         }
-        self.mark_content(mark, root)
+    }
+
+    /// Marks the blocks of a content that the nodes at any of its locations lead to.
+    fn mark_remains(&self, mark: &mut Mark, root: &Cid, record: &ContentRecord) -> Result<()> {
+        let losses = LostContents::new(self.shared);
+        mark.partial_dag(root, &mut |id| losses.node(record, Some(self.id), id))
     }
 
     /// Returns whether a listed block must be kept, in which case its descendants are marked too.
@@ -208,8 +199,13 @@ impl Pass<'_> {
 
     /// Returns whether the pin records a good replica on the backend. A writer of the same data
     /// would rely on that record.
-    pub(super) fn has_replica_record(&self, record: &ContentRecord) -> bool {
+    fn has_replica_record(&self, record: &ContentRecord) -> bool {
         record.good_copies().any(|copy| copy.backend == *self.id)
+    }
+
+    /// Like [`Pass::has_replica_record`], but a replica that is damaged counts too.
+    fn has_or_had_replica(&self, record: &ContentRecord) -> bool {
+        !record.is_given_up_at(self.id) && record.copies.iter().any(|copy| copy.backend == *self.id)
     }
 
     /// Like [`Pass::mark_subtree`], but skips missing and corrupt nodes.
@@ -322,7 +318,7 @@ impl Pass<'_> {
             if deletable.contains(root) {
                 report.released_copies += 1;
             } else {
-                self.mark_content(mark, root)?;
+                self.mark_pin(mark, root, self.shared.namespace.content(root)?.as_ref())?;
                 report.waiting_copies += 1;
             }
         }

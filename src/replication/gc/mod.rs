@@ -10,8 +10,8 @@
 //!    uploads in flight.
 //! 2. Mark the live blocks: referenced pins (except released replicas that can be deleted), work in
 //!    progress, the earlier file versions that are retained there, and everything reachable from
-//!    this volume's names on the backend. An unreadable DAG node aborts the pass, unless only
-//!    restore points have its file (`lost_files`).
+//!    this volume's names on the backend. An unreadable DAG node aborts the pass, unless every
+//!    location has answered that it lacks the node (`recovery::lost`).
 //! 3. Publish a checkpoint that references no dead block.
 //! 4. Delete released replicas, confirming the remaining replicas before each batch. Blocks shared
 //!    with an unreferenced pin that still records a replica on the backend are spared.
@@ -26,7 +26,6 @@
 mod collector;
 mod condemned;
 mod live_blocks;
-mod lost_files;
 mod maintain;
 mod mark;
 mod nodes;

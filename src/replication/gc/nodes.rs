@@ -57,8 +57,10 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
         let mut missing = Vec::new();
         for (root, record) in &page {
             // Only a DAG-PB root has links to follow.
-            let may_be_missing =
-                root.codec() == cid::DAG_PB && record.refs > 0 && !record.is_here();
+            let may_be_missing = root.codec() == cid::DAG_PB
+                && record.refs > 0
+                && !record.is_here()
+                && !record.is_lost();
             if may_be_missing && !shared.fetcher.is_here(root)? {
                 missing.push(*root);
             }

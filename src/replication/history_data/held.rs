@@ -144,8 +144,8 @@ fn choose_destinations(
             && locations.gets_every_file(&location.id, &policy)
     };
     // Backends that get every file come first, regardless of the policy's number of copies.
-    let mut chosen: BTreeSet<usize> =
-        locations.complete.iter().copied().filter(lacks_copy).collect();
+    let backends = (0..locations.all.len()).filter(|index| !locations.all[*index].id.is_local());
+    let mut chosen: BTreeSet<usize> = backends.filter(lacks_copy).collect();
 
     let mut covered = DomainSet::default();
     for index in holders.iter().chain(&chosen).copied().chain(locations.local_replica()) {

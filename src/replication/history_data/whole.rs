@@ -12,6 +12,9 @@
 //! 4. The point is *marked* as whole on the backend. The next checkpoint (a copy of the metadata)
 //!    records the mark on the backend, and only then is the previous whole point given up.
 //!
+//! A content that is lost, or that its folder's or file's rule keeps off the backend, is not waited
+//! for: the backend would never get another whole point.
+//!
 //! Messages and the manual call the whole point the backend's "last whole state".
 
 use std::collections::{HashMap, HashSet};
@@ -25,7 +28,8 @@ use super::backlog::BacklogTrend;
 use super::upload::upload;
 use crate::content::is_self_contained;
 use crate::metadata::{
-    ContentRecord, CopyState, MetadataError, Namespace, PinOrder, Points, RestorePoint, WholeMark,
+    ContentRecord, CopyState, Holders, MetadataError, Namespace, PinOrder, Points, RestorePoint,
+    WholeMark,
 };
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
 use crate::replication::backend::status::BackendState;
@@ -153,17 +157,20 @@ impl WholePoints {
         Ok(Some(point.clone()))
     }
 
-    /// Returns whether any replica on the backend is recorded as corrupt or lost.
+    /// Returns whether any replica on the backend is recorded as corrupt or lost, apart from those
+    /// of contents that exist nowhere.
     fn has_damaged_replica(&self, id: &BackendId) -> Result<bool, MetadataError> {
         let max_pins = 1;
-        let max_examined = 1;
+        let max_examined =
+            self.namespace().holdings.coverage().files(|holders| holders.is_lost) + 1;
+        let max_examined = usize::try_from(max_examined).unwrap_or(usize::MAX);
         for state in [CopyState::Corrupt, CopyState::Lost] {
             let order = PinOrder::Damaged(state, Some(id.clone()));
             let page = self.namespace().pins_page(
                 &order,
                 None,
                 (max_pins, max_examined),
-                &mut |_, _| true,
+                &mut |_, record| !record.is_lost(),
             )?;
             if !page.pins.is_empty() {
                 return Ok(true);
@@ -172,27 +179,48 @@ impl WholePoints {
         Ok(false)
     }
 
-    /// Returns whether the backend has every content that is referenced now.
-    fn has_caught_up(&self, id: &BackendId) -> Result<bool> {
-        let max_lacking = 0;
-        Ok(self.namespace().whole.lacking_contents(id, max_lacking)?.is_some())
+    /// Returns whether a rule for a folder or a file may keep a content off the backend. `policies`
+    /// are the numbers in the content's record.
+    fn is_withheld(&self, locations: &Locations, id: &BackendId, policies: &[u32]) -> bool {
+        !policies.is_empty() && !locations.gets_every_file(id, &self.shared.policies.of(policies))
+    }
+
+    /// Returns whether the backend has yet to receive the contents with these `holders`.
+    pub fn is_awaited(&self, locations: &Locations, id: &BackendId, holders: &Holders) -> bool {
+        !holders.is_lost
+            && !holders.has_trusted(id)
+            && !self.is_withheld(locations, id, &holders.policies)
+    }
+
+    /// Returns the number of referenced contents that the backend has yet to receive.
+    pub fn lacking_count(&self, id: &BackendId) -> u64 {
+        let locations = self.shared.registry.locations();
+        self.namespace().whole.lacking_count(&|holders| self.is_awaited(&locations, id, holders))
+    }
+
+    /// Returns those contents, unless they are too many or not all of them are queued.
+    fn lacking_contents(&self, id: &BackendId) -> Result<Option<Vec<Cid>>, MetadataError> {
+        let locations = self.shared.registry.locations();
+        let is_awaited = |holders: &Holders| self.is_awaited(&locations, id, holders);
+        self.namespace().whole.lacking_contents(&is_awaited, MAX_AWAITED_CONTENTS)
+    }
+
+    /// Returns whether the backend has every referenced content that it is to get.
+    pub fn has_caught_up(&self, id: &BackendId) -> bool {
+        self.lacking_count(id) == 0
     }
 
     /// Returns whether a new point could become the whole point of some backend at once.
-    pub fn has_caught_up_backend(&self) -> Result<bool> {
+    pub fn has_caught_up_backend(&self) -> bool {
         let locations = self.shared.registry.locations();
         let points = self.namespace().points.list();
         let is_empty = self.namespace().stats().files == 0;
 
-        for location in self.ready_backends(&locations) {
-            // An empty volume needs a whole point only to replace an earlier one.
-            if (!is_empty || !points.whole_on(&location.id).is_empty())
-                && self.has_caught_up(&location.id)?
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        // An empty volume needs a whole point only to replace an earlier one.
+        self.ready_backends(&locations).iter().any(|location| {
+            (!is_empty || !points.whole_on(&location.id).is_empty())
+                && self.has_caught_up(&location.id)
+        })
     }
 
     /// Makes the newest point the whole point of each backend that already has its data.
@@ -203,7 +231,7 @@ impl WholePoints {
         for location in self.ready_backends(&locations) {
             let points = self.namespace().points.list();
             if let Some(newest) = next_point_to_mark(&points, location)
-                && self.has_caught_up(&location.id)?
+                && self.has_caught_up(&location.id)
                 && self.missing_contents(&locations, &location.id, newest.number)?.is_empty()
             {
                 self.mark_whole(location, newest.number)?;
@@ -324,7 +352,15 @@ impl WholePoints {
                 return Ok(());
             }
 
-            match namespace.content(root)?.filter(|record| self.is_stored(root, record)) {
+            let record = namespace.content(root)?;
+            if record
+                .as_ref()
+                .is_some_and(|record| self.is_withheld(locations, id, &record.policies))
+            {
+                return Ok(());
+            }
+
+            match record.filter(|record| self.is_stored(root, record)) {
                 Some(record) => missing.bytes = missing.bytes.saturating_add(record.stored_bytes()),
                 None => missing.is_lost = true,
             }
@@ -341,7 +377,8 @@ impl WholePoints {
     /// Returns whether any location has a content. A cache has no replica records, so the local
     /// store is queried too. If its index cannot be read, the upload reports that.
     fn is_stored(&self, root: &Cid, record: &ContentRecord) -> bool {
-        record.good_copies().next().is_some() || self.store.contains(root).unwrap_or(true)
+        record.good_copies().next().is_some()
+            || (!record.is_lost() && self.store.contains(root).unwrap_or(true))
     }
 
     /// Marks point `number` as whole on a backend.
@@ -527,12 +564,12 @@ impl GoalStep<'_> {
         let namespace = self.whole.namespace();
         let id = &self.location.id;
 
-        if self.whole.has_caught_up(id)? {
+        if self.whole.has_caught_up(id) {
             self.progress.awaited = Some(AwaitedContents { goal, roots: Vec::new() });
         } else if self.progress.awaited.as_ref().is_none_or(|awaited| awaited.goal != goal) {
             self.progress.awaited = None;
             if self.points.clock.seconds() >= self.progress.next_scan_s {
-                let lacking = namespace.whole.lacking_contents(id, MAX_AWAITED_CONTENTS)?;
+                let lacking = self.whole.lacking_contents(id)?;
                 self.progress.awaited = lacking.map(|roots| AwaitedContents { goal, roots });
             }
         }
@@ -543,7 +580,10 @@ impl GoalStep<'_> {
         while let Some(root) = awaited.roots.last() {
             let record = namespace.content(root)?;
             if record.is_some_and(|record| {
-                record.refs > 0 && !self.locations.has_trusted_copy(&record, id)
+                record.refs > 0
+                    && !record.is_lost()
+                    && !self.locations.has_trusted_copy(&record, id)
+                    && !self.whole.is_withheld(self.locations, id, &record.policies)
             }) {
                 return Ok(false);
             }
@@ -588,7 +628,7 @@ impl GoalStep<'_> {
     /// Reports a backend that stays too far behind to get a goal.
     fn watch_backlog(&mut self) {
         let id = &self.location.id;
-        let lacking = self.whole.namespace().whole.lacking_count(id);
+        let lacking = self.whole.lacking_count(id);
         if lacking <= MAX_AWAITED_CONTENTS {
             return;
         }
@@ -623,7 +663,7 @@ impl GoalStep<'_> {
     fn lacking_bytes(&self) -> Result<u64> {
         let namespace = self.whole.namespace();
         let id = &self.location.id;
-        let Some(roots) = namespace.whole.lacking_contents(id, MAX_AWAITED_CONTENTS)? else {
+        let Some(roots) = self.whole.lacking_contents(id)? else {
             // There are too many to list, so compare the backend with the one that holds the most.
             let stored = namespace.stats().backends;
             let largest = stored.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);

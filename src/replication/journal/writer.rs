@@ -34,10 +34,11 @@ use crate::replication::checkpoint::checkpointer::Checkpointer;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::follow::peers::{Peers, Watermark};
 use crate::replication::machine::{
-    Candidate, Decision, LevelProgress, Requirement, domains_of, is_aged,
+    Candidate, Decision, LONG_DELAY, LevelProgress, Requirement, domains_of, is_aged,
 };
 use crate::replication::policy::{Domain, Level, Policy};
 use crate::replication::replicator::Replicator;
+use crate::replication::send::deadline::{LevelDeadline, UploadState};
 use crate::replication::shared::Shared;
 use crate::replication::voting::wait::{VoterWait, has_good_copy};
 use crate::runtime::lock_order::{OrderedMutex, Rank};
@@ -334,6 +335,19 @@ impl Journal {
         !self.is_met_locally(quorum) && self.can_reach_quorum(&self.targets(), quorum)
     }
 
+    /// Returns whether a writable backend gets names only with checkpoints, because it has no
+    /// journal. One that is set to gather changes for long does not count.
+    pub fn is_bypassed_by_a_backend(&self) -> bool {
+        let registry = &self.shared.registry;
+        let has_no_journal = |location: &Candidate| {
+            !location.id.is_local()
+                && location.available
+                && location.settings.gather.is_none_or(|delay| delay < LONG_DELAY)
+                && self.target_at(location).is_none()
+        };
+        registry.write_refusal().is_none() && registry.locations().all.iter().any(has_no_journal)
+    }
+
     /// Returns whether the local copy alone meets the level of `quorum`.
     pub fn is_met_locally(&self, quorum: &Quorum) -> bool {
         let locations = self.shared.registry.locations();
@@ -547,13 +561,15 @@ impl Journal {
         Worker::new("cairn-append").run(move || appender.run())
     }
 
-    /// Waits until the quorum has stored a ticket. Does not occupy a thread.
+    /// Waits until the quorum has stored a ticket, for as long as an upload that it needs advances.
+    /// Does not occupy a thread.
     ///
     /// # Errors
     /// Fails in a fenced session, or if the deadline passes and the policy fails degraded writes.
     pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt> {
         let streams = self.checkpointer.streams();
-        let start = self.shared.clock.instant();
+        let mut deadline =
+            LevelDeadline::new(self.shared.options.level_deadline, &self.shared.clock);
         let mut records = streams.subscribe();
         let mut checkpoints = self.checkpointer.subscribe();
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());
@@ -575,11 +591,12 @@ impl Journal {
 
             requirements.extend(self.worker_quorum(&stored, ticket, quorum));
 
+            let is_late =
+                deadline.has_expired(self.needed_uploads(ticket, quorum, &stored, &expected));
+
             let is_cluster = workers.is_some();
             self.expedite_paced_if_needed(ticket, quorum, &stored, expected, is_cluster);
 
-            let waited = self.shared.clock.instant().duration_since(start);
-            let is_late = waited >= self.shared.options.level_deadline;
             let wait = WaitProgress { is_on_backend: !stored.is_empty(), is_late };
             let waiter = self.shared.registry.waiter(&quorum.policy, wait);
             let is_in_sync =
@@ -593,7 +610,7 @@ impl Journal {
                     break Receipt::Late;
                 }
                 Decision::Fail(Requirement { have, want, .. }) => {
-                    let reason = "the backends are too slow".to_owned();
+                    let reason = "the uploads have stalled or keep failing".to_owned();
                     return Err(ReplicationError::BelowLevel { have, want, reason });
                 }
             }
@@ -611,6 +628,33 @@ impl Journal {
         self.acknowledged_record.fetch_max(ticket.record, Ordering::AcqRel);
         failpoint::reach("journal.record.acknowledged");
         Ok(receipt)
+    }
+
+    /// Returns the state of the uploads to those of the `expected` backends that a ticket needs.
+    fn needed_uploads(
+        &self,
+        ticket: Ticket,
+        quorum: &Quorum,
+        stored: &[Target],
+        expected: &[Target],
+    ) -> UploadState {
+        let awaited_voters = self.shared.registry.voting.awaited_backends();
+        let awaits_workers =
+            self.worker_quorum(stored, ticket, quorum).is_some_and(|workers| !workers.is_met());
+        let is_needed = |target: &&Target| {
+            let with_it = self.requirements(stored, std::slice::from_ref(*target), quorum);
+            with_it.iter().any(|it| !it.is_met() && it.reachable > it.have)
+                || awaits_workers
+                || awaited_voters.contains(&target.id)
+        };
+
+        // A failed write ends the run, so a record that a run lacks is on its way. Once it is
+        // stored, the backend only lacks the checkpoint beneath it.
+        let state_at = |target: &Target| match self.checkpointer.streams().run_at(target) {
+            Some(run) if run.stored < ticket.record => UploadState::Advancing,
+            _ => self.checkpointer.upload_state(&target.id),
+        };
+        expected.iter().filter(is_needed).map(state_at).max().unwrap_or(UploadState::Idle)
     }
 
     /// Makes the paced backends, which delay their writes, store a ticket now. That happens only in

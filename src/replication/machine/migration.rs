@@ -17,15 +17,14 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::migration_job::{FillLevel, MigrationJob, MoveReport};
-use super::planning::locations::{DomainSet, Locations, Standing};
+use super::migration_job::{CountTime, FillLevel, MigrationJob, MoveReport};
+use super::planning::locations::{Locations, Standing};
 use super::planning::migration_set::{Moves, WINDOW};
 use super::planning::migration_stage::{Stage, TOO_FEW_VERIFIED};
 use super::planning::planner::{Content, Moment};
 use super::state::Machine;
 use super::time::since;
-use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
-use crate::replication::loss::Tally;
+use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord};
 use crate::types::{BackendId, Cid, Ino, Timestamp};
 
 /// Contents per metadata page.
@@ -38,6 +37,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const MAX_FINISHED_REPORTS: usize = 16;
 /// A backend is overfull if it exceeds its fair share by this percentage of its capacity.
 const IMBALANCE_PERCENT: u64 = 5;
+
+/// The reason why a stranded replica stays.
+const SOURCE_IN_DOUBT: &str =
+    "the source's copy does not count, because it has not been verified since an outage";
 
 /// The bytes of replicas on a backend, and the capacity that is available to the volume there.
 struct BackendFill<'l> {
@@ -95,6 +98,17 @@ fn fill_levels(locations: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) ->
     levels
 }
 
+/// Returns whether a replica that does not count is left on the source of a move, which has put
+/// none on its destination.
+fn is_stranded(record: &ContentRecord, content_move: &ContentMove, locations: &Locations) -> bool {
+    let standing = |id: &BackendId| {
+        let copy = record.copies.iter().find(|copy| copy.backend == *id)?;
+        locations.standing(copy).map(|(_, standing)| standing)
+    };
+    matches!(standing(&content_move.from), Some(Standing::Stale | Standing::Uncounted))
+        && standing(&content_move.to) != Some(Standing::Good)
+}
+
 /// Returns whether a job has stalled so recently that it should not scan again yet.
 fn is_in_retry_pause(job: &MigrationJob, now: Timestamp) -> bool {
     job.stalled_at.is_some_and(|stalled| stalled <= now && since(stalled, now) < RETRY_PAUSE)
@@ -108,7 +122,8 @@ impl Machine {
     pub fn load_moves(&self) -> Result<(), MetadataError> {
         let rows = self.namespace.move_records()?;
         let mut migrations = self.migrations.lock();
-        *migrations = rows.into_iter().map(|(number, row)| (number, self.new_job(row))).collect();
+        *migrations =
+            rows.into_iter().map(|(number, row)| (number, MigrationJob::new(row))).collect();
         self.publish_successors(&migrations);
         Ok(())
     }
@@ -342,7 +357,12 @@ impl Machine {
         };
 
         match content_move.stage {
-            Stage::Done => return None,
+            Stage::Done => {
+                if is_stranded(record, &content_move, moment.places) {
+                    *job.scan_report.stays.entry(SOURCE_IN_DOUBT).or_default() += 1;
+                }
+                return None;
+            }
             Stage::Stays(reason) => {
                 *job.scan_report.stays.entry(reason).or_default() += 1;
                 return None;
@@ -471,88 +491,34 @@ impl Machine {
         Ok(dropped)
     }
 
-    /// Checks whether a replaced backend can be removed: it is empty, or it is presumed lost and
-    /// other locations hold all of its contents.
+    /// Checks whether a replaced backend can be removed, because no content depends on it any more.
     fn check_replacement(&self, job: &mut MigrationJob) -> Result<(), MetadataError> {
         let Some(from) = job.record.from.clone() else { return Ok(()) };
-        let locations = self.locations();
-        let (copies, bytes) =
-            self.namespace.stats().backends.get(&from).copied().unwrap_or_default();
-        let mut report = MoveReport { contents: copies, bytes, ..MoveReport::default() };
-        report.finished = copies == 0;
-
-        let source_lost = locations.get(&from).is_none_or(|backend| backend.given_up);
-        let now = self.clock.now();
-        if copies > 0 && source_lost {
-            if is_in_retry_pause(job, now) {
-                return Ok(());
-            }
-
-            job.stalled_at = Some(now);
-            let dependent = self.count_dependent_on(&from, &locations)?;
-            report.contents = dependent.contents;
-            report.bytes = dependent.bytes;
-            report.finished = report.contents == 0;
-            if !report.finished {
-                report.waits.insert(TOO_FEW_VERIFIED, report.contents);
-            }
+        let started = self.clock.now();
+        if job.last_count.is_some_and(|count| count.is_recent(started)) {
+            // Only a fresh count may end the job.
+            job.last_report.finished = false;
+            return Ok(());
         }
 
-        // Whatever has left the backend since the last check counts as moved.
+        let dependents = self.dependents_of(&from, job.record.to.as_ref())?;
+        job.last_count = Some(CountTime { started, duration: since(started, self.clock.now()) });
+        let mut report = MoveReport {
+            contents: dependents.contents,
+            bytes: dependents.bytes,
+            finished: dependents.contents == 0,
+            ..MoveReport::default()
+        };
+        if dependents.blocked > 0 {
+            report.waits.insert(TOO_FEW_VERIFIED, dependents.blocked);
+        }
+
+        // Whatever has stopped depending on the backend since the last check counts as moved.
         job.record.contents += job.last_report.contents.saturating_sub(report.contents);
         job.record.bytes =
             job.record.bytes.saturating_add(job.last_report.bytes.saturating_sub(report.bytes));
         job.last_report = report;
         Ok(())
-    }
-
-    /// Returns the count and bytes of the contents with a replica on `lost` that would have too few
-    /// verified replicas without it.
-    fn count_dependent_on(
-        &self,
-        lost: &BackendId,
-        locations: &Locations,
-    ) -> Result<Tally, MetadataError> {
-        let mut dependent = Tally::default();
-        let mut after = None;
-        loop {
-            let page = self.namespace.contents_page(after.as_ref(), CONTENTS_PER_PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(dependent) };
-            after = Some(*last);
-
-            for (_, record) in &page {
-                if record.refs > 0 && self.depends_on(record, lost, locations) {
-                    dependent.contents += 1;
-                    dependent.bytes += record.size;
-                }
-            }
-
-            if self.is_stopped() {
-                // An interrupted count must not report that nothing depends on the backend.
-                return Ok(Tally { contents: dependent.contents.max(1), ..dependent });
-            }
-        }
-    }
-
-    /// Returns whether a content has a replica on `lost`, and too few verified ones elsewhere.
-    fn depends_on(&self, record: &ContentRecord, lost: &BackendId, locations: &Locations) -> bool {
-        if !record.good_copies().any(|copy| copy.backend == *lost) {
-            return false;
-        }
-
-        let policy = self.policy_of(record);
-        let mut verified = DomainSet::default();
-        for copy in record.copies.iter().filter(|copy| copy.backend != *lost) {
-            if let Some((number, Standing::Good)) = locations.standing(copy)
-                && copy.is_fully_verified()
-            {
-                verified.insert(locations.domain(number, policy.distinct));
-            }
-        }
-
-        let possible_domains = locations.configured(&verified, &policy);
-        verified.len() < usize::from(policy.target).min(possible_domains)
-            || record.pin == PinState::BelowMin
     }
 
     /// Returns whether a migration job may move replicas from or to `id`.

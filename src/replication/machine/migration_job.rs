@@ -5,9 +5,35 @@
 //! whole scan finds no content that can move or that waits to.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use super::time::apart;
 use crate::metadata::MoveRecord;
 use crate::types::{BackendId, Cid, Timestamp};
+
+/// A count of all contents is repeated after this many times its duration, which bounds the CPU use.
+const COUNT_PAUSE_FACTOR: u32 = 10;
+/// The longest pause between two counts.
+const MAX_COUNT_PAUSE: Duration = Duration::from_secs(10);
+
+/// Returns how long to pause after a count of all contents that has taken `duration`.
+pub(crate) fn pause_after_count(duration: Duration) -> Duration {
+    duration.saturating_mul(COUNT_PAUSE_FACTOR).min(MAX_COUNT_PAUSE)
+}
+
+/// When a replacement last counted the contents that are left, and how long that took.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CountTime {
+    pub(super) started: Timestamp,
+    pub(super) duration: Duration,
+}
+
+impl CountTime {
+    /// Returns whether the next count is not due yet.
+    pub(super) fn is_recent(self, now: Timestamp) -> bool {
+        apart(self.started, now) < self.duration + pause_after_count(self.duration)
+    }
+}
 
 /// Result of a scan for replicas to migrate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,6 +67,7 @@ pub(super) struct MigrationJob {
     pub(super) last_report: MoveReport,
     /// When a scan last found nothing that it could move.
     pub(super) stalled_at: Option<Timestamp>,
+    pub(super) last_count: Option<CountTime>,
     /// The bytes that a rebalancing scan may still move from or to each backend.
     pub(super) levels: Vec<FillLevel>,
 }
@@ -55,6 +82,7 @@ impl MigrationJob {
             scan_report: MoveReport::default(),
             last_report: MoveReport::default(),
             stalled_at: None,
+            last_count: None,
             levels: Vec::new(),
         }
     }

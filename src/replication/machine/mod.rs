@@ -25,8 +25,10 @@
 
 pub(super) mod backend;
 mod deletion;
+mod dependents;
 mod migration;
 mod migration_job;
+mod placement_rules;
 mod planning;
 mod queue;
 mod queue_control;
@@ -47,6 +49,7 @@ pub(crate) use self::backend::table::BackendAccess;
 pub use self::backend::table::BackendTable;
 pub use self::deletion::DeletionCheck;
 pub use self::migration_job::MoveReport;
+pub(crate) use self::migration_job::pause_after_count;
 pub(crate) use self::planning::acknowledgement::domains_of;
 pub use self::planning::acknowledgement::{Decision, Requirement, Waiter};
 pub use self::planning::forecast::{Forecast, Step, forecast};

@@ -140,8 +140,11 @@ pub struct Machine {
     pub(super) watched: Mutex<HashMap<Cid, Vec<(BackendId, Outcome)>>>,
     /// Serializes the transactions that update content records, which would otherwise conflict.
     pub(super) recording: Mutex<()>,
-    /// Ensures that backend records are written in the order in which they changed.
-    saving: Mutex<()>,
+    /// Ensures that backend records and placement rules are written in the order in which they
+    /// changed.
+    pub(super) saving: Mutex<()>,
+    /// Whether a file has been committed since the last tick.
+    pub(super) has_new_writes: AtomicBool,
     /// Set by [`Machine::stop`].
     pub(super) stopped: AtomicBool,
 }
@@ -186,6 +189,7 @@ impl Machine {
             watched: Mutex::default(),
             recording: Mutex::default(),
             saving: Mutex::default(),
+            has_new_writes: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
         }
     }
@@ -289,6 +293,7 @@ impl Machine {
         drop(backend_table);
 
         self.save_backends()?;
+        self.save_placement()?;
         let locations = self.locations();
         let exists = |id: &BackendId| id.is_local() || locations.number(id).is_some();
         self.queues.lock().forget_all_but(exists);

@@ -25,6 +25,8 @@ const MAX_REASONS: usize = 16;
 const MAX_LISTED_CIDS: usize = 8;
 /// Label of the entry for reasons beyond `MAX_REASONS`.
 const OTHER_REASONS: &str = "other reasons";
+/// The reason of contents that are below their target, but have every copy that is possible.
+const NO_FURTHER_LOCATION: &str = "every eligible location has a copy: add a backend (`cairn backend add URL`), or set a lower target";
 
 /// Contents whose replication is blocked for the same reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,6 +91,13 @@ impl SurveyCounts {
         self.stuck.values().map(|stuck| stuck.below_min).sum()
     }
 
+    /// Returns the number of contents with work that is pending or blocked. A target that the
+    /// volume has too few backends for leaves no work.
+    pub(crate) fn unfinished(&self) -> u64 {
+        let blocked = self.stuck.iter().filter(|(reason, _)| *reason != NO_FURTHER_LOCATION);
+        self.due + blocked.map(|(_, stuck)| stuck.contents).sum::<u64>()
+    }
+
     fn add(&mut self, root: &Cid, record: &ContentRecord, verdict: &Verdict) {
         self.looked += 1;
         self.below_min += u64::from(verdict.pin == PinState::BelowMin);
@@ -107,9 +116,7 @@ impl SurveyCounts {
                 "no good copy is known: attach a backend that held one, or rewrite the file"
             }
             Plan::Stuck(reason) => reason,
-            Plan::Satisfied if is_below_target => {
-                "every eligible location has a copy: add a backend (`cairn backend add URL`), or set a lower target"
-            }
+            Plan::Satisfied if is_below_target => NO_FURTHER_LOCATION,
             Plan::Satisfied => return,
         };
 
@@ -146,7 +153,7 @@ impl Machine {
         let mut unhealthy = Vec::new();
         for root in roots {
             let Some(record) = self.namespace.content(root)? else { continue };
-            if record.refs == 0 {
+            if !record.is_pin() {
                 continue;
             }
             let verdict = self.plan(root, &record, moment);

@@ -2,6 +2,7 @@
 //!
 //! This file has the fixtures that they share.
 
+mod beyond_target;
 mod migration;
 mod placement;
 mod properties;

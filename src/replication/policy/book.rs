@@ -61,8 +61,8 @@ pub struct TooManyPolicies;
 pub struct Resolved {
     /// The effective policy.
     pub policy: Policy,
-    /// For each rule, the policy after applying it, and the reason if the rule was partly or wholly
-    /// ignored.
+    /// For each rule, the policy after applying it, and its problem if it has an undefined name or
+    /// contradicts what it inherits.
     pub steps: Vec<(Policy, Option<String>)>,
 }
 
@@ -73,10 +73,45 @@ struct Entry {
 }
 
 /// The result of applying one rule.
-struct AppliedRule {
-    policy: Policy,
-    /// The reason why the rule was partly or wholly ignored.
-    problem: Option<String>,
+pub(super) struct AppliedRule {
+    pub policy: Policy,
+    /// The name that the rule starts with, if it has no definition.
+    undefined_name: Option<String>,
+    /// How the rule contradicts what it inherits.
+    pub contradiction: Option<InvalidPolicy>,
+}
+
+impl AppliedRule {
+    fn inheriting(policy: &Policy) -> Self {
+        Self { policy: policy.clone(), undefined_name: None, contradiction: None }
+    }
+
+    /// Applies `parts`. They hold even if they contradict the policy so far, which can happen
+    /// without a command that could be refused: after a move, or an edit of `cairn.toml`.
+    fn overridden_by(self, parts: &str) -> Self {
+        match self.policy.overridden_by(parts) {
+            Ok(policy) => Self { policy, ..self },
+            Err(error) => Self {
+                policy: self.policy.yielding_to(parts).unwrap_or(self.policy),
+                undefined_name: self.undefined_name,
+                contradiction: Some(error),
+            },
+        }
+    }
+
+    /// Describes why the result is not simply the rule on top of what it inherits.
+    fn problem(&self) -> Option<String> {
+        let undefined = self
+            .undefined_name
+            .iter()
+            .map(|name| format!("policy `{name}` is not defined; the inherited policy applies"));
+        let contradiction = self
+            .contradiction
+            .iter()
+            .map(|error| format!("the rule contradicts what it inherits: {}", error.reason));
+        let problems: Vec<String> = undefined.chain(contradiction).collect();
+        (!problems.is_empty()).then(|| problems.join("; "))
+    }
 }
 
 /// A policy and the number of its expression.
@@ -215,46 +250,25 @@ fn join_rules(first: &str, second: &str) -> String {
 }
 
 impl Inner {
-    /// Applies a rule to the inherited policy. If the rule has a problem, applies its valid portion
-    /// and returns a description of the problem.
+    /// Applies a rule to the inherited policy, or to `base` if it starts with a defined name.
     fn apply_rule(&self, base: &Policy, inherited: &Policy, rule: &str) -> AppliedRule {
         let (name, parts) = split_rule(rule);
-        let start = match name {
-            Some(name) => self.apply_definition(base, inherited, name),
-            None => AppliedRule { policy: inherited.clone(), problem: None },
-        };
-
-        match start.policy.overridden_by(parts) {
-            Ok(policy) => AppliedRule { policy, ..start },
-            Err(error) => {
-                let problem = match start.problem {
-                    Some(first) => format!("{first}; ignored: {error}"),
-                    None => format!("ignored: {error}"),
-                };
-                AppliedRule { policy: start.policy, problem: Some(problem) }
-            }
-        }
-    }
-
-    /// Applies the definition `name` to `base`. If that fails, the inherited policy stays in
-    /// effect.
-    fn apply_definition(&self, base: &Policy, inherited: &Policy, name: &str) -> AppliedRule {
-        let problem = match self.definitions.get(name) {
-            None => format!("policy `{name}` is not defined; the inherited policy applies"),
-            Some(definition) => match base.overridden_by(&definition.text) {
-                Ok(policy) => return AppliedRule { policy, problem: None },
-                Err(error) => error.to_string(),
+        let start = match name.and_then(|name| self.definitions.get(name)) {
+            Some(definition) => AppliedRule::inheriting(base).overridden_by(&definition.text),
+            None => AppliedRule {
+                undefined_name: name.map(str::to_owned),
+                ..AppliedRule::inheriting(inherited)
             },
         };
-        AppliedRule { policy: inherited.clone(), problem: Some(problem) }
+        start.overridden_by(parts)
     }
 
-    /// Returns the effective policy of an expression. The invalid parts of its rules are ignored.
+    /// Returns the effective policy of an expression.
     fn resolve(&self, expression: &str) -> Policy {
         let mut rules = expression.split(';').filter(|rule| !rule.is_empty()).peekable();
         let mut base = (*self.base).clone();
         if let Some(mount) = rules.peek().and_then(|rule| rule.strip_prefix('@')) {
-            base = base.overridden_by(mount).unwrap_or(base);
+            base = AppliedRule::inheriting(&base).overridden_by(mount).policy;
             rules.next();
         }
         rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).policy)
@@ -529,28 +543,35 @@ impl PolicyBook {
     }
 
     /// Applies `rules`, root first, to `base` (the default policy plus the mount options). Each
-    /// rule that cannot be applied is logged once.
+    /// rule that has a problem is logged once.
     #[must_use]
     pub fn resolve(&self, base: &Policy, rules: &[String]) -> Resolved {
         let inner = self.inner.read();
         let mut policy = base.clone();
         let mut steps = Vec::with_capacity(rules.len());
         for rule in rules {
-            let AppliedRule { policy: next, problem } = inner.apply_rule(base, &policy, rule);
+            let applied = inner.apply_rule(base, &policy, rule);
+            let problem = applied.problem();
             if let Some(problem) = &problem {
                 self.log_once(rule, problem);
             }
-            policy = next.clone();
-            steps.push((next, problem));
+            policy = applied.policy;
+            steps.push((policy.clone(), problem));
         }
 
         Resolved { policy, steps }
     }
 
+    /// Applies one rule to the `inherited` policy, without mount options, and logs nothing.
+    pub(super) fn apply(&self, inherited: &Policy, rule: &str) -> AppliedRule {
+        let inner = self.inner.read();
+        inner.apply_rule(&inner.base, inherited, rule)
+    }
+
     fn log_once(&self, rule: &str, problem: &str) {
         let mut logged = self.logged.lock();
         if logged.len() < MAX_LOGGED_RULES && logged.insert(rule.to_owned()) {
-            tracing::warn!(rule, problem, "cannot apply a policy in full; ignoring part of it");
+            tracing::warn!(rule, problem, "a policy rule has a problem");
         }
     }
 

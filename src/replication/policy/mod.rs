@@ -7,10 +7,11 @@
 //!
 //! This file defines [`Policy`] and its parts. `text` and `syntax` parse and print the text form,
 //! `book` resolves the rules on files and directories into effective policies, and `assign` applies
-//! them to contents.
+//! them to contents. `conflicts` finds the rules that a change would invalidate.
 
 pub(super) mod assign;
 pub(super) mod book;
+mod conflicts;
 pub(super) mod syntax;
 mod text;
 

@@ -34,6 +34,8 @@ const MAX_WEIGHT: u32 = 1_000_000;
 /// The number of leading keys that are printed even if they have their default value.
 const ALWAYS_PRINTED_KEYS: usize = 6;
 
+const COUNT_KEYS: [&str; 3] = ["min", "target", "max"];
+
 const LEVELS: &[(&str, Level)] = &[
     ("LOCAL_DURABILITY", Level::LocalDurability),
     ("LOCAL", Level::LocalDurability),
@@ -199,6 +201,19 @@ fn parse_tiers(value: &str) -> Result<Vec<TierRule>> {
     Ok(rules)
 }
 
+/// Returns which of [`COUNT_KEYS`] are among the `given` pairs.
+fn given_counts(given: &[Pair]) -> [bool; 3] {
+    COUNT_KEYS.map(|key| given.iter().any(|pair| pair.key == key))
+}
+
+/// The number of copies that the tier rules require for a file of some `age`, which was last read
+/// `access` ago.
+struct TierDemand {
+    age: Duration,
+    access: Duration,
+    copies: u32,
+}
+
 fn join_list<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
     items.into_iter().map(text).collect::<Vec<_>>().join("/")
 }
@@ -276,6 +291,44 @@ impl Policy {
         self.overridden_by(text)
     }
 
+    /// Like [`Self::overridden_by`], but the inherited fields that contradict `text` give way to it.
+    /// Only an exclusion stays, because it keeps data off a backend. Returns `None` if `text` is
+    /// invalid whatever it inherits.
+    pub(super) fn yielding_to(&self, text: &str) -> Option<Self> {
+        let given = pairs(text).ok()?;
+        let mut policy = self.clone();
+        for Pair { key, value } in &given {
+            policy.set(key, value).ok()?;
+        }
+        let is_given = |key: &str| given.iter().any(|pair| pair.key == key);
+
+        [policy.min, policy.target, policy.max] = policy.nearest_ordered_counts(&given);
+        policy.prefer.retain(|id| !policy.exclude.contains(id));
+        if is_given("weights") && !policy.weights.is_empty() {
+            policy.strategy = Strategy::Custom;
+        } else if policy.strategy != Strategy::Custom {
+            policy.weights.clear();
+        }
+
+        if is_given("tiers") {
+            for TierDemand { copies, .. } in policy.tier_demands() {
+                let copies = u8::try_from(copies).ok()?;
+                policy.min = policy.min.min(copies.max(1));
+                policy.max = policy.max.max(copies);
+            }
+        } else if policy.describe_tier_inconsistency().is_some() {
+            policy.tiers.clear();
+        }
+        let has_tier_to_wait_for = policy.tiers.first().is_some_and(|tier| tier.after.is_zero());
+        if policy.level == Level::Tiered && !has_tier_to_wait_for {
+            policy.level = Level::default();
+        }
+
+        let problem =
+            policy.describe_unordered_counts(&given).or_else(|| policy.describe_inconsistency());
+        problem.is_none().then_some(policy)
+    }
+
     fn set(&mut self, key: &str, value: &str) -> Result<()> {
         match key {
             "min" => self.min = parse_count(key, value)?,
@@ -301,37 +354,42 @@ impl Policy {
         Ok(())
     }
 
+    /// Returns `min`, `target` and `max`, with each inherited count moved just far enough that it
+    /// is in order with every `given` one.
+    fn nearest_ordered_counts(&self, given: &[Pair]) -> [u8; 3] {
+        let counts = [self.min, self.target, self.max];
+        let is_given = given_counts(given);
+        let mut nearest = counts;
+        for given_index in (0..3).filter(|index| is_given[*index]) {
+            for other in (0..3).filter(|index| !is_given[*index]) {
+                let bound = if other < given_index { u8::min } else { u8::max };
+                nearest[other] = bound(nearest[other], counts[given_index]);
+            }
+        }
+        nearest
+    }
+
     /// Returns an error message if `min <= target <= max` does not hold. The message marks the
     /// counts that are inherited rather than `given` by the user. If changing only those would
     /// restore the order, it suggests the nearest such values.
     fn describe_unordered_counts(&self, given: &[Pair]) -> Option<String> {
-        const NAMES: [&str; 3] = ["min", "target", "max"];
-
         let counts = [self.min, self.target, self.max];
         if counts.is_sorted() {
             return None;
         }
 
-        let is_given = NAMES.map(|name| given.iter().any(|pair| pair.key == name));
-        // Move each inherited count just far enough that it is in order with every given one.
-        let mut suggested = counts;
-        for given_index in (0..3).filter(|index| is_given[*index]) {
-            for other in (0..3).filter(|index| !is_given[*index]) {
-                let bound = if other < given_index { u8::min } else { u8::max };
-                suggested[other] = bound(suggested[other], counts[given_index]);
-            }
-        }
-
+        let is_given = given_counts(given);
+        let suggested = self.nearest_ordered_counts(given);
         let shown = [0, 1, 2].map(|index| {
             let origin = if is_given[index] { "" } else { " (inherited)" };
-            format!("{}={}{origin}", NAMES[index], counts[index])
+            format!("{}={}{origin}", COUNT_KEYS[index], counts[index])
         });
 
         let remedy = if suggested.is_sorted() {
             let needed =
                 (0..3).filter(|index| is_given[*index] || suggested[*index] != counts[*index]);
             let parts: Vec<String> =
-                needed.map(|index| format!("{}={}", NAMES[index], suggested[index])).collect();
+                needed.map(|index| format!("{}={}", COUNT_KEYS[index], suggested[index])).collect();
             format!("; write {}", parts.join(","))
         } else {
             String::new()
@@ -375,36 +433,47 @@ impl Policy {
             ));
         }
 
-        // The rules in effect change only at these times.
+        for TierDemand { age, access, copies } in self.tier_demands() {
+            let requirement = || {
+                format!(
+                    "tiers: {copies} copies are required for a file that is {} old and was read {} ago",
+                    format_age(age),
+                    format_age(access)
+                )
+            };
+            if copies > u32::from(self.max) {
+                return Some(format!("{}, above max={}", requirement(), self.max));
+            }
+            if copies < u32::from(self.min) {
+                return Some(format!("{}, below min={}", requirement(), self.min));
+            }
+        }
+
+        None
+    }
+
+    /// Returns what the tier rules require at each time at which that changes.
+    fn tier_demands(&self) -> Vec<TierDemand> {
+        if self.tiers.is_empty() {
+            return Vec::new();
+        }
+
         let mut boundaries = BTreeSet::from([Duration::ZERO]);
         for rule in &self.tiers {
             boundaries.insert(rule.after);
             boundaries.extend(rule.until);
         }
 
-        let times = Vec::from_iter(boundaries);
-        for (index, age) in times.iter().enumerate() {
+        let mut demands = Vec::new();
+        for &age in &boundaries {
             // The time since the last access never exceeds the age.
-            for access in &times[..=index] {
-                let wanted = self.tiers.iter().filter(|rule| rule.applies_at(*age, *access));
-                let copies: u32 = wanted.map(|rule| u32::from(rule.copies)).sum();
-                let requirement = || {
-                    format!(
-                        "tiers: {copies} copies are required for a file that is {} old and was read {} ago",
-                        format_age(*age),
-                        format_age(*access)
-                    )
-                };
-                if copies > u32::from(self.max) {
-                    return Some(format!("{}, above max={}", requirement(), self.max));
-                }
-                if copies < u32::from(self.min) {
-                    return Some(format!("{}, below min={}", requirement(), self.min));
-                }
+            for &access in boundaries.range(..=age) {
+                let wanted = self.tiers.iter().filter(|rule| rule.applies_at(age, access));
+                let copies = wanted.map(|rule| u32::from(rule.copies)).sum();
+                demands.push(TierDemand { age, access, copies });
             }
         }
-
-        None
+        demands
     }
 
     /// Returns every key of the text form with its value.

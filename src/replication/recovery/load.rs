@@ -17,7 +17,7 @@ use std::sync::Arc;
 use super::availability::{CheckedCopies, check_copies};
 use super::loss_list::LossList;
 use super::pending::PendingRollback;
-use super::rollback::{Unsent, rewind_to_chains, roll_back};
+use super::rollback::{RolledBack, Unsent, rewind_to_chains, roll_back};
 use super::survey::{JournalFailure, Survey, Surveyed, ranked};
 use crate::backends::{Backend, BackendSpec};
 use crate::metadata::checkpoint::{Manifest, Table, load_tables};
@@ -165,16 +165,18 @@ impl Loaded {
     ///
     /// Returns the result of the recovery, and whether an acknowledged change may have been undone.
     pub fn check(self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
-        self.check_into(namespace, survey, &mut LossList::default())
+        let (recovered, rolled_back) =
+            self.check_into(namespace, survey, &mut LossList::default())?;
+        Ok((recovered, rolled_back.has_undone_acknowledged))
     }
 
-    /// Like [`Self::check`], and also adds each affected file to `losses`.
+    /// Like [`Self::check`], but returns the whole rollback, and adds each of its files to `losses`.
     pub fn check_into(
         mut self,
         namespace: &Namespace,
         survey: &Survey,
         losses: &mut LossList,
-    ) -> Result<(Recovered, bool)> {
+    ) -> Result<(Recovered, RolledBack)> {
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
         let is_covered = self.is_covered_by(survey);
@@ -184,28 +186,31 @@ impl Loaded {
             PatchSource::Final => true,
         };
         let may_find_patches = !has_whole_journal && namespace.chains.count() > 0;
-        if !is_conclusive || !is_covered || may_find_patches {
+        let is_deferred = !is_conclusive || !is_covered || may_find_patches;
+        if is_deferred {
             unsent.clear();
             PendingRollback::begin(namespace)?;
         }
 
         let patches = SavedPatches::open(&self.checkpoints)?;
-        let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
+        let incomplete =
+            rewind_to_chains(namespace, &patches, survey, has_whole_journal, is_deferred)?;
         let mut rolled_back = roll_back(namespace, &unsent, &incomplete, losses)?;
         for ino in patches.awaiting_files(&namespace.chains)? {
             let changed_s = namespace.inode(ino)?.ctime.seconds;
             rolled_back.has_undone_acknowledged |=
                 namespace.facts.has_unreplicated_acknowledgement(changed_s)?;
         }
-        self.recovered.unsent = rolled_back.unsent;
+        self.recovered.unsent = rolled_back.unsent.clone();
 
         let has_lost_patches =
             self.has_damaged_journal && self.recovered.unsent != Unsent::default();
         if has_lost_patches {
             let reason = "the journal is damaged, so some files lack writes that it had";
             self.recovered.skipped.push(reason.to_owned());
+            rolled_back.has_undone_acknowledged = true;
         }
-        Ok((self.recovered, rolled_back.has_undone_acknowledged || has_lost_patches))
+        Ok((self.recovered, rolled_back))
     }
 
     /// Records why the replay of the journal ended early, and which files have `lost` changes.

@@ -18,8 +18,8 @@ use super::pending::contents_without_replica;
 use super::survey::Survey;
 use crate::content::is_self_contained;
 use crate::metadata::{
-    Catalog, Chain, Chains, ContentCommit, ContentRecord, Fallbacks, InodeRecord, MetadataError,
-    Namespace,
+    Catalog, Chain, Chains, ContentCommit, ContentRecord, CopyState, Fallbacks, InodeRecord,
+    MetadataError, Namespace, PinState,
 };
 use crate::replication::error::Result;
 use crate::replication::journal::patches::SavedPatches;
@@ -96,12 +96,14 @@ impl Unsent {
 /// the files that will still lack their latest changes.
 ///
 /// `has_whole_journal` says that the journal of every backend was read. Otherwise a chain that
-/// lacks patches is left as it is, because they may still be found.
+/// lacks patches is left as it is, because they may still be found. `is_rollback_deferred` says
+/// that a backend has not answered, and that the mount repeats this step once it has.
 pub(crate) fn rewind_to_chains(
     namespace: &Namespace,
     patches: &SavedPatches,
     survey: &Survey,
     has_whole_journal: bool,
+    is_rollback_deferred: bool,
 ) -> Result<HashSet<Ino>> {
     let mut incomplete = HashSet::new();
     for (ino, mut chain) in namespace.chains.all() {
@@ -115,7 +117,12 @@ pub(crate) fn rewind_to_chains(
         if is_sealed {
             let Some(root) = inode.content else { continue };
             let Some(committed) = namespace.content(&root)? else { continue };
-            if is_better_than_replay(&committed, survey, is_replay_complete)
+            // The silent backend may have the content although no upload is recorded, and a replay
+            // would give only its beginning.
+            let may_turn_up =
+                is_rollback_deferred && has_later_changes && committed.copies.is_empty();
+            if may_turn_up
+                || is_better_than_replay(&committed, survey, is_replay_complete)
                 || patches.of(chain.id).is_empty()
             {
                 continue;
@@ -184,6 +191,9 @@ pub(crate) struct RolledBack {
     /// Whether an undone change may have been acknowledged, that is, reported to a program as safe.
     /// The tree may then combine files from different points in time.
     pub has_undone_acknowledged: bool,
+    /// The number of the `unsent` files that were unpinned. Their owner has given up their
+    /// protection, so the other files are no less whole without them.
+    pub unpinned_files: u64,
 }
 
 /// Returns whether a program may have been told that the present content of a file is safe.
@@ -207,6 +217,23 @@ pub(crate) fn may_be_acknowledged(
     namespace.facts.has_unreplicated_acknowledgement(written_s)
 }
 
+/// Returns whether the policy of a file's content was met by the copy on the lost disk alone,
+/// because the file was unpinned or had a rule to that effect.
+pub(crate) fn is_unpinned(
+    namespace: &Namespace,
+    inode: &InodeRecord,
+) -> Result<bool, MetadataError> {
+    let Some(root) = &inode.content else { return Ok(false) };
+    let Some(record) = namespace.content(root)? else { return Ok(false) };
+
+    let was_on_backend = record
+        .copies
+        .iter()
+        .any(|copy| !copy.backend.is_local() && copy.state != CopyState::Released);
+    let has_rule = record.max == 1 || !record.policies.is_empty();
+    Ok(has_rule && record.pin >= PinState::AtTarget && !was_on_backend)
+}
+
 /// Rolls back every file whose content is in `lost`. Reports those files, and also the `incomplete`
 /// ones, which [`rewind_to_chains`] could restore only in part.
 pub(crate) fn roll_back(
@@ -220,7 +247,7 @@ pub(crate) fn roll_back(
         return Ok(report);
     }
 
-    let RolledBack { unsent, has_undone_acknowledged } = &mut report;
+    let RolledBack { unsent, has_undone_acknowledged, unpinned_files } = &mut report;
     // A file with several names is handled once.
     let mut visited = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, dentry| {
@@ -233,7 +260,12 @@ pub(crate) fn roll_back(
             // A directory has a content only if it was imported. Its entries are not affected.
             namespace.catalog.set_directory_blocks(dentry.ino, None)?;
         } else if is_lost && visited.insert(dentry.ino) {
-            *has_undone_acknowledged |= may_be_acknowledged(namespace, &inode)?;
+            if is_unpinned(namespace, &inode)? {
+                *unpinned_files += 1;
+            } else {
+                *has_undone_acknowledged |= may_be_acknowledged(namespace, &inode)?;
+            }
+
             let is_restored =
                 restore_fallback(&namespace.catalog, &namespace.fallbacks, dentry.ino, &inode)?;
             if is_restored {

@@ -287,6 +287,7 @@ pub(crate) fn verify_local_copy(shared: &Shared, roots: &[Cid]) -> Result<Verifi
     let mut outcomes = Vec::new();
     let mut total_bytes = 0;
     for root in roots {
+        let copy_before = current_copy(shared, &BackendId::local(), root)?;
         match shared.fetcher.verify_local(root) {
             Ok(LocalReplica::Intact { bytes_read }) => {
                 total_bytes += bytes_read;
@@ -306,6 +307,12 @@ pub(crate) fn verify_local_copy(shared: &Shared, roots: &[Cid]) -> Result<Verifi
             }
             Err(ReplicationError::ShuttingDown) => return Err(ReplicationError::ShuttingDown),
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {
+                // A missing block is no damage if it may have been collected during the read.
+                let copy_after = current_copy(shared, &BackendId::local(), root)?;
+                if copy_before.is_none() || copy_after != copy_before {
+                    continue;
+                }
+
                 tracing::error!(
                     cid = %root,
                     %error,

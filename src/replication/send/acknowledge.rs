@@ -5,8 +5,9 @@
 //! *in-sync set*, from which a failover may load the volume.
 //!
 //! The waiter uploads nothing itself. It moves the pin ahead of the backlog, and checks the pin's
-//! record after each change and at a fixed interval. Once no further replica can arrive in time,
-//! the policy decides whether the write fails, or succeeds with fewer replicas (is *degraded*).
+//! record after each change and at a fixed interval. It waits for as long as an upload that it needs
+//! advances. Once no further replica can arrive, the policy decides whether the write fails, or
+//! succeeds with fewer replicas (is *degraded*).
 //!
 //! A backend may be configured to delay uploads, to batch them. A wait ends a long delay of that
 //! kind only if the level needs such a backend, or if the wait has lasted some seconds.
@@ -14,8 +15,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::deadline::{LevelDeadline, Patience};
-use crate::metadata::{ContentRecord, TryRecord};
+use super::deadline::{LevelDeadline, UploadState};
+use super::upload_watch::UploadWatch;
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, QueueRecord, VerifyMethod};
 use crate::replication::backend::registry::WaitProgress;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{
@@ -28,8 +30,6 @@ use crate::types::{BackendId, Cid};
 
 /// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After an upload has failed this often during a wait, its retries no longer extend the deadline.
-const MAX_ATTEMPTS: u32 = 3;
 /// A wait that has lasted this long also ends the backends' long batching delays.
 const END_BATCHING_AFTER: Duration = Duration::from_secs(5);
 /// While a cluster's voting stores (the nodes' own disks) lack the space for a content, a wait ends
@@ -61,20 +61,16 @@ pub(crate) async fn wait(
     shared: Arc<Shared>,
     root: Cid,
     policy: Policy,
-    patience: Patience,
     measure: fn(&ContentRecord, &Policy, &Locations) -> LevelProgress,
 ) -> Result<WriteResult, ReplicationError> {
     let mut voters = VoterWait::new(&shared.registry, &policy);
     // Fail at once if the policy excludes a store of the in-sync set.
     voters.refuse_exclusion()?;
-    let deadline = LevelDeadline::new(
-        patience.adjusted_for(&shared.registry.voting),
-        shared.options.level_deadline,
-        &shared.clock,
-    );
-    let space_deadline =
-        LevelDeadline::new(Patience::WhileUploading, NO_SPACE_TIMEOUT, &shared.clock);
-    let mut limits = WaitLimits { deadline, space_deadline, earlier_tries: None };
+    let mut limits = WaitLimits {
+        deadline: LevelDeadline::new(shared.options.level_deadline, &shared.clock),
+        space_deadline: LevelDeadline::new(NO_SPACE_TIMEOUT, &shared.clock),
+    };
+    let mut watch = UploadWatch::new(&shared, root);
 
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
@@ -92,14 +88,38 @@ pub(crate) async fn wait(
 
         let has_aged_copy = discard_aged_copies(&shared, &mut record);
 
-        let is_late = limits.is_late(&shared, &root, &record)?;
+        let row = shared.namespace.queue_row(&root)?;
+        let tries = row.as_ref().map_or(&[][..], |row| &row.tries);
+        let is_backoff_over;
         let needs_delayed_backends = {
             let locations = shared.registry.locations();
-            let progress = measure(&record, &policy, &locations);
+            let mut progress = measure(&record, &policy, &locations);
+            let replicas_with = |added: &[&Candidate]| {
+                measure(&with_copies(&record, added), &policy, &locations).have
+            };
+            let awaited_voters = shared.registry.voting.awaited_backends();
+            let is_needed = |location: &Candidate| {
+                let id = &location.id;
+                let raises_level = progress.have < progress.want
+                    && !policy.exclude.contains(id)
+                    && replicas_with(&[location]) > progress.have;
+                raises_level
+                    || (awaited_voters.contains(id) && !has_good_copy(&record, id, &locations))
+            };
+
+            let uploads = watch.poll(&locations, is_needed, tries, record.stored_bytes());
+            is_backoff_over = uploads.is_retry_due;
+            if !uploads.running.is_empty() {
+                // The upload itself may have left less free space than the whole content takes.
+                progress.reachable = progress.reachable.max(replicas_with(&uploads.running));
+            }
+
+            let is_late = limits.is_late(&shared, &record, row.as_ref(), uploads.state);
             let level = Requirement::from(&progress);
             let is_in_sync = voters.is_met(|id| has_good_copy(&record, id, &locations), is_late)?;
             if is_in_sync
-                && let Some(result) = conclude(&shared, &policy, &progress, &locations, is_late)?
+                && let Some(result) =
+                    conclude(&shared, &record, &policy, &progress, &locations, is_late)?
             {
                 return Ok(result);
             }
@@ -113,7 +133,8 @@ pub(crate) async fn wait(
         has_hurried_delayed_backends |= needs_delayed_backends;
         // The upload is requested at the first poll. An audit is requested again at doubling
         // intervals.
-        let is_retry_due = polls == 1 || (has_aged_copy && polls.is_power_of_two());
+        let is_retry_due =
+            polls == 1 || is_backoff_over || (has_aged_copy && polls.is_power_of_two());
         if first_needs_delayed_backends || is_retry_due {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.queues().lock().hurry_where_needed(&root, needs_delayed_backends);
@@ -136,6 +157,18 @@ fn discard_aged_copies(shared: &Shared, record: &mut ContentRecord) -> bool {
     record.copies.len() < recorded_copies
 }
 
+/// Returns `record` as it will be once each of `locations` has a good replica.
+fn with_copies(record: &ContentRecord, locations: &[&Candidate]) -> ContentRecord {
+    let mut record = record.clone();
+    record.copies.extend(locations.iter().map(|location| CopyRecord {
+        backend: location.id.clone(),
+        state: CopyState::Verified,
+        at: location.trusted_since,
+        method: VerifyMethod::Written,
+    }));
+    record
+}
+
 /// Returns the result of a wait that has made this `progress`, or `None` if it should continue.
 ///
 /// # Errors
@@ -143,6 +176,7 @@ fn discard_aged_copies(shared: &Shared, record: &mut ContentRecord) -> bool {
 /// fenced.
 fn conclude(
     shared: &Shared,
+    record: &ContentRecord,
     policy: &Policy,
     progress: &LevelProgress,
     locations: &Locations,
@@ -157,7 +191,7 @@ fn conclude(
 
     let result = match waiter.decide(&[level]) {
         Decision::Wait => return Ok(None),
-        Decision::Succeed if progress.held >= usize::from(policy.target) => {
+        Decision::Succeed if has_target_in_reach(record, policy, locations) => {
             WriteResult::TargetAchieved
         }
         Decision::Succeed => WriteResult::QuorumAchieved,
@@ -174,6 +208,17 @@ fn conclude(
     Ok(Some(result))
 }
 
+/// Returns whether the reachable replicas meet the target. During its grace period, a replica on an
+/// unreachable backend still counts towards the level, but nothing shows that it exists.
+fn has_target_in_reach(record: &ContentRecord, policy: &Policy, locations: &Locations) -> bool {
+    let is_reachable = |copy: &&CopyRecord| {
+        copy.backend.is_local()
+            || locations.get(&copy.backend).is_some_and(|backend| backend.readable)
+    };
+    let reachable: Vec<CopyRecord> = record.copies.iter().filter(is_reachable).cloned().collect();
+    locations.held(&reachable, policy.distinct).len() >= usize::from(policy.target)
+}
+
 /// Counts the locations that take a copy without a long batching delay.
 fn count_undelayed_locations(locations: &Locations) -> usize {
     let is_undelayed = |location: &&Candidate| {
@@ -188,13 +233,10 @@ fn count_undelayed_locations(locations: &Locations) -> usize {
 
 /// Decides when a wait must end, because no replica will come in time.
 struct WaitLimits {
-    /// The configured timeout of the wait.
+    /// The configured time that the wait lasts without progress.
     deadline: LevelDeadline,
     /// The shorter timeout that runs only while a cluster's voting stores lack space.
     space_deadline: LevelDeadline,
-    /// The failed attempts that were recorded at the wait's first check. An outage may have left
-    /// many, and they do not count towards [`MAX_ATTEMPTS`].
-    earlier_tries: Option<Vec<TryRecord>>,
 }
 
 impl WaitLimits {
@@ -202,29 +244,20 @@ impl WaitLimits {
     fn is_late(
         &mut self,
         shared: &Shared,
-        root: &Cid,
         record: &ContentRecord,
-    ) -> Result<bool, ReplicationError> {
-        let row = shared.namespace.queue_row(root)?;
-        let tries = row.as_ref().map_or(&[][..], |row| &row.tries);
-        let earlier_tries = self.earlier_tries.get_or_insert_with(|| tries.to_vec());
-        let attempts = |tries: &[TryRecord], id: &BackendId| {
-            tries.iter().find(|tried| tried.backend == *id).map_or(0, |tried| tried.attempts)
-        };
-        let may_succeed = |id: &BackendId| {
-            attempts(tries, id).saturating_sub(attempts(earlier_tries, id)) < MAX_ATTEMPTS
-        };
-        let is_uploading =
-            || shared.machine.queues().lock().locations_with_task(root).any(may_succeed);
-        let holds = |id: &BackendId| has_good_copy(record, id, &shared.registry.locations());
+        row: Option<&QueueRecord>,
+        uploads: UploadState,
+    ) -> bool {
+        let locations = shared.registry.locations();
+        let holds = |id: &BackendId| has_good_copy(record, id, &locations);
         let lacks_space = shared.voter_space.is_too_small_for(record.stored_bytes(), holds);
+        let uploads_without_space = if lacks_space { uploads } else { UploadState::Advancing };
 
-        // Each deadline restarts while its closure returns true, unless it counts from the start.
-        Ok(row.as_ref().is_some_and(|row| shared.machine.is_cancelled(row))
+        row.is_some_and(|row| shared.machine.is_cancelled(row))
             || shared.registry.write_refusal().is_some()
             || shared.is_stopped()
-            || self.space_deadline.has_expired(|| !lacks_space || is_uploading())
-            || self.deadline.has_expired(is_uploading))
+            || self.space_deadline.has_expired(uploads_without_space)
+            || self.deadline.has_expired(uploads)
     }
 }
 
@@ -235,7 +268,7 @@ fn level_error(shared: &Shared, level: Requirement, locations: &Locations) -> Re
     }
 
     let reason = if level.is_attainable() {
-        "the backends are too slow".to_owned()
+        "the uploads have stalled or keep failing".to_owned()
     } else {
         let causes = describe_unavailable(shared, locations);
         format!("too few backends in distinct failure domains are reachable ({causes})")

@@ -1,54 +1,46 @@
-//! The deadline of a wait for uploads.
+//! The deadline of a wait for uploads, which counts from their last progress.
 //!
-//! A blocked system call stops waiting after a fixed time. Other callers may wait for as long as
-//! their data is still being uploaded, however large it is. So does a system call in a cluster with
-//! an *in-sync set*: the stores that must all have a write before it is acknowledged.
+//! A wait does not measure bytes itself. Every backend call ends once it stops making progress
+//! (`runtime::progress`), so an upload that is still running is advancing, and one that has stalled
+//! soon fails.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::replication::voting::state::Voting;
 use crate::runtime::Clock;
 
-/// The moment from which a deadline counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
-    /// The deadline counts from the start of the wait. This is for blocked callers, such as
-    /// `fsync`.
-    FromStart,
-    /// The deadline counts from when an upload was last under way. An upload that stalls has its
-    /// own timeout.
-    WhileUploading,
+/// The state of the uploads that a wait needs. That of several uploads is the greatest of theirs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum UploadState {
+    /// No upload is under way.
+    Idle,
+    /// An upload that has failed repeatedly is running again. The wait sees this attempt to its
+    /// end, but its deadline does not restart, because retries may never end.
+    Retrying,
+    /// An upload is running, or is queued behind others that are.
+    Advancing,
 }
 
-impl Patience {
-    /// Returns `WhileUploading` if the in-sync set must have the write, because such a write cannot
-    /// be left to the queue. Otherwise returns `self`.
-    pub(in crate::replication) fn adjusted_for(self, voting: &Voting) -> Self {
-        if voting.is_enforced() { Self::WhileUploading } else { self }
-    }
-}
-
-/// Limits how long a write waits for the replicas that its consistency level requires.
+/// Ends a wait whose uploads have made no progress for some time.
 pub(crate) struct LevelDeadline {
-    patience: Patience,
     timeout: Duration,
     clock: Arc<dyn Clock>,
-    start: Instant,
+    advanced_at: Instant,
 }
 
 impl LevelDeadline {
-    pub fn new(patience: Patience, timeout: Duration, clock: &Arc<dyn Clock>) -> Self {
-        Self { patience, timeout, clock: Arc::clone(clock), start: clock.instant() }
+    pub fn new(timeout: Duration, clock: &Arc<dyn Clock>) -> Self {
+        Self { timeout, clock: Arc::clone(clock), advanced_at: clock.instant() }
     }
 
     /// Returns whether the wait must end. Call this at short intervals, because it only notices the
-    /// uploads that are running at a call.
-    pub fn has_expired(&mut self, is_uploading: impl FnOnce() -> bool) -> bool {
-        if self.patience == Patience::WhileUploading && is_uploading() {
-            self.start = self.clock.instant();
+    /// uploads that are under way at a call.
+    pub fn has_expired(&mut self, uploads: UploadState) -> bool {
+        let now = self.clock.instant();
+        if uploads == UploadState::Advancing {
+            self.advanced_at = now;
         }
-        self.clock.instant().duration_since(self.start) >= self.timeout
+        uploads == UploadState::Idle && now.duration_since(self.advanced_at) >= self.timeout
     }
 }
 
@@ -58,19 +50,18 @@ mod tests {
     use crate::runtime::PausedClock;
 
     #[test]
-    fn only_a_patient_deadline_is_extended_by_an_upload() {
+    fn deadline_counts_from_the_last_progress() {
         let paused = Arc::new(PausedClock::new());
         let clock = Arc::clone(&paused) as Arc<dyn Clock>;
         let timeout = Duration::from_mins(1);
-        let mut fixed = LevelDeadline::new(Patience::FromStart, timeout, &clock);
-        let mut patient = LevelDeadline::new(Patience::WhileUploading, timeout, &clock);
-        assert!(!fixed.has_expired(|| false));
+        let mut deadline = LevelDeadline::new(timeout, &clock);
 
         paused.advance(timeout);
-        assert!(fixed.has_expired(|| true));
-        assert!(!patient.has_expired(|| true));
+        assert!(!deadline.has_expired(UploadState::Advancing));
+        assert!(!deadline.has_expired(UploadState::Idle));
 
         paused.advance(timeout);
-        assert!(patient.has_expired(|| false));
+        assert!(!deadline.has_expired(UploadState::Retrying));
+        assert!(deadline.has_expired(UploadState::Idle));
     }
 }

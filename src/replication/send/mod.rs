@@ -17,4 +17,5 @@ pub(super) mod space;
 pub(super) mod streaming;
 pub(super) mod throttle;
 pub(super) mod upload_limit;
+mod upload_watch;
 pub(super) mod waiters;

@@ -76,6 +76,25 @@ fn upload_fails_over_when_backend_goes_down() {
 }
 
 #[test]
+fn wait_lasts_while_the_upload_runs_but_not_while_it_fails() {
+    let mut world = World::new();
+    let backend = world.add_memory("a");
+    world.options.level_deadline = Duration::from_secs(1);
+    world.start();
+    let policy = policy("min=2,target=2");
+
+    backend.set_delay(Some(world.options.level_deadline));
+    let slow = world.commit(&bytes(1, 500), &policy);
+    assert_eq!(world.acknowledge(&slow, &policy).unwrap(), WriteResult::TargetAchieved);
+
+    // This kind of error leaves the backend reachable, so only the deadline ends the wait.
+    backend.set_delay(None);
+    backend.fail(Operation::PutMany, ErrorKind::Invalid);
+    let refused = world.commit(&bytes(2, 500), &policy);
+    assert_eq!(world.acknowledge(&refused, &policy).unwrap(), WriteResult::NoReplication);
+}
+
+#[test]
 fn non_durable_backend_is_neither_counted_nor_used() {
     let mut world = World::new();
     let durable = world.add_memory("kept");

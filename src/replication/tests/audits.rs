@@ -10,8 +10,10 @@ use crate::metadata::{BackendRecord, CopyRecord, CopyState, VerifyMethod};
 use crate::replication::WriteResult;
 use crate::replication::scrub::audit::audit;
 use crate::replication::scrub::read_back::Found;
+use crate::replication::scrub::verifier::verify_local_copy;
 use crate::runtime::{Clock, ManualClock};
-use crate::types::{Cid, Timestamp, cid};
+use crate::store::IndexChange;
+use crate::types::{Cid, Ino, Name, Timestamp, cid};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -255,4 +257,20 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
         audit(&backend, &calls, &root, &mut random).is_err(),
         "a backend error fails the audit"
     );
+}
+
+#[test]
+fn half_collected_content_is_not_reported_as_corrupt() {
+    let (mut world, _, _) = world_with(&[]);
+    world.start();
+    let rules = policy("min=1,target=1");
+    let replaced = world.commit(&bytes(1, 3000), &rules);
+    let ino = world.namespace.lookup(Ino::ROOT, &Name::new("file-1").unwrap()).unwrap().ino;
+    let current = world.write(ino, &bytes(2, 3000), &rules);
+
+    for (root, is_reported) in [(replaced, false), (current, true)] {
+        world.store.apply(&[IndexChange::Remove(first_leaf(&world, &root))]).unwrap();
+        let verification = verify_local_copy(&world.replicator().shared, &[root]).unwrap();
+        assert_eq!(!verification.outcomes.is_empty(), is_reported);
+    }
 }

@@ -14,9 +14,10 @@ use super::harness::{World, blocks, bytes, eventually, policy, spec};
 use crate::backends::wrap::{Around, Attempt, Wrapped};
 use crate::backends::{Backend, BackendError, ErrorKind, ListPage, MemoryBackend, Operation};
 use crate::content::parse_node;
-use crate::metadata::{BackendRecord, CopyState};
+use crate::metadata::{BackendRecord, CopyState, PointKind};
 use crate::replication::{BackendCollector, CollectMode, Collected, Events, ReplicationError};
 use crate::runtime::ManualClock;
+use crate::store::IndexChange;
 use crate::types::{BackendId, Cid, Ino, Name, Timestamp, VolumeId, cid};
 
 const DAY: Duration = Duration::from_hours(24);
@@ -161,6 +162,57 @@ fn check_no_dangling_links(backend: &MemoryBackend, world: &World) -> Result<(),
 
 fn has_all(backend: &MemoryBackend, blocks: &[Cid]) -> bool {
     blocks.iter().all(|id| backend.contains(id))
+}
+
+#[test]
+fn gc_keeps_an_old_version_whose_node_only_another_backend_has() {
+    let (mut volume, backends) = Volume::new(&["a", "b"]);
+    let file = volume.write(&bytes(1, 2000), "min=1,target=3,max=3");
+    volume.settle();
+    let mut below_root = blocks(&volume.world, &volume.files[&file]);
+
+    let points = Arc::clone(&volume.world.namespace.points);
+    points.finish(points.begin(PointKind::Periodic, NOW, || {}).unwrap(), &[]).unwrap();
+    let root = volume.remove(file);
+    below_root.retain(|id| *id != root);
+    volume.world.store.apply(&[IndexChange::Remove(root)]).unwrap();
+    assert!(backends[0].lose(&root));
+
+    backends[1].fail(Operation::Get, ErrorKind::Throttled);
+    volume.gc_pass("a", Duration::ZERO).unwrap_err();
+    backends[1].heal();
+    for _ in 0..2 {
+        volume.gc_pass("a", Duration::ZERO).unwrap();
+    }
+    assert!(has_all(&backends[0], &below_root));
+}
+
+#[test]
+fn content_is_lost_only_once_every_backend_has_answered() {
+    let (mut volume, backends) = Volume::new(&["a", "b"]);
+    let file = volume.write(&bytes(1, 2000), "min=1,target=3,max=3");
+    volume.settle();
+    let root = volume.files[&file];
+    volume.world.store.apply(&[IndexChange::Remove(root)]).unwrap();
+    assert!(backends.iter().all(|backend| backend.lose(&root)));
+    volume
+        .world
+        .namespace
+        .update_contents(&[root], &mut |_, record, _| record.copies.clear())
+        .unwrap();
+
+    // Neither a failure nor an unreachable backend shows that the content is absent.
+    backends[1].fail_all(ErrorKind::Unavailable);
+    volume.gc_pass("a", DAY).unwrap_err();
+    assert!(!volume.world.record(&root).is_lost());
+
+    backends[1].heal();
+    eventually("a pass succeeds", || {
+        volume.clock.advance(Duration::from_mins(1));
+        volume.gc_pass("a", DAY).is_ok()
+    });
+    let record = volume.world.record(&root);
+    assert!(record.is_lost() && record.is_pin());
 }
 
 #[test]

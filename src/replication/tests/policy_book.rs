@@ -32,6 +32,25 @@ fn number(book: &PolicyBook, saved: &mut SavedExpressions, rule_texts: &[&str]) 
 }
 
 #[test]
+fn rule_holds_against_what_it_inherits() {
+    let book = PolicyBook::default();
+    for (inherited, rule, expected) in [
+        ("min=2,target=2,max=2", "min=3,target=3", "min=3,target=3,max=3"),
+        ("min=3,target=4", "max=2,exclude=c", "min=2,target=2,max=2,exclude=c"),
+        ("prefer=a/b", "exclude=a", "prefer=b,exclude=a"),
+        ("exclude=a", "prefer=a/b,target=4", "target=4,prefer=b,exclude=a"),
+        ("strategy=cost", "weights=a:0", "strategy=custom,weights=a:0"),
+        ("strategy=custom,weights=a:2", "strategy=cost", "strategy=cost"),
+        ("level=TIERED,tiers=ssd:2", "min=3", "min=3"),
+        ("min=1,target=1,max=1", "tiers=ssd:3", "min=1,target=1,max=3,tiers=ssd:3"),
+    ] {
+        let resolved = book.resolve(&inherited.parse().unwrap(), &rules(&[rule]));
+        assert_eq!(resolved.policy, expected.parse().unwrap(), "{rule} below {inherited}");
+        assert!(resolved.steps[0].1.as_deref().unwrap().contains("contradicts"));
+    }
+}
+
+#[test]
 fn a_name_resets_and_parts_after_it_override() {
     let book = PolicyBook::default();
     let base = Policy { target: 4, ..Policy::default() };
@@ -53,7 +72,7 @@ fn a_name_resets_and_parts_after_it_override() {
     );
     assert!(unknown.steps[1].1.as_deref().unwrap().contains("`gone` is not defined"));
 
-    let invalid = book.resolve(&base, &rules(&["min=9", "max=7"]));
+    let invalid = book.resolve(&base, &rules(&["min=x", "max=7"]));
     assert_eq!((invalid.policy.min, invalid.policy.max), (2, 7), "an invalid rule is skipped");
 
     let error = book.check_rule(&base, &base, "gone,min=1").unwrap_err().to_string();

@@ -95,8 +95,7 @@ impl Search<'_> {
             "fuse.mergerfs" => Medium::union(
                 mergerfs_branches(&mount.point).iter().map(|entry| self.medium_of_path(entry)),
             ),
-            "nfs" | "nfs4" | "cifs" | "smb3" | "fuse.sshfs" => server_of(&mount.source),
-            _ => None,
+            _ => server_of(mount).map(|host| Medium::single_disk(format!("server {host}"))),
         };
         found.unwrap_or_else(|| Medium::unknown(device.to_owned(), filesystem))
     }
@@ -184,16 +183,32 @@ fn mergerfs_branches(pool: &Path) -> Vec<PathBuf> {
     branches.filter(|(_, mode)| !mode.starts_with("RO")).map(|(path, _)| path.into()).collect()
 }
 
-/// Returns the server of `//HOST/share`, `HOST:/path` or `user@HOST:path`.
-fn server_of(source: &Path) -> Option<Medium> {
-    let source = source.to_str()?;
+/// Returns the server that stores `path`, if it is on a network share of another machine. Only the
+/// mount table is read, so a share that hangs does not block the caller.
+pub(crate) fn file_server_of(path: &Path) -> std::io::Result<Option<String>> {
+    let server = Mount::containing(path, &Mount::all()?).and_then(server_of);
+    let is_this_machine = |host: &String| {
+        let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    };
+    Ok(server.filter(|host| !is_this_machine(host)))
+}
+
+/// Returns the server of a network share, whose source is `//HOST/share`, `HOST:/path` or
+/// `user@HOST:path`.
+fn server_of(mount: &Mount) -> Option<String> {
+    if !matches!(mount.filesystem.as_str(), "nfs" | "nfs4" | "cifs" | "smb3" | "fuse.sshfs") {
+        return None;
+    }
+
+    let source = mount.source.to_str()?;
     let host = if let Some(share) = source.strip_prefix("//") {
         share.split('/').next()?
     } else {
         let (host, _path) = source.split_once(":/").or_else(|| source.rsplit_once(':'))?;
         host
     };
-    Some(Medium::single_disk(format!("server {}", host.rsplit('@').next()?.to_lowercase())))
+    Some(host.rsplit('@').next()?.to_lowercase())
 }
 
 /// Returns whether a disk such as `sdb` is attached by USB.

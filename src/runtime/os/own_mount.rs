@@ -139,10 +139,19 @@ impl MountedEntry {
     }
 }
 
-/// Reads a file whose path the user has chosen, and which may therefore lie in the mount.
-pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+/// Reads a file whose path the user has chosen, and which may therefore lie in the mount. Fails if
+/// it has more than `max_bytes`, as a device without an end does.
+pub(crate) fn read_file(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     let path = path.to_owned();
-    run_job(move || std::fs::read(path))
+    run_job(move || {
+        let mut bytes = Vec::new();
+        std::fs::File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
+        if bytes.len() as u64 > max_bytes {
+            let problem = format!("it is larger than {}", crate::types::ByteSize(max_bytes));
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
+        }
+        Ok(bytes)
+    })
 }
 
 /// Copies between a file in a mount and a pipe whose other end belongs to the mount's daemon.

@@ -1,7 +1,7 @@
 //! In-memory cache of small blocks, and of the locations verified since the store was opened.
 //!
-//! A block is verified before its first use, which costs a read of the whole block. The cache
-//! remembers the result by location, and holds on to a few large blocks while they are streamed.
+//! Every read from the disk is verified. The cache remembers the result by location, and holds on
+//! to a few large blocks while they are streamed.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -61,21 +61,11 @@ impl From<&Location> for Position {
     }
 }
 
-/// How much later verification a verified location may skip. The variants are in ascending order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Trust {
-    /// The location had the right bytes, so a write of the same block can be deduplicated against
-    /// it. A reader still verifies it.
-    Stored,
-    /// A reader has checked this large block, so parts of it may be read without the rest.
-    PartialReads,
-}
-
 /// Saves repeated reads of small blocks, and repeated hashing of large ones.
 pub(crate) struct ReadCache {
-    /// The verified blocks. They are keyed by segment and offset instead of CID, because a block
-    /// that has moved must be verified again.
-    verified: Cache<Position, Trust>,
+    /// The locations that had the right bytes, so that a write of the same block can be
+    /// deduplicated against them. A reader verifies them again.
+    verified: Cache<Position, ()>,
     /// The locations that failed their hash. Their checksums are no longer trusted.
     corrupt: Cache<Position, ()>,
     /// The data of small blocks.
@@ -105,16 +95,9 @@ impl ReadCache {
         self.verified.get(&Position::from(location)).is_some()
     }
 
-    /// Returns whether parts of the block at `location` may be read without verification.
-    pub fn allows_partial_reads(&self, location: &Location) -> bool {
-        self.verified.get(&Position::from(location)) == Some(Trust::PartialReads)
-    }
-
-    /// Records that the block at `location` was verified. Never lowers an existing trust.
-    pub fn set_verified(&self, location: &Location, trust: Trust) {
-        let key = Position::from(location);
-        if self.verified.get(&key).is_none_or(|known| known < trust) {
-            self.verified.insert(key, trust);
+    pub fn set_verified(&self, location: &Location) {
+        if !self.is_verified(location) {
+            self.verified.insert(Position::from(location), ());
         }
     }
 
@@ -131,7 +114,7 @@ impl ReadCache {
     }
 
     /// Returns the slot of a recently read large block, or a new, empty one. Returns `None` instead
-    /// of a new slot if the block is small enough to cache, or allows partial reads.
+    /// of a new slot if the block is small enough to cache.
     ///
     /// Sequential reads are not aligned to leaves, so two concurrent requests often need the same
     /// leaf. Without the slot, both would read and hash it.
@@ -140,7 +123,7 @@ impl ReadCache {
         if let Some(block) = streamed.iter().find(|block| block.cid == *cid) {
             return Some(Arc::clone(&block.slot));
         }
-        if Self::is_cacheable(location.len as usize) || self.allows_partial_reads(location) {
+        if Self::is_cacheable(location.len as usize) {
             return None;
         }
 

@@ -143,6 +143,13 @@ impl LocalStore {
         CommitGuard { running }
     }
 
+    /// Stops appending to the open pack, so that a pass can remove its blocks once it is durable.
+    pub(crate) fn close_open_pack(&self) {
+        for id in self.packs.active() {
+            self.packs.stop_appending(id);
+        }
+    }
+
     /// Starts a GC pass, waiting for a running one to finish. The mark must use metadata read after
     /// this call. Returns `None` while a [`Hold`] exists.
     pub fn begin_collection(&self) -> Option<Collection<'_>> {

@@ -20,7 +20,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::runtime::failpoint;
-use crate::store::cache::read_cache::Trust;
 use crate::store::disk::DiskFile;
 use crate::store::error::{Result, StoreError};
 use crate::store::index::{IndexChange, Location};
@@ -308,7 +307,7 @@ impl LocalStore {
         failpoint::reach("store.seal.indexed");
         for FlatFile { staging, leaves } in items {
             for leaf in *leaves {
-                self.cache.set_verified(&location_of(staging, leaf), Trust::Stored);
+                self.cache.set_verified(&location_of(staging, leaf));
             }
         }
 

@@ -18,12 +18,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::base::BaseReader;
-use super::checksums::{Checksums, Verification};
+use super::checksums::{CHUNK_BYTES, PageChecksum, pages_of};
 use super::frozen::FrozenReaders;
 use super::header::{Header, encode_header, parse_header};
 use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
 use super::record::APPEND_LEAVES;
+use super::recorded_checksums::{
+    RecordedChecksums, has_checksums, open_regions, suspects_of_old_record, verify,
+};
+use super::tag::{Regions, TagSlot};
 use crate::runtime::{failpoint, if_exists};
 use crate::store::disk::{Disk, DiskFile, OpenMode};
 use crate::store::error::{Result, StoreError};
@@ -33,6 +37,9 @@ use crate::store::layout::{Layout, SegmentKind};
 use crate::types::{Ino, SegmentId};
 
 const COPY_BUFFER_BYTES: usize = 1 << 20;
+/// The most missing bytes that a file keeps as unreadable ones if its record does not say where its
+/// holes are. Each lost page takes memory, so a longer file ends after them.
+const MAX_UNLISTED_LOSS_BYTES: u64 = 16 << 30;
 
 /// The sizes that the staged record of a file stores, in bytes.
 #[derive(Clone, Copy)]
@@ -60,12 +67,13 @@ impl Staging {
     ///
     /// The file may be newer than the record. As on a local filesystem, later appends are discarded
     /// and a later truncation is kept. If the file was sealed but its index entries were lost, the
-    /// data is copied back from the segment, which is left unchanged.
+    /// data is copied back from the segment, which is left unchanged. Data that is found damaged
+    /// or missing cannot be read until it is overwritten.
     ///
     /// `sizes` holds the file size, the visible size of the base, and the full size of the base.
     ///
     /// # Errors
-    /// `Io` if the file is missing or the pages are invalid.
+    /// `Io` if the file cannot be opened or the pages are invalid.
     pub fn adopt(
         dir: &Path,
         ino: Ino,
@@ -119,9 +127,10 @@ impl Staging {
         }
 
         let path = dir.join(layout::staging_name(ino, id));
-        staging.adopt_file(id, path, pages)?;
+        let open = staging.adopt_file(id, path, size, pages)?;
         staging.replay_appends(pages)?;
-        staging.truncate_to_record(size)?;
+        let cut_at = staging.restore_length(size, pages, &open)?;
+        staging.recover_checksums(pages, &open, cut_at)?;
         Ok(staging)
     }
 
@@ -143,44 +152,78 @@ impl Staging {
         (1..=self.record.inline_limit()).contains(&bytes.len())
     }
 
-    /// Adopts the file at `path`, or a copy if the file is sealed or has another link.
-    fn adopt_file(&mut self, id: SegmentId, path: PathBuf, pages: &[(u64, Vec<u8>)]) -> Result<()> {
-        // If the staging name is gone, the file was sealed or retired before the crash.
-        let segment_path = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
-        let (found_path, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
-            Ok(file) => (path, file),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                let file = self.disk.open(&segment_path, OpenMode::Read);
-                (segment_path.clone(), file.map_err(|_| StoreError::io(&path, error))?)
-            }
-            Err(error) => return Err(StoreError::io(&path, error)),
+    /// Adopts the file at `path`, or a copy if the file is sealed or has another link, or an empty
+    /// file if it is missing. Returns where the file may have been changed since its record, in
+    /// which it is `size` bytes long.
+    fn adopt_file(
+        &mut self,
+        id: SegmentId,
+        path: PathBuf,
+        size: u64,
+        pages: &[(u64, Vec<u8>)],
+    ) -> Result<Regions> {
+        let open_if_exists = |path: &Path, mode| {
+            if_exists(self.disk.open(path, mode)).map_err(|error| StoreError::io(path, error))
         };
 
-        let stat = file.stat().map_err(|error| StoreError::io(&found_path, error))?;
-        let Verification { matching, damage } = Checksums::verify(file.as_ref(), pages);
-        self.record.checksums = matching;
-        self.record.damage = damage;
+        // If the staging name is gone, the file was sealed or retired before the crash.
+        let segment_path = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
+        let (found_path, file) = if let Some(file) = open_if_exists(&path, OpenMode::ReadWrite)? {
+            (path.clone(), file)
+        } else if let Some(file) = open_if_exists(&segment_path, OpenMode::Read)? {
+            (segment_path.clone(), file)
+        } else {
+            let open = Regions::default();
+            self.record.checksums =
+                RecordedChecksums::recovered(TagSlot::Unset, pages, size, &open);
+            self.record.missing_file = Some(path);
+            self.switch_to_new_file(|_| Ok(()))?;
+            return Ok(open);
+        };
+
+        let io = |error| StoreError::io(&found_path, error);
+        let stat = file.stat().map_err(io)?;
+        let slot = TagSlot::open(self.disk.as_ref(), &path).map_err(io)?;
+        let tag = slot.read(file.as_ref());
+        let open = open_regions(tag.as_ref(), pages);
+        *self.damaged.lock() = suspects_of_old_record(file.as_ref(), tag.as_ref(), pages);
+        self.record.checksums = RecordedChecksums::recovered(slot, pages, size, &open);
 
         // A second link means that a crash during the rename has left the segment's name as well.
         let is_segment = found_path == segment_path || stat.links >= 2;
-        if !is_segment {
+        if is_segment {
+            self.switch_to_copy(file.as_ref())?;
+        } else {
             self.id = id;
             // Keep new ids above this one, in case the clock was set back.
             layout::note_id(id);
             self.body = Body::File { path: found_path, file };
-            return Ok(());
         }
-        self.switch_to_copy(file.as_ref())
+        Ok(open)
+    }
+
+    /// Returns the path of the staging file that was missing after a crash, if one was, and the
+    /// path at which a later mount would accept it.
+    pub(crate) fn missing_file(&self) -> Option<(&Path, PathBuf)> {
+        Some((self.record.missing_file.as_deref()?, self.staging_path()))
     }
 
     /// Switches to a copy of `from` under a new id, because segments are immutable.
     fn switch_to_copy(&mut self, from: &dyn DiskFile) -> Result<()> {
+        self.switch_to_new_file(|to| copy_sparse(from, to))
+    }
+
+    /// Switches to a file with a new id, to which `fill` gives its data.
+    fn switch_to_new_file(
+        &mut self,
+        fill: impl FnOnce(&dyn DiskFile) -> std::io::Result<()>,
+    ) -> Result<()> {
         self.id = layout::new_id(SegmentKind::Flat);
         let path = self.staging_path();
         let file = create(self.disk.as_ref(), &path)?;
-        copy_sparse(from, file.as_ref()).map_err(|error| StoreError::io(&path, error))?;
+        fill(file.as_ref()).map_err(|error| StoreError::io(&path, error))?;
         self.body = Body::File { path, file };
-        self.record.checksums.reset_for_new_file(self.len);
+        self.record.checksums.reset_for_new_file();
         self.frozen = FrozenReaders::default();
         self.mark_unsynced();
         self.dir_synced = false;
@@ -194,6 +237,7 @@ impl Staging {
             && let Body::File { file, .. } = &self.body
         {
             let file = file.clone();
+            self.record.checksums.remove_tag(self.disk.as_ref());
             self.switch_to_copy(file.as_ref())?;
         }
         self.sealed = false;
@@ -206,6 +250,9 @@ impl Staging {
         self.remove_or_retire()?;
         self.id = layout::new_id(SegmentKind::Flat);
         self.body = Body::Nothing;
+        self.checksums.clear(0..u64::MAX);
+        self.damaged = Arc::default();
+        self.record.checksums.reset_for_new_file();
         self.frozen = FrozenReaders::default();
         self.mark_unsynced();
         self.dir_synced = false;
@@ -214,25 +261,75 @@ impl Staging {
         Ok(())
     }
 
-    /// Cuts the file back to `size`, the length in its record. A shorter file keeps its length,
-    /// because it was truncated after the record was written.
-    fn truncate_to_record(&mut self, size: u64) -> Result<()> {
-        let Body::File { path, file } = &self.body else { return Ok(()) };
+    /// Gives the file the length `size` that it has in its record, unless it may have been
+    /// truncated since. Returns the length that it had, if it has lost its end to damage instead.
+    fn restore_length(
+        &mut self,
+        size: u64,
+        pages: &[(u64, Vec<u8>)],
+        open: &Regions,
+    ) -> Result<Option<u64>> {
+        let Body::File { path, file } = &self.body else { return Ok(None) };
         let found = file.stat().map_err(|error| StoreError::io(path, error))?.len;
-        if found > size {
-            file.set_len(size).map_err(|error| StoreError::io(path, error))?;
-        } else if found < size {
-            tracing::warn!(
-                ino = self.ino.0,
-                size,
-                found,
-                "staging file was truncated after its last sync"
-            );
-        }
 
-        self.len = found.min(size);
+        // A truncation to zero starts a new file, and a suspect page was not changed on purpose.
+        let lacks_suspect = self.damaged.lock().last().is_some_and(|page| page * PAGE >= found);
+        let may_be_truncated =
+            open.may_shrink && open.has_chunk(found / CHUNK_BYTES) && found > 0 && !lacks_suspect;
+        let cut_at = (found < size && !may_be_truncated).then_some(found);
+
+        self.len = match cut_at {
+            None => size.min(found),
+            Some(_) if has_checksums(pages) => size,
+            Some(_) => size.min(found.max(self.base_size) + MAX_UNLISTED_LOSS_BYTES),
+        };
         self.base_size = self.base_size.min(self.len);
         self.valid.clear_from(self.base_size.div_ceil(PAGE));
+
+        // In an open region, the next recovery would take the added zeros for data. The record's
+        // file therefore stays as it is.
+        if cut_at.is_some() && !open.is_empty() {
+            let file = file.clone();
+            self.switch_to_copy(file.as_ref())?;
+        }
+        if found != self.len
+            && let Body::File { path, file } = &self.body
+        {
+            file.set_len(self.len).map_err(|error| StoreError::io(path, error))?;
+        }
+        Ok(cut_at)
+    }
+
+    /// Computes the checksums of an adopted file, and notes the pages that are damaged.
+    fn recover_checksums(
+        &mut self,
+        pages: &[(u64, Vec<u8>)],
+        open: &Regions,
+        cut_at: Option<u64>,
+    ) -> Result<()> {
+        let Body::File { path, file } = &self.body else { return Ok(()) };
+        let verified = verify(file.as_ref(), self.len, pages, open, cut_at);
+        let mut checksums = verified.map_err(|error| StoreError::io(path, error))?;
+
+        // Without checksums, any missing page that does not come from the base may have had data.
+        if let Some(offset) = cut_at.filter(|_| !has_checksums(pages)) {
+            let base_pages = self.base_size.div_ceil(PAGE);
+            let missing = pages_of(&(offset..self.len));
+            for page in missing.filter(|page| *page >= base_pages || self.valid.is_set(*page)) {
+                checksums.set(page, PageChecksum::LOST);
+            }
+        }
+
+        // The file's bytes mean nothing where the base shows through.
+        let base_pages = checksums.data_pages(pages_of(&(0..self.base_size)));
+        let unused: Vec<u64> = base_pages.filter(|page| !self.valid.is_set(*page)).collect();
+        for page in unused {
+            checksums.set(page, PageChecksum::HOLE);
+        }
+
+        let is_lost = |page: &u64| checksums.get(*page) == PageChecksum::LOST;
+        self.damaged.lock().extend(checksums.data_pages(0..u64::MAX).filter(is_lost));
+        self.checksums = checksums;
         Ok(())
     }
 
@@ -247,7 +344,6 @@ impl Staging {
             Body::Nothing => &[],
         };
 
-        let spilled_bytes = bytes.len() as u64;
         let path = self.staging_path();
         let file = create(self.disk.as_ref(), &path)?;
         let filled = file.set_len(self.len).and_then(|()| file.write_at(0, bytes));
@@ -258,6 +354,7 @@ impl Staging {
             return Err(StoreError::io(&path, error));
         }
         failpoint::reach("store.staging.spilled");
+        self.checksums.set_from(0, bytes);
 
         if matches!(self.body, Body::Memory(_)) {
             // The in-memory body included the whole base, so every page is valid.
@@ -265,7 +362,6 @@ impl Staging {
         }
 
         self.body = Body::File { path, file };
-        self.record.checksums.reset_for_new_file(spilled_bytes);
         Ok(())
     }
 
@@ -277,6 +373,10 @@ impl Staging {
     pub fn sync(&mut self) -> Result<()> {
         self.check_poison()?;
         self.spill()?;
+        if let Body::File { path, file } = &self.body {
+            self.record.checksums.tag_new_file(self.disk.as_ref(), path, file.as_ref());
+        }
+
         self.sync_bytes()?;
         if !self.dir_synced {
             // A failure returns early, and leaves the staging poisoned.
@@ -410,6 +510,7 @@ impl Staging {
     /// Removes or retires the file, unless it has become a segment.
     pub(super) fn remove_or_retire(&self) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
+        self.record.checksums.remove_tag(self.disk.as_ref());
         if self.sealed {
             return Ok(());
         }
@@ -449,34 +550,6 @@ impl Staging {
             Body::Memory(_) if is_small => Ok(()),
             _ => self.spill(),
         }
-    }
-
-    /// Writes to the file without marking pages valid. A failed write is truncated back to the
-    /// staged length, because the excess would become visible later.
-    pub(super) fn write_file(&mut self, offset: u64, data: &[u8]) -> Result<()> {
-        let Body::File { path, file } = &self.body else {
-            return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
-        };
-        debug_assert!(!self.sealed, "writing to a file that has become a segment");
-
-        self.synced = false;
-        let range = offset..offset + data.len() as u64;
-        self.frozen.before_write(&range);
-        self.record.checksums.before_change(file.as_ref(), &range);
-
-        if let Err(mut error) = file.write_at(offset, data) {
-            if range.end > self.len
-                && let Err(truncation_error) = file.set_len(self.len)
-            {
-                error = truncation_error;
-            }
-            let error = StoreError::io(path, error);
-            self.mark_unsynced();
-            return Err(error);
-        }
-
-        self.record.note_write(offset, data);
-        Ok(())
     }
 
     fn staging_path(&self) -> PathBuf {

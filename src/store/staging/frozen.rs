@@ -86,9 +86,8 @@ impl FrozenStaging {
         self.staging.generation(leaf)
     }
 
-    /// Like [`Staging::leaves_to_commit`], but also fails if a sync of the file has failed.
+    /// See [`Staging::leaves_to_commit`].
     pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
-        self.staging.check_poison()?;
         self.staging.leaves_to_commit(all)
     }
 
@@ -394,6 +393,8 @@ impl Staging {
             original_size: self.original_size,
             body,
             valid: self.valid.clone(),
+            checksums: self.checksums.covering(&(0..self.len)),
+            damaged: Arc::clone(&self.damaged),
             generations: self.generations.clone(),
             poisoned: self.poisoned,
             ..Self::on(disk, &self.dir, self.ino, self.base_size, self.options)

@@ -3,11 +3,12 @@
 //!
 //! A *staging file* holds the uncommitted writes to a file, and a *leaf* is one block of its data.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::checksums::{CheckedFile, PageChecksums};
 use crate::runtime::buffers;
 use crate::store::disk::DiskFile;
 use crate::store::error::StoreError;
@@ -17,6 +18,9 @@ use crate::store::error::StoreError;
 pub struct LeafReader {
     pub(super) path: PathBuf,
     pub(super) file: Arc<dyn DiskFile>,
+    pub(super) file_len: u64,
+    /// The checksums of the leaf's pages when this reader was created.
+    pub(super) checksums: Arc<PageChecksums>,
     /// The position of the leaf in the file, in bytes.
     pub(super) offset: u64,
     pub(super) len: usize,
@@ -32,14 +36,18 @@ impl LeafReader {
         self.generation
     }
 
-    /// Returns the leaf's data, which may be torn by a concurrent write.
+    /// Returns the data that the leaf had when this reader was created.
     ///
     /// # Errors
-    /// `Io`, including when the file was truncated in the meantime.
+    /// `Io`, including when the leaf is damaged or has changed in the meantime.
     pub fn read(&self) -> Result<Bytes, StoreError> {
-        buffers::filled(self.len, |buf| {
-            read_exact(&self.path, self.file.as_ref(), self.offset, buf)
-        })
+        let file = CheckedFile {
+            path: &self.path,
+            file: self.file.as_ref(),
+            len: self.file_len,
+            checksums: &self.checksums,
+        };
+        buffers::filled(self.len, |buf| file.read(self.offset, buf))
     }
 
     /// Drops the leaf's clean pages from the page cache.
@@ -47,23 +55,5 @@ impl LeafReader {
         if let Err(error) = self.file.uncache(self.offset, self.len as u64) {
             tracing::debug!(%error, "cannot drop a leaf from the page cache");
         }
-    }
-}
-
-/// Fills `buf` from `offset`, and fails if the file ends first. `path` is for error messages.
-pub(super) fn read_exact(
-    path: &Path,
-    file: &dyn DiskFile,
-    offset: u64,
-    buf: &mut [u8],
-) -> Result<(), StoreError> {
-    let count = file.read_at(offset, buf).map_err(|error| StoreError::io(path, error))?;
-    if count == buf.len() {
-        Ok(())
-    } else {
-        Err(StoreError::invalid(
-            path,
-            format!("unexpected end of file at offset {}", offset + count as u64),
-        ))
     }
 }

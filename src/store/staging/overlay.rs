@@ -8,14 +8,18 @@
 //! tracks changes. A page is *valid* if the body holds it. A small body is kept in memory until it
 //! *spills* to a file, and *sealing* turns that file into an immutable segment of the store.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::base::{BaseReader, NoBase};
+use super::checksums::{PAGE_BYTES, PageChecksums};
 use super::frozen::FrozenReaders;
-use super::leaf_reader::{LeafReader, read_exact};
+use super::leaf_reader::LeafReader;
 use super::page_map::{Generations, PAGE, PageMap, PageRun};
 use super::record::Record;
 use super::retired::RetiredFiles;
@@ -123,6 +127,10 @@ pub struct Staging {
     pub(crate) body: Body,
     /// The pages of the base that the staging file replaces.
     pub(crate) valid: PageMap,
+    /// What each page of the staging file must contain.
+    pub(crate) checksums: PageChecksums,
+    /// The pages of the staging file that could not be read. Its frozen views report here too.
+    pub(crate) damaged: Arc<Mutex<BTreeSet<u64>>>,
     /// A change counter for each leaf.
     pub(crate) generations: Generations,
     /// The state of the *record*, the metadata from which a crash recovers this staging.
@@ -179,6 +187,8 @@ impl Staging {
             original_size: base_size,
             body: Body::Nothing,
             valid: PageMap::new(options.leaf_size),
+            checksums: PageChecksums::default(),
+            damaged: Arc::default(),
             generations: Generations::default(),
             record: Record::default(),
             frozen: FrozenReaders::default(),
@@ -230,7 +240,9 @@ impl Staging {
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         let body = if let Body::Memory(bytes) = &self.body { bytes.capacity() as u64 } else { 0 };
-        body + self.valid.memory_bytes() + self.record.memory_bytes()
+        body + self.valid.memory_bytes()
+            + self.checksums.memory_bytes()
+            + self.record.memory_bytes()
     }
 
     /// Returns the bytes that a commit will write and that are not yet allocated on disk.
@@ -277,7 +289,7 @@ impl Staging {
     /// Reads into `buf`, stopping at the end of the file. Returns the number of bytes read.
     ///
     /// # Errors
-    /// Fails if the base or the staging file cannot be read.
+    /// Fails if the base or the staging file cannot be read, or is damaged.
     pub fn read_at(&self, offset: u64, buf: &mut [u8], base: &dyn BaseReader) -> Result<usize> {
         let count = self.len.saturating_sub(offset).min(buf.len() as u64);
         let buf = &mut buf[..count as usize];
@@ -292,14 +304,14 @@ impl Staging {
                 let start = offset.min(self.len) as usize;
                 buf.copy_from_slice(&bytes[start..start + buf.len()]);
             }
-            Body::File { path, file } => {
+            Body::File { .. } => {
                 let end = offset + count;
                 let mut position = offset;
                 while position < end {
                     let ByteRun { is_in_body, stop } = self.byte_run(position, end);
                     let part = &mut buf[(position - offset) as usize..(stop - offset) as usize];
                     if is_in_body {
-                        read_exact(path, file.as_ref(), position, part)?;
+                        self.read_file(position, part)?;
                     } else {
                         self.read_base(position, part, base)?;
                     }
@@ -372,13 +384,7 @@ impl Staging {
         match &mut self.body {
             Body::Nothing => {}
             Body::Memory(bytes) => bytes.resize(len as usize, 0),
-            Body::File { path, file } => {
-                self.frozen.before_discard(&(len..self.len));
-                if len < self.len {
-                    self.record.checksums.before_change(file.as_ref(), &(len..self.len));
-                }
-                file.set_len(len).map_err(|error| StoreError::io(path, error))?;
-            }
+            Body::File { .. } => self.resize_file(len)?,
         }
 
         if len < self.base_size {
@@ -418,12 +424,7 @@ impl Staging {
         } else {
             self.fill_partial_pages(range.clone(), base)?;
             self.mark_unsynced();
-            if let Body::File { path, file } = &self.body {
-                self.frozen.before_discard(&range);
-                self.record.checksums.before_change(file.as_ref(), &range);
-                file.punch(range.start, range.end - range.start)
-                    .map_err(|error| StoreError::io(path, error))?;
-            }
+            self.punch_file(&range)?;
         }
 
         self.mark_valid(range);
@@ -470,7 +471,7 @@ impl Staging {
         while position < self.len {
             let ByteRun { is_in_body, stop } = self.byte_run(position, self.len);
             let found = if is_in_body {
-                self.seek_in_body(position, region)?.filter(|found| *found < stop)
+                self.seek_in_body(position..stop, region)
             } else if position < self.base_size {
                 // The part of the last page beyond the base is zeros.
                 let end = stop.min(self.base_size);
@@ -489,14 +490,12 @@ impl Staging {
     }
 
     /// Seeks within the body, ignoring the base.
-    fn seek_in_body(&self, position: u64, region: Region) -> Result<Option<u64>> {
+    fn seek_in_body(&self, range: Range<u64>, region: Region) -> Option<u64> {
         match &self.body {
-            Body::File { path, file } => {
-                file.seek(position, region).map_err(|error| StoreError::io(path, error))
-            }
+            Body::File { .. } => self.checksums.seek(range, region),
             // Nothing was written, so everything after the base is a hole.
-            Body::Nothing => Ok((region == Region::Hole).then_some(position)),
-            Body::Memory(_) => Ok((region == Region::Data).then_some(position)),
+            Body::Nothing => (region == Region::Hole).then_some(range.start),
+            Body::Memory(_) => (region == Region::Data).then_some(range.start),
         }
     }
 
@@ -556,25 +555,25 @@ impl Staging {
     /// Returns the leaves that a commit must rebuild, or every leaf if `all` is set.
     ///
     /// # Errors
-    /// `Io`.
+    /// `Poisoned` after a failed sync.
     pub fn leaves_to_commit(&self, all: bool) -> Result<StagedLeaves> {
+        self.check_poison()?;
         let mut leaves = StagedLeaves::default();
         let whole_file = std::iter::once(0..self.len.div_ceil(self.options.leaf_size));
         let runs = if all { whole_file.collect() } else { self.dirty_runs() };
         for run in runs {
-            self.classify_leaves(run, &mut leaves)?;
+            self.classify_leaves(run, &mut leaves);
         }
         Ok(leaves)
     }
 
     /// Adds each leaf of `run` to `leaves`: as zeros if it is a full leaf without data, and
     /// otherwise as a leaf to hash.
-    fn classify_leaves(&self, run: Range<u64>, leaves: &mut StagedLeaves) -> Result<()> {
+    fn classify_leaves(&self, run: Range<u64>, leaves: &mut StagedLeaves) {
         let leaf_size = self.options.leaf_size;
         let mut leaf = run.start;
         while leaf < run.end {
-            let data_offset =
-                self.next_data(leaf * leaf_size, (run.end * leaf_size).min(self.len))?;
+            let data_offset = self.next_data(leaf * leaf_size, (run.end * leaf_size).min(self.len));
             let next_data_leaf = data_offset.map_or(run.end, |offset| offset / leaf_size);
             // A short last leaf cannot use the full-size zero leaf, so it ends the zeros too.
             let zeros_end = next_data_leaf.min(self.len / leaf_size).max(leaf);
@@ -590,26 +589,23 @@ impl Staging {
             }
             leaf = zeros_end + 1;
         }
-        Ok(())
     }
 
     /// Returns the first offset in `from..end` that may hold data. The base counts as data.
-    fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>> {
+    fn next_data(&self, from: u64, end: u64) -> Option<u64> {
         let mut position = from;
         while position < end {
             let ByteRun { is_in_body, stop } = self.byte_run(position, end);
             if !is_in_body {
-                return Ok(Some(position));
+                return Some(position);
             }
-            if let Some(found) =
-                self.seek_in_body(position, Region::Data)?.filter(|found| *found < stop)
-            {
-                return Ok(Some(found));
+            if let Some(found) = self.seek_in_body(position..stop, Region::Data) {
+                return Some(found);
             }
             position = stop;
         }
 
-        Ok(None)
+        None
     }
 
     /// Copies the leaf's remaining base data into the staging, so that the leaf can be read without
@@ -673,6 +669,8 @@ impl Staging {
         Some(LeafReader {
             path: path.clone(),
             file: file.clone(),
+            file_len: self.len,
+            checksums: Arc::new(self.checksums.covering(&(start..end))),
             offset: start,
             len: (end - start) as usize,
             generation: self.generation(leaf),
@@ -727,8 +725,7 @@ impl Staging {
         if last == first { Ok(()) } else { self.fill_partial_page(last, &written, base) }
     }
 
-    /// Copies the parts of `page` before and after `written` from the base, unless the page is
-    /// valid.
+    /// Copies `page` from the base, unless it is valid or `written` covers it.
     fn fill_partial_page(
         &mut self,
         page: u64,
@@ -736,21 +733,17 @@ impl Staging {
         base: &dyn BaseReader,
     ) -> Result<()> {
         let start = page * PAGE;
-        let end = (start + PAGE).min(self.base_size);
-        if start >= end || self.valid.is_set(page) {
+        let end = (start + PAGE).min(self.len);
+        let is_covered_to = |offset| written.start <= start && written.end >= offset;
+        if start >= self.base_size || self.valid.is_set(page) || is_covered_to(end) {
             return Ok(());
         }
 
-        let before = start..written.start.clamp(start, end);
-        let after = written.end.clamp(start, end)..end;
-        for part in [before, after] {
-            if !part.is_empty() {
-                let mut bytes = vec![0; (part.end - part.start) as usize];
-                self.read_base(part.start, &mut bytes, base)?;
-                self.write_file(part.start, &bytes)?;
-            }
+        let bytes = &mut [0; PAGE_BYTES][..(end - start) as usize];
+        if !is_covered_to(self.base_size) {
+            self.read_base(start, bytes, base)?;
         }
-        Ok(())
+        self.write_file(start, bytes)
     }
 
     /// Records that the pages of `range` no longer come from the base.

@@ -11,9 +11,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::PathBuf;
 
-use super::checksums::Checksums;
 use super::overlay::{Body, Staging};
+use super::recorded_checksums::{GENERATION_LEAF, RecordedChecksums, changed_pages};
 use crate::store::error::StoreError;
 
 /// Maximum bytes inlined in a record per sync. They are written twice, which is cheaper than a
@@ -41,16 +42,16 @@ pub enum StagedPages {
 /// A staging's view of its metadata record, from which the next update is computed.
 #[derive(Default)]
 pub(crate) struct Record {
-    /// A copy of the record's pages, with inlined file data left empty. Reading them from the
+    /// A copy of the record's pages, without checksums and inlined file data. Reading them from the
     /// database would slow down with each sync, because a scan visits every old version of a page.
     pages: BTreeMap<u64, Vec<u8>>,
     /// Set while the file has only been appended to since it was synced and recorded.
     tail: Option<Tail>,
     /// Whether the first record may inline up to [`MAX_FIRST_INLINE_BYTES`].
     allows_large_inline: bool,
-    pub(super) checksums: Checksums,
-    /// A range that did not match its checksum when the file was reopened after a crash.
-    pub(super) damage: Option<Range<u64>>,
+    pub(super) checksums: RecordedChecksums,
+    /// The file that the record named after a crash, if it did not exist.
+    pub(super) missing_file: Option<PathBuf>,
 }
 
 /// Data appended since the last record update. It is buffered instead of read back, because pages
@@ -76,7 +77,7 @@ impl Record {
 
     pub fn memory_bytes(&self) -> u64 {
         let tail = self.tail.as_ref().map_or(0, |tail| tail.bytes.capacity());
-        (self.pages.len() * PAGE_MEMORY_BYTES + tail) as u64 + self.checksums.memory_bytes()
+        (self.pages.len() * PAGE_MEMORY_BYTES + tail) as u64
     }
 
     /// Tracks a successful write, dropping the tail unless the write is an append that fits.
@@ -97,11 +98,6 @@ impl Staging {
     /// file of their own would cost two more flushes.
     pub(crate) fn allow_large_row(&mut self) {
         self.record.allows_large_inline = true;
-    }
-
-    /// Returns a synced range that was found damaged after a crash.
-    pub(crate) fn damage(&self) -> Option<&Range<u64>> {
-        self.record.damage.as_ref()
     }
 
     /// Notes a change that can only be made durable by syncing the file.
@@ -134,12 +130,20 @@ impl Staging {
         let mut next_leaf = APPEND_LEAVES.start;
         if let Some(&Tail { leaf, offset, ref bytes }) = self.loggable_appends() {
             let entry = [&offset.to_le_bytes(), &bytes[..]].concat();
-            put(StagedPages::Changed(vec![(leaf, entry)]))?;
+            let mut pages = changed_pages(&self.checksums);
+            pages.push((leaf, entry));
+            put(StagedPages::Changed(pages))?;
             // Remember only that the page exists, so that a later update deletes it.
             self.record.pages.insert(leaf, Vec::new());
             next_leaf = leaf + 1;
         } else {
             self.record_changed_pages(put)?;
+        }
+
+        self.checksums.changed.clear();
+        if let Body::File { file, .. } = &self.body {
+            let has_damage = self.damage().is_some();
+            self.record.checksums.note_recorded(file.as_ref(), self.len, has_damage);
         }
 
         // Start to buffer the next appends. Only data in a staging file needs that.
@@ -155,11 +159,10 @@ impl Staging {
         put: impl FnOnce(StagedPages) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut new = BTreeMap::from_iter(self.pages());
-        if let Body::File { file, .. } = &self.body
-            && self.synced
-        {
-            self.record.checksums.update(file.as_ref());
-            new.append(&mut self.record.checksums.pages());
+        // A recovery relies on the checksums only if the record has their generation.
+        if !self.is_in_memory() && self.synced {
+            let generation = self.record.checksums.next_generation();
+            new.insert(GENERATION_LEAF, generation.to_le_bytes().to_vec());
         }
 
         let old = &self.record.pages;
@@ -167,12 +170,26 @@ impl Staging {
         let mut pages: Vec<_> = changed.map(|(leaf, page)| (*leaf, page.clone())).collect();
         let removed = old.keys().filter(|leaf| !new.contains_key(leaf));
         pages.extend(removed.map(|leaf| (*leaf, Vec::new())));
-        put(if old.is_empty() { StagedPages::All(pages) } else { StagedPages::Changed(pages) })?;
+        pages.extend(changed_pages(&self.checksums));
+        if old.is_empty() {
+            pages.retain(|(_, page)| !page.is_empty());
+            put(StagedPages::All(pages))?;
+        } else {
+            put(StagedPages::Changed(pages))?;
+        }
 
         // The copy in memory does not keep the inlined file data.
         new.entry(Self::BYTES_LEAF).and_modify(|bytes| *bytes = Vec::new());
         self.record.pages = new;
         Ok(())
+    }
+
+    /// Lets a recovery rely on the recorded checksums again, unless the file has been overwritten
+    /// since its record. The commit timer calls this in each tick.
+    pub(crate) fn close_tag(&mut self) {
+        if let Body::File { file, .. } = &self.body {
+            self.record.checksums.tick(file.as_ref());
+        }
     }
 
     /// Replays a record's logged appends after a crash, skipping those that start beyond the end of

@@ -13,3 +13,4 @@ mod tests;
 pub(crate) mod time;
 pub(crate) mod timetable;
 pub(crate) mod word;
+pub(crate) mod zoneless;

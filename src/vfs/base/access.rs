@@ -22,6 +22,8 @@ component! {
     pub(crate) struct WriteAccess(shared: &Shared, following: &Arc<FollowedTree>) {
         /// Changes are refused, as in a fenced session, but pending ones are still replicated.
         frozen: AtomicBool = AtomicBool::default(),
+        /// The mounts of a cluster have yet to send this new leader their unsynced writes.
+        awaits_replay: AtomicBool = AtomicBool::default(),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         bursts: Arc<Bursts> = Arc::clone(&shared.bursts),
@@ -57,5 +59,13 @@ impl WriteAccess {
     /// Refuses changes, or accepts them again.
     pub fn set_frozen(&self, frozen: bool) {
         self.frozen.store(frozen, Ordering::Release);
+    }
+
+    pub fn awaits_replay(&self) -> bool {
+        self.awaits_replay.load(Ordering::Acquire)
+    }
+
+    pub fn set_awaits_replay(&self, awaits: bool) {
+        self.awaits_replay.store(awaits, Ordering::Release);
     }
 }

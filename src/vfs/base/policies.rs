@@ -422,22 +422,46 @@ impl Policies {
         Ok(())
     }
 
-    /// Validates `rule` for an inode, and returns the policy that would result.
+    /// Validates `rule` for an inode, and returns the policy that would result. The rule must agree
+    /// with what the inode inherits, and with the rules below it.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
-        let inherited = self.policy_in_directory(parent_of(ino, &inode), NO_RULE)?;
+        let parent = parent_of(ino, &inode);
+        let inherited = self.policy_in_directory(parent, NO_RULE)?;
         let base = self.policy.read().clone();
         let checked = self.replicator.policies().check_rule(&base, &inherited, rule);
-        checked.map_err(|error| VfsError::InvalidPolicy(error.to_string()))
+        let policy = checked.map_err(|error| VfsError::InvalidPolicy(error.to_string()))?;
+
+        if inode.kind == FileKind::Directory {
+            let current = self.effective_rules(parent, &inode.policy)?;
+            let proposed = self.effective_rules(parent, &canonical_rule(rule))?;
+            if let Some(objection) = self.replicator.objection_to_rules(ino, &current, &proposed)? {
+                return Err(VfsError::InvalidPolicy(objection));
+            }
+        }
+        Ok(policy)
     }
 
     /// Sets an inode's rule, which overrides its inherited policy. An empty rule restores
     /// inheritance. Existing pins are updated in the background.
     pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<()> {
         self.set_rule(ino, rule)?;
+        self.announce_rule(ino, rule);
+        Ok(())
+    }
+
+    /// Like [`Self::set_policy_at`], for a rule that the inode had in an earlier state. It is not
+    /// checked against the rules around it, which a restore may not have put back yet.
+    pub fn restore_rule(&self, ino: Ino, rule: &str) -> Result<()> {
+        self.store_rule(ino, rule)?;
+        self.announce_rule(ino, rule);
+        Ok(())
+    }
+
+    /// Starts the walk that applies a stored rule, and records the event.
+    fn announce_rule(&self, ino: Ino, rule: &str) {
         self.policy_walker.wake();
         self.replicator.events().emit(EventKind::PolicySet, &self.inodes.event_subject(ino), rule);
-        Ok(())
     }
 
     /// Validates and stores an inode's rule. Unlike [`Self::set_policy_at`], it leaves the walk to
@@ -445,7 +469,10 @@ impl Policies {
     pub fn set_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.check_rule(ino, rule)?;
-        let rule = &canonical_rule(rule);
+        self.store_rule(ino, &canonical_rule(rule))
+    }
+
+    fn store_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.locks.refuse_busy(ino)?;
 
         let inode = self.inodes.record(ino)?;

@@ -27,6 +27,7 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
 use crate::vfs::write::WritePath;
+use crate::vfs::write::awaited::AwaitedChains;
 use crate::vfs::write::commit::Committer;
 use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
 use crate::vfs::write::leaf_hashes::LeafHash;
@@ -64,6 +65,7 @@ component! {
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         captures: Arc<Captures> = Arc::clone(&shared.captures),
         stranded: Arc<StrandedFiles> = Arc::clone(&shared.stranded),
+        awaited: Arc<AwaitedChains> = Arc::clone(&shared.awaited),
         inodes: Arc<Inodes> = Arc::clone(&base.inodes),
         policies: Arc<Policies> = Arc::clone(&base.policies),
         reader: Arc<ContentReader> = Arc::clone(&base.reader),
@@ -82,6 +84,20 @@ impl Cuts {
     pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
         self.committer.commit_closed_files();
         self.cut_now(top)
+    }
+
+    /// Like [`Self::cut`], for a snapshot, a backup or an export. It fails if a file at or below
+    /// `top` may have newer synced writes on an unreachable backend, since the cut would lack them.
+    pub fn cut_to_save(&self, top: Ino) -> Result<Cut<'_>> {
+        let awaited_files = self.awaited.files();
+        let cut = self.cut(top)?;
+
+        for ino in awaited_files {
+            if record_below(&cut.view, ino, top)?.is_some() {
+                self.awaited.refuse(ino).map_err(|error| self.unreadable_file(ino, &error))?;
+            }
+        }
+        Ok(cut)
     }
 
     /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].

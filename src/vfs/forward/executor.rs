@@ -273,10 +273,21 @@ impl Executor {
         }
 
         let target = target_inode(&call);
+        self.stale_if_deleted(target, self.dispatch(call).await)
+    }
+
+    /// Like [`Self::run`], but leaves it to the caller to make an edit durable.
+    pub async fn run_without_sync(&self, call: Call) -> Result<Reply> {
+        let Call::Edit { ino, edit, .. } = call else { return self.run(call).await };
+        self.vfs().base.access.refuse_fenced()?;
+        self.stale_if_deleted(Some(ino), self.edit(ino, edit).await)
+    }
+
+    /// Fails with `ESTALE` if the inode that the node's kernel had found is deleted, which makes
+    /// that kernel resolve the path again.
+    fn stale_if_deleted(&self, target: Option<Ino>, result: Result<Reply>) -> Result<Reply> {
         let is_gone = |ino| !self.vfs().attributes(ino).is_ok_and(|record| record.nlink > 0);
-        match self.dispatch(call).await {
-            // The inode that the node's kernel had found is deleted. `ESTALE` makes that kernel
-            // resolve the path again.
+        match result {
             Err(error) if error.has_errno(Errno::NOENT) && target.is_some_and(is_gone) => {
                 Err(Errno::STALE.into())
             }

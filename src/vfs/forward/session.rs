@@ -120,8 +120,14 @@ impl Session {
     /// Runs a request. During a grace period, only reclaims run, and other requests wait.
     pub(super) async fn call(&self, request: Request) -> Outcome {
         if !self.term.grace_ended.is_cancelled() && !request.is_reclaim() {
+            // An inherited change follows the replays, and precedes all other calls.
+            let is_inherited = self.client().zip(request.number).is_some_and(|(client, number)| {
+                self.term.unfinished.lock().is_inherited(client, number)
+            });
+            let barrier =
+                if is_inherited { &self.term.reclaims_ended } else { &self.term.grace_ended };
             tokio::select! {
-                () = self.term.grace_ended.cancelled() => {}
+                () = barrier.cancelled() => {}
                 () = self.ended.cancelled() => return Err(Fault::NotRun),
             }
         }

@@ -4,4 +4,5 @@
 
 pub(super) mod dirty_ranges;
 pub(super) mod patch;
+pub(super) mod repair;
 pub(super) mod sealer;

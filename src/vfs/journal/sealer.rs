@@ -9,7 +9,8 @@
 //! A file's policy has a *level*, the copies that a write waits for, and a *target*, the copies to
 //! keep.
 //!
-//! The same thread writes a record for the changes that no caller has synced.
+//! The same thread writes a record for the changes that no caller has synced, and a checkpoint for
+//! the backends that have no journal.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +41,7 @@ const MAX_BATCH_AGE: Duration = Duration::from_secs(10);
 const MAX_BATCH_FILES: usize = 1024;
 const MAX_BATCH_BYTES: u64 = 8 << 20;
 /// The shortest interval between checkpoints that only serve to shorten the journal, or to supply
-/// a backend that has missed some of its records.
+/// a backend that has missed some of its records or has no journal.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time for which an admin request waits for closed files to be sealed and replicated.
 const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +62,8 @@ component! {
     pub(crate) struct Sealer(shared: &Shared, base: &Base, committer: &Arc<Committer>) {
         /// A wait for the sealing of closed files has timed out.
         sealing_is_slow: AtomicBool = AtomicBool::default(),
-        /// A backend lacks the patches of a released chain, and needs a checkpoint instead.
+        /// A backend needs a checkpoint, because it lacks the patches of a released chain or the
+        /// name of a closed file.
         is_checkpoint_due: AtomicBool = AtomicBool::default(),
         chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
         record_source: Arc<RecordSource> = Arc::clone(&shared.namespace.journal),
@@ -129,12 +131,24 @@ impl Sealer {
 
         let must_fill_gap = self.may_checkpoint(*last_checkpoint)
             && self.is_checkpoint_due.swap(false, Ordering::Relaxed);
-        if seal_all || must_fill_gap {
+        let must_send_names = self.may_checkpoint(*last_checkpoint)
+            && self.journal.is_bypassed_by_a_backend()
+            && self.checkpointer.has_unwritten_file_changes()?;
+        if must_send_names {
+            self.commit_closed_files();
+        }
+        if seal_all || must_fill_gap || must_send_names {
             *last_checkpoint = self.clock.instant();
             self.checkpointer.write_local()?;
         }
 
         self.record_if_due()
+    }
+
+    /// Has a checkpoint written within [`CHECKPOINT_INTERVAL`], without waiting for it.
+    pub fn request_checkpoint(&self) {
+        self.is_checkpoint_due.store(true, Ordering::Relaxed);
+        self.replicator.registry().activity().note();
     }
 
     fn may_checkpoint(&self, last_checkpoint: Instant) -> bool {
@@ -167,9 +181,16 @@ impl Sealer {
         Ok(())
     }
 
-    /// Writes a record that no caller waits for. Closed files are committed first: recovery rolls a
-    /// file back if its content is missing, but cannot tell that an uncommitted one is not empty.
+    /// Writes a record that no caller waits for.
     fn record_in_background(&self) -> Result<()> {
+        self.commit_closed_files();
+        Ok(self.journal.flush(None).map(drop)?)
+    }
+
+    /// Waits briefly for the commits of closed files, before their names are replicated. Recovery
+    /// rolls a file back if its content is missing, but cannot tell that an uncommitted one is not
+    /// empty.
+    fn commit_closed_files(&self) {
         let mut nodes = self.nodes.all();
         nodes.retain(|node| node.queued.load(Ordering::Acquire) && !node.pending.is_journaled());
 
@@ -181,9 +202,8 @@ impl Sealer {
         self.commit_queue.expedite();
         let committed = async { commit_events.wait_for(|_| are_committed()).await.is_ok() };
         if self.replicator.bridge().wait(TICK, committed).is_err() {
-            tracing::debug!("some closed files are left to the next journal record");
+            tracing::debug!("some closed files are left to the next record or checkpoint");
         }
-        Ok(self.journal.flush(None).map(drop)?)
     }
 
     /// Releases those of `chains` that a recovery does not need any more.

@@ -496,7 +496,7 @@ impl Attributes {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
         if self.inodes.record(ino)?.policy != old.inode.policy {
-            self.policies.set_policy_at(ino, &old.inode.policy)?;
+            self.policies.restore_rule(ino, &old.inode.policy)?;
         }
         self.restrict_to(ino, old)?;
         let owner = SetAttributes {

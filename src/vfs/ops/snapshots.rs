@@ -11,12 +11,13 @@ use crate::metadata::{Database, MetadataError, SnapshotNote, SnapshotTrees, Tree
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::types::macros::component;
-use crate::types::{Ino, Name, printable_path};
+use crate::types::{Ino, Name, Timestamp, printable_path};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
+use crate::vfs::cut::Cut;
 use crate::vfs::cut::seal::Cuts;
 use crate::vfs::error::VfsError;
 use crate::vfs::handle::HandleTable;
@@ -52,14 +53,39 @@ impl Snapshots {
         progress: Progress<'_>,
     ) -> Result<SnapshotNote, VfsError> {
         self.access.refuse_read_only(&[top])?;
-        let cut = self.cuts.cut(top)?;
-        // Make the uncommitted data in the cut durable, so that the snapshot can refer to it.
-        let new_contents = self.cuts.keep_sealed(&cut)?;
-
+        let cut = self.cuts.cut_to_save(top)?;
         let path = self.tree.path_of(top)?.ok_or(MetadataError::NotFound)?;
-        let path = printable_path(&path);
+        self.save(&cut, name, top, &printable_path(&path), progress)
+    }
+
+    /// Takes a snapshot of `top`, which is a copy of the directory `path` at the time `created`.
+    pub fn import_snapshot(
+        &self,
+        name: &Name,
+        top: Ino,
+        path: &str,
+        created: Timestamp,
+    ) -> Result<(), VfsError> {
+        self.access.refuse_read_only(&[top])?;
+        let mut cut = self.cuts.cut_to_save(top)?;
+        cut.time = created;
+        self.save(&cut, name, top, path, &mut |_| Ok(())).map(drop)
+    }
+
+    /// Stores the directory `top` of a cut as a snapshot. `path` is only for display.
+    fn save(
+        &self,
+        cut: &Cut<'_>,
+        name: &Name,
+        top: Ino,
+        path: &str,
+        progress: Progress<'_>,
+    ) -> Result<SnapshotNote, VfsError> {
+        // Make the uncommitted data in the cut durable, so that the snapshot can refer to it.
+        let new_contents = self.cuts.keep_sealed(cut)?;
+
         let created =
-            self.snapshot_trees.create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
+            self.snapshot_trees.create_snapshot_of(&cut.view, name, top, path, cut.time, progress);
         self.replicator.submit(&new_contents);
         self.invalidate_snapshots_directory();
 

@@ -20,7 +20,7 @@ use rustix::io::Errno;
 
 use crate::metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
 use crate::replication::{
-    Checkpointer, Journal, Level, Patience, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
+    Checkpointer, Journal, Level, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
     WaitProgress, WriteResult,
 };
 use crate::runtime::{Clock, Step, failpoint};
@@ -185,12 +185,10 @@ impl Syncs {
     /// Syncs a whole tree: waits for the data at and below `ino`, calls `before_metadata`, and
     /// waits for the metadata. Returns the worst outcome of those waits.
     ///
-    /// `patience` selects the moment from which their deadlines count. `progress` receives the
-    /// number of inodes synced, and the number found so far.
+    /// `progress` receives the number of inodes synced, and the number found so far.
     pub fn sync_with(
         &self,
         ino: Ino,
-        patience: Patience,
         before_metadata: &dyn Fn(),
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WriteResult> {
@@ -212,8 +210,7 @@ impl Syncs {
             }
 
             if let Some(root) = &inode.content {
-                let level =
-                    self.replicator.level_with(root, &self.policies.policy_of(current)?, patience);
+                let level = self.replicator.level(root, &self.policies.policy_of(current)?);
                 worst = worst.max(self.replicator.block_on(level)?);
             }
             synced_inodes += 1;
@@ -223,7 +220,7 @@ impl Syncs {
         self.sealer.release_chains(self.chains.all(), ReleaseCause::Acknowledgement)?;
         before_metadata();
         let policy = self.policies.policy_of(ino)?;
-        Ok(worst.max(self.checkpointer.acknowledge_with(&policy, patience)?))
+        Ok(worst.max(self.checkpointer.acknowledge(&policy)?))
     }
 
     fn push_children(&self, directory: Ino, stack: &mut Vec<Ino>) -> Result<()> {
@@ -435,9 +432,8 @@ impl SyncRequest {
 
         // Without a journal, a checkpoint for each `close` would cost too much.
         if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
-            if self.needs_only_local_disk() {
-                self.syncs.flusher.persist()?;
-            }
+            self.syncs.flusher.persist()?;
+            self.leave_name_to_checkpoint();
             return Ok(false);
         }
 
@@ -448,6 +444,18 @@ impl SyncRequest {
             self.syncs.catalog.settle_empty(ino)?;
         }
         Ok(true)
+    }
+
+    /// Has the name of a closed file replicated by a checkpoint soon. Until a backend has that one,
+    /// it does not count as up to date.
+    fn leave_name_to_checkpoint(&self) {
+        let Syncs { journal, checkpointer, sealer, .. } = &*self.syncs;
+        // If the level needs no backend, the next record takes the name to those with a journal.
+        let needs_backend = !self.needs_only_local_disk() && !journal.is_met_locally(&self.quorum);
+        if needs_backend || journal.is_bypassed_by_a_backend() {
+            checkpointer.note_local_sync();
+            sealer.request_checkpoint();
+        }
     }
 
     /// Puts the file's changes into the journal if it can, and otherwise starts a commit.

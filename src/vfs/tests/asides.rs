@@ -71,8 +71,9 @@ fn sync_does_not_wait_for_other_file_deletion() {
     let (_, other) = create_and_open(&volume, "other");
     write_synced(&volume, other, 2);
 
-    wait_until(|| !disk.freed_by().is_empty());
-    assert_ne!(disk.freed_by(), [std::thread::current().id()]);
+    // This thread may close a handle of its own first, but the last one must go to another thread.
+    let this_thread = std::thread::current().id();
+    wait_until(|| disk.freed_by().iter().any(|thread| *thread != this_thread));
 }
 
 #[test]
@@ -139,16 +140,21 @@ fn missing_staging_file_affects_only_its_file() {
 
     let mut found = vec![0; SIZE];
     volume.kill();
-    assert_eq!(volume.vfs().attributes(ino).unwrap().size, 0);
+    assert_eq!(volume.vfs().attributes(ino).unwrap().size, SIZE as u64);
+    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
+    volume.vfs().read(handle, 0, &mut found).unwrap_err();
 
     let handle = volume.vfs().open_file(other, WRITE).unwrap();
     assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
 
-    // Once the staging file is restored, the next mount adopts it.
-    for file in std::fs::read_dir(&moved).unwrap() {
-        let file = file.unwrap();
-        std::fs::rename(file.path(), staging.join(file.file_name())).unwrap();
-    }
+    // Once the staging file is in the place of its successor, the next mount adopts it.
+    let staging_file_in = |dir: &std::path::Path| {
+        let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        let mut paths = paths.filter(|path| path.extension().is_none());
+        let prefix = format!("{ino}-");
+        paths.find(|path| path.file_name().unwrap().to_str().unwrap().starts_with(&prefix)).unwrap()
+    };
+    std::fs::rename(staging_file_in(&moved), staging_file_in(&staging)).unwrap();
 
     volume.kill();
     assert_filled_with(&volume, ino, 7);

@@ -100,7 +100,7 @@ fn small_read_checks_a_range_that_was_read_before() {
 }
 
 /// Replaces what follows the location in a block's row.
-fn edit_checksums(volume: &TestVolume, id: &Cid, edit: impl Fn(&mut Vec<u8>)) {
+fn edit_checksums(volume: &TestVolume, id: &Cid, edit: impl FnOnce(&mut Vec<u8>)) {
     let engine = volume.vfs().shared.namespace.engine();
     let key = keys::of_cid(keys::BLOCK, id);
     let mut row = engine.get(&key).unwrap().unwrap();
@@ -124,6 +124,27 @@ fn block_without_range_checksums_is_checked_whole() {
         damage(store, &id);
         let read = store.read(&id, 70_000, &mut [0; 10]);
         assert!(matches!(read, Err(StoreError::Corrupt { .. })));
+    }
+}
+
+#[test]
+fn block_of_an_earlier_release_is_checked_at_every_read() {
+    for checksum_bytes in [0, 8] {
+        let mut volume = new_volume();
+        let ids = large_blocks(&volume);
+        for id in &ids {
+            edit_checksums(&volume, id, |checksums| checksums.truncate(checksum_bytes));
+        }
+        volume.reopen();
+
+        let store = &volume.vfs().shared.store;
+        for id in ids {
+            assert!(store.read(&id, 4096, &mut [0; 4096]).unwrap());
+            edit_checksums(&volume, &id, |checksums| assert!(checksums.len() > 8));
+            damage(store, &id);
+            let read = store.read(&id, 4096, &mut [0; 4096]);
+            assert!(matches!(read, Err(StoreError::Corrupt { .. })));
+        }
     }
 }
 

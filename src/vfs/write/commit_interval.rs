@@ -26,7 +26,7 @@ use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::error::VfsError;
-use crate::vfs::journal::patch::Patcher;
+use crate::vfs::journal::patch::{Patcher, is_costly_to_upload};
 use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
@@ -38,6 +38,10 @@ const FLUSH_AFTER_TICKS: u32 = 3;
 /// The time for which a tick waits for a file's lock. A write holds that lock only briefly. A
 /// commit holds it longer, but makes the file durable itself.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
+
+/// A file is committed once this many bytes have been written to it, even if it needs no copies.
+/// That bounds the memory for its checksums, and the data that a mount verifies after a crash.
+const MAX_STAGED_BYTES: u64 = 8 << 30;
 
 /// Changes to files that are neither committed nor journaled, and therefore on no backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -111,9 +115,17 @@ impl IntervalFlush {
             if changes.unflushed_since.is_some_and(|since| now - since >= flush_age) {
                 self.flush_file(&node, &changes);
             }
+            if let Some(mut state) = node.state.try_write()
+                && let Some(staging) = state.staging_mut()
+            {
+                staging.close_tag();
+            }
 
             if changes.age(now) >= intervals.replication && !changes.commit_queued {
                 self.replicate_file(&node, &changes, now);
+            }
+            if changes.written >= MAX_STAGED_BYTES && !changes.commit_queued {
+                self.commit_unless_scattered(&node, &changes);
             }
 
             // Flushing thousands of files takes long, so flush the metadata in between as well.
@@ -146,6 +158,19 @@ impl IntervalFlush {
 
         let is_left_in_journal = self.try_leave_in_journal(node, changes, now);
         if !is_left_in_journal {
+            node.pending.update(|changes| changes.commit_queued = true);
+            self.committer.commit_later(node);
+        }
+    }
+
+    /// Queues a file's commit, unless that would rewrite much more than has been written.
+    fn commit_unless_scattered(&self, node: &Arc<Node>, changes: &Changes) {
+        let Some(state) = node.state.try_read() else { return };
+        let Some(staging) = state.staging() else { return };
+        let commit_bytes = changes.written + staging.owed_bytes();
+        drop(state);
+
+        if !is_costly_to_upload(commit_bytes, changes.written) {
             node.pending.update(|changes| changes.commit_queued = true);
             self.committer.commit_later(node);
         }

@@ -10,12 +10,10 @@
 //! are replayed into staging files, which are adopted in the same way.
 //!
 //! After a crash, a staging file is also rebuilt from the journal if that has its changes, because
-//! its own checksums cannot tell damage from a later write in place. A damaged file that an
+//! its own checksums may not tell damage from a later write in place. A damaged file that an
 //! unreachable backend may be able to repair is *held*: it cannot be opened until then.
 
-use std::io::ErrorKind;
 use std::ops::Range;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -27,7 +25,7 @@ use super::staged::Flusher;
 use super::stranded::StrandedFiles;
 use crate::metadata::{
     Catalog, Chain, Chains, Database, EventKind, Fallbacks, InodeRecord, MetadataError,
-    StagedChain, StagedRecord, StagedRows, Tree,
+    StagedChain, StagedRecord, StagedRows, Tree, VolumeFacts,
 };
 use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback, unseal};
 use crate::runtime::{Clock, failpoint};
@@ -43,6 +41,7 @@ use crate::vfs::cut::capture::Captures;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::{Failures, Node, NodeTable};
 use crate::vfs::node_state::NodeState;
+use crate::vfs::options::VfsOptions;
 use crate::vfs::read::content::ContentReader;
 use crate::vfs::shared::Shared;
 
@@ -51,7 +50,7 @@ use crate::vfs::shared::Shared;
 enum OnDamage {
     /// The file is held, because the journal on a backend may repair it.
     Hold,
-    /// The file is adopted as it is, and the damage is reported.
+    /// The file is adopted, and the damage is reported. The damaged range cannot be read.
     Adopt,
 }
 
@@ -73,6 +72,8 @@ component! {
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
+        facts: Arc<VolumeFacts> = Arc::clone(&shared.namespace.facts),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         captures: Arc<Captures> = Arc::clone(&shared.captures),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
@@ -106,7 +107,7 @@ impl CrashRecovery {
 
         // Prefer the journal to the local data of those chains, which may be damaged.
         for StagedChain { ino, chain, staged } in staged_chains {
-            if self.can_rebuild(ino, &chain, &staged, &patches)?
+            if can_rebuild(&chain, &staged, &patches)
                 && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
             {
                 tracing::warn!(
@@ -125,15 +126,19 @@ impl CrashRecovery {
     }
 
     /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means
-    /// that no further patches will turn up, so the files that cannot be repaired are adopted as
-    /// they are.
+    /// that no further patches will turn up, so the files that cannot be repaired are adopted with
+    /// their damaged ranges unreadable.
     pub fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
         let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
             let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().is_dirty());
             let staged_chain = staged_chains.iter().find(|found| found.ino == ino);
+            if staged_chain.is_none() && self.options.read_only {
+                // No journal can help a file that this mount has failed to adopt.
+                continue;
+            }
             if !is_rewritten && let Some(StagedChain { chain, staged, .. }) = staged_chain {
-                if self.can_rebuild(ino, chain, staged, patches)? {
+                if can_rebuild(chain, staged, patches) {
                     self.rebuild_staged(ino, chain, staged, patches)?;
                 } else if !is_final {
                     continue;
@@ -226,31 +231,6 @@ impl CrashRecovery {
         self.adopt_staging(node, state, staging, chain.mtime)
     }
 
-    /// Returns whether a staging file should be rebuilt from the journal. That normally takes all
-    /// patches of its chain. If the staging file is damaged, the last patch may be missing, since
-    /// the crash may have interrupted its sync.
-    fn can_rebuild(
-        &self,
-        ino: Ino,
-        chain: &Chain,
-        staged: &StagedRecord,
-        patches: &SavedPatches,
-    ) -> Result<bool> {
-        let saved_count = patches.of(chain.id).len() as u64;
-        let is_inline_in_record = Staging::has_bytes(&staged.pages);
-        if is_inline_in_record || saved_count == 0 || saved_count + 1 < chain.patches {
-            return Ok(false);
-        }
-        if saved_count >= chain.patches {
-            return Ok(saved_count == chain.patches);
-        }
-
-        // Only the last patch is missing, so the local data is better unless it is damaged.
-        let local = self.open_staging(ino, staged, self.tree.inode(ino)?.size);
-        let is_intact = local.is_ok_and(|staging| staging.damage().is_none());
-        Ok(!is_intact)
-    }
-
     /// Opens the data that `staged` records, on top of a committed content of `original_size`
     /// bytes.
     fn open_staging(
@@ -318,7 +298,7 @@ impl CrashRecovery {
 
     /// Applies the saved patches of a chain to a new staging on top of the file's committed
     /// content.
-    fn replay_chain(&self, ino: Ino, chain: &Chain, patches: &SavedPatches) -> Result<Staging> {
+    pub fn replay_chain(&self, ino: Ino, chain: &Chain, patches: &SavedPatches) -> Result<Staging> {
         let inode = self.tree.inode(ino)?;
         let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
         let base = self.reader.base_of(&inode, inode.size);
@@ -443,8 +423,8 @@ impl CrashRecovery {
         Ok(staging.discard()?)
     }
 
-    /// Returns whether a crash has left staged bytes that this mount could not adopt, because it is
-    /// read-only, or their record or staging file is damaged.
+    /// Returns whether a crash has left staged bytes that this mount could not adopt, because the
+    /// disk is full, or their inode or staging file is damaged.
     pub fn has_stranded_bytes(&self) -> Result<bool> {
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
         self.stranded.has_stranded_data(|| {
@@ -478,7 +458,16 @@ impl CrashRecovery {
         for (ino, staged) in self.staged_rows.staged()? {
             let on_damage =
                 if repairable.contains(&ino) { OnDamage::Hold } else { OnDamage::Adopt };
-            files_to_keep.extend(self.adopt_record(ino, &staged, on_damage)?);
+            match self.adopt_record(ino, &staged, on_damage) {
+                Ok(kept) => files_to_keep.extend(kept),
+                // A read-only mount is the way to the other files if the disk is full.
+                Err(error) if self.options.read_only => {
+                    tracing::error!(%error, %ino, "cannot recover a file; it cannot be opened");
+                    self.stranded.hold(ino);
+                    files_to_keep.extend(Staging::id_in(&staged.pages));
+                }
+                Err(error) => return Err(error),
+            }
         }
 
         if !files_to_keep.is_empty() {
@@ -526,17 +515,13 @@ impl CrashRecovery {
             return Ok(staging_file);
         }
 
-        let mut staging = match opened {
-            // A missing staging file must not make other files unreadable. Keep the record, so
-            // that the next mount adopts the file if it is restored.
-            Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
-                self.report_missing_staging(ino, &path);
-                return Ok(None);
-            }
-            opened => opened?,
-        };
+        let mut staging = opened?;
         if let Some(damage) = staging.damage() {
-            self.report_damage(ino, damage);
+            self.report_damage(ino, &staging, damage);
+            // A recovery must not take the absence of these writes for an unfinished `fsync`.
+            if !self.options.read_only {
+                self.facts.note_unreplicated_acknowledgement(self.clock.now())?;
+            }
         }
 
         let mut kept = None;
@@ -560,18 +545,18 @@ impl CrashRecovery {
         self.emit_event(EventKind::CopyLost, ino, detail);
     }
 
-    fn report_missing_staging(&self, ino: Ino, path: &Path) {
-        let subject = self.inodes.event_subject(ino);
-        let path = path.display();
-        tracing::error!(file = subject, %path, "staging file missing; synced data is lost");
-        let detail = format!("{path} is missing; restore it and mount again, or rewrite the file");
-        self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
-    }
-
-    fn report_damage(&self, ino: Ino, Range { start, end }: &Range<u64>) {
+    fn report_damage(&self, ino: Ino, staging: &Staging, Range { start, end }: Range<u64>) {
+        let cause = match staging.missing_file() {
+            Some((missing, successor)) => format!(
+                "was in {}, which is missing (if you find it, unmount and move it to {})",
+                missing.display(),
+                successor.display()
+            ),
+            None => "differs from what was synced".to_owned(),
+        };
         let detail = format!(
-            "bytes {start} to {end} differ from what was synced, and no journal has them; the \
-             disk damaged them, or a power cut interrupted a later write"
+            "data between bytes {start} and {end} {cause}; unless a backend's journal repairs it, \
+             overwrite it, or restore or remove the file"
         );
         self.emit_event(EventKind::CopyCorrupt, ino, &detail);
     }
@@ -608,6 +593,14 @@ impl CrashRecovery {
         failpoint::reach("vfs.adopt.adopted");
         Ok(())
     }
+}
+
+/// Returns whether the journal has all that a staged record describes, and a staging file can thus
+/// be rebuilt from it. Even the last patch may have been acknowledged, during an outage. With fewer
+/// patches, only those chunks are repaired later that match their checksums.
+fn can_rebuild(chain: &Chain, staged: &StagedRecord, patches: &SavedPatches) -> bool {
+    let saved_count = patches.of(chain.id).len() as u64;
+    !Staging::has_bytes(&staged.pages) && saved_count > 0 && saved_count == chain.patches
 }
 
 /// The result of [`CrashRecovery::roll_back`].

@@ -92,6 +92,7 @@ impl FileHasher {
     ) -> Result<HashedFile> {
         let record = state.record().clone();
         let policy_numbers = self.policies.policy_numbers(ino, &record)?;
+        let is_journaled = state.chain().is_some();
         let Some(staging) = state.staging_mut() else {
             let commit = self.commit_without_data(ino, &record, policy_numbers)?;
             return Ok(HashedFile { commit, blocks: NewBlocks::default() });
@@ -99,6 +100,15 @@ impl FileHasher {
 
         let StagedLeaves { data: dirty, zeros } = self.complete_leaves(staging, &record)?;
         let cached_hashes = hashes.for_staging(staging.id());
+        // A leaf may have been damaged since it was hashed. The journal can repair it only while
+        // it is staged.
+        if is_journaled || staging.damage().is_some() {
+            let mut buffer = Vec::new();
+            for index in dirty.iter().filter(|index| cached_hashes.contains_key(index)) {
+                staging.read_leaf(*index, &mut buffer)?;
+            }
+        }
+
         let mut changes = Changed { leaves: BTreeMap::new(), zeros };
         let mut blocks = self.hash_dirty_leaves(staging, &dirty, cached_hashes, &mut changes)?;
         self.punch_zero_leaves(staging, &changes)?;

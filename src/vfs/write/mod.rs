@@ -36,6 +36,7 @@ use self::staged::Flusher;
 use self::write_behind::LeafHasher;
 use super::base::Base;
 use super::journal::patch::Patcher;
+use super::journal::repair::StagingRepair;
 use super::journal::sealer::Sealer;
 use super::shared::Shared;
 
@@ -59,6 +60,8 @@ pub(crate) struct WritePath {
     pub interval: Arc<IntervalFlush>,
     /// Takes over the uncommitted data that a crash has left.
     pub recovery: Arc<CrashRecovery>,
+    /// Repairs the uncommitted data that the local disk damages during this mount.
+    pub repair: Arc<StagingRepair>,
 }
 
 impl WritePath {
@@ -68,16 +71,18 @@ impl WritePath {
         let flusher = Flusher::new(shared, base);
         let committer = Committer::new(shared, base, &builder, &hasher, &flusher);
         let patcher = Patcher::new(shared, base, &flusher);
+        let recovery = CrashRecovery::new(shared, base, &flusher, &committer);
         Self {
             backpressure: Backpressure::new(shared, base),
             sealer: Sealer::new(shared, base, &committer),
             interval: IntervalFlush::new(shared, base, &flusher, &committer, &patcher),
-            recovery: CrashRecovery::new(shared, base, &flusher, &committer),
+            repair: StagingRepair::new(shared, base, &committer, &recovery),
             builder,
             hasher,
             flusher,
             committer,
             patcher,
+            recovery,
         }
     }
 }

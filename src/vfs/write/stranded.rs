@@ -1,6 +1,6 @@
 //! Tracks the synced data that a crash left and that this mount has not adopted.
 //!
-//! A mount normally adopts such data as uncommitted changes. It cannot if it is read-only, or if
+//! A mount normally adopts such data as uncommitted changes. It cannot if the disk is full, or if
 //! the data is damaged, which leaves that data *stranded*.
 
 use std::collections::BTreeSet;

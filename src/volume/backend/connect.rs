@@ -4,13 +4,16 @@
 //! should stop the caller, such as an invalid configuration. The inner error concerns only that
 //! backend, which may be reachable later.
 
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, refuse_overlap, wrap};
+use crate::backends::{
+    Backend, BackendError, BackendSpec, ErrorKind, marker_at, overlaps, refuse_overlap, wrap,
+};
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::types::error::{Result, failed, usage};
 
@@ -38,6 +41,56 @@ pub(crate) fn parse_backends(
         }
     }
     Ok(specs)
+}
+
+/// Fails if the directory of the backend `new` lies inside that of one of the `others`, or around
+/// it. Whatever removes the outer directory would take both copies.
+pub(crate) fn refuse_nesting(new: &BackendSpec, others: &[BackendSpec]) -> Result<()> {
+    let Some(path) = storage_directory(new) else { return Ok(()) };
+    if others.iter().any(|other| other.is_same_backend(new)) {
+        return Ok(());
+    }
+
+    for other in others {
+        let Some(other_path) = storage_directory(other) else { continue };
+        let inspect = {
+            let path = path.clone();
+            let other_path = other_path.clone();
+            move || are_nested(&path, &other_path)
+        };
+        // If a disk hangs or fails, the paths are all that can be compared.
+        let inspected = unless_stalled_blocking(OPEN_DEADLINE, inspect).map_err(failed)?.flatten();
+        let shares_prefix = path.starts_with(&other_path) != other_path.starts_with(&path);
+        if inspected.unwrap_or(shares_prefix) {
+            return Err(usage(format!(
+                "{} and {}, the directory of backend \"{}\", lie inside each other, so they would \
+                 not be separate copies",
+                path.display(),
+                other_path.display(),
+                other.id
+            ))
+            .with_hint("choose a directory on another disk"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the directory in which a backend stores copies, if it has one.
+fn storage_directory(spec: &BackendSpec) -> Option<PathBuf> {
+    if spec.options().as_is { None } else { spec.path() }
+}
+
+/// Returns whether one of two different directories contains the other, unless the backend at
+/// `old` has moved to `new`. Returns `None` if they cannot be read.
+fn are_nested(new: &Path, old: &Path) -> Option<bool> {
+    let identity = |path: &Path| path.metadata().ok().map(|meta| (meta.dev(), meta.ino()));
+    let is_same = new == old || identity(new).is_some_and(|new| Some(new) == identity(old));
+    if is_same || !overlaps(new, old).ok()? {
+        return Some(false);
+    }
+
+    let has_moved = marker_at(new).ok()?.is_some() && marker_at(old).ok()?.is_none();
+    Some(!has_moved)
 }
 
 /// Opens a backend after checking that it does not overlap the volume folder or the mount point.

@@ -1,4 +1,4 @@
-//! Finds the physical disks below the local store and the directory backends.
+//! Finds the physical disks below the local store and the backends on this machine.
 //!
 //! A *location* is the local store or a backend. Copies in one *failure domain* count as one, and
 //! by default each filesystem is a domain. Two filesystems may share a physical disk, however.
@@ -106,7 +106,7 @@ impl DiskWatcher {
             if !status.draining && !status.given_up && !status.read_only && !spec.is_read_only() {
                 // The path of an unreachable backend may hang, or lie on another disk.
                 let is_reachable = self.registry.get(&status.id).is_some();
-                let path = if is_reachable { spec.path() } else { None };
+                let path = if is_reachable { spec.data_path() } else { None };
                 locations.push(Location { id: status.id, domain: status.domain, path });
             }
         }

@@ -5,7 +5,8 @@
 //! folder while it is not mounted then fails, where it would otherwise delete the mirror.
 //!
 //! An early release, 95125673, adopted folders without recording that. [`was_adopted`] recognises
-//! those by the traces that it left.
+//! those by the traces that it left. Other directories can have the same traces by chance, so a new
+//! volume records that it has no folder, and is never examined.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -20,10 +21,8 @@ use super::beside::name_for;
 use super::memory::remembered;
 use crate::runtime::{Directory, Mount, Reopened, descriptor_path, is_closed, replace_file};
 use crate::types::named_path;
-use crate::volume::identity::Identity;
+use crate::volume::identity::{ADOPTION_RECORD, ADOPTION_RECORD_MODE, Identity};
 
-const FILE: &str = "folder.json";
-const FILE_MODE: u32 = 0o644;
 /// The mode of a closed directory, which denies all access.
 const CLOSED_MODE: u32 = 0o000;
 /// The longest time between the end of an adoption and its mount.
@@ -45,7 +44,7 @@ impl AdoptedFolder {
     /// has no record until it is mounted. One that release 95125673 adopted has none until
     /// [`Self::recognize`] has seen it.
     pub fn of_volume(volume: &Path) -> Option<Self> {
-        serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()
+        serde_json::from_slice(&fs::read(volume.join(ADOPTION_RECORD)).ok()?).ok()
     }
 
     /// Reads the path and identity of `directory`.
@@ -87,7 +86,7 @@ impl AdoptedFolder {
 
     /// Closes the unmounted `mountpoint` if release 95125673, which kept no record, has adopted it.
     pub fn recognize(volume: &Path, mountpoint: &Path) {
-        if volume.join(FILE).exists() || !was_adopted(volume, mountpoint) {
+        if volume.join(ADOPTION_RECORD).exists() || !was_adopted(volume, mountpoint) {
             return;
         }
         if let Err(error) = Self::close_for_mount(volume, mountpoint) {
@@ -99,7 +98,11 @@ impl AdoptedFolder {
     pub fn close(volume: &Path, directory: &Directory) -> io::Result<()> {
         let folder = Self::describe(directory)?;
         if Self::of_volume(volume).as_ref() != Some(&folder) {
-            replace_file(&volume.join(FILE), &serde_json::to_vec(&folder)?, FILE_MODE)?;
+            replace_file(
+                &volume.join(ADOPTION_RECORD),
+                &serde_json::to_vec(&folder)?,
+                ADOPTION_RECORD_MODE,
+            )?;
         }
 
         let path = descriptor_path(directory);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::role::Role;
-use crate::config::{LocalRole, MemoryPlan, Settings};
+use crate::config::{Config, LocalRole, MemoryPlan, Settings};
 use crate::content::Profile;
 use crate::metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
 use crate::replication::machine::MachineOptions;
@@ -176,12 +176,15 @@ impl Stages<'_> {
         .map_err(failed)?;
 
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
+        let fingerprint = policy_fingerprint(&policy, &definitions);
+        self.refuse_removed_definitions(&replicator, fingerprint)?;
+        replicator.machine().load_placement().map_err(failed)?;
         replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
 
         if has_store_role_changed {
             self.complete_store_role_change(&replicator, store, is_cache)?;
         }
-        self.apply_changed_policies(policy_fingerprint(&policy, &definitions))?;
+        self.apply_changed_policies(fingerprint)?;
         Ok(replicator)
     }
 
@@ -216,6 +219,31 @@ impl Stages<'_> {
             replicator.replan().map_err(failed)?;
         }
         self.namespace.note_cache(is_cache).map_err(failed)
+    }
+
+    /// Fails if an edit of `cairn.toml` has left a path's rule without its named policy, because the
+    /// path would lose the copies that only this policy keeps. A cluster's node is exempt: it gets
+    /// its policies from the leader, and must be able to take over.
+    fn refuse_removed_definitions(&self, replicator: &Replicator, fingerprint: u64) -> Result<()> {
+        let is_sole_writer = self.role.is_writer() && self.registry.term().get().is_none();
+        let noted = self.namespace.noted_policies().map_err(failed)?;
+        if !is_sole_writer || noted.is_none_or(|noted| noted == fingerprint) {
+            return Ok(());
+        }
+
+        for name in replicator.policies().undefined() {
+            if let Some(paths) = replicator.paths_using_policy(&name).map_err(failed)? {
+                let file = Config::path(self.dir);
+                let problem = format!(
+                    "{} lacks the policy `{name}`, which is used by {paths}",
+                    file.display()
+                );
+                return Err(usage(problem).with_hint(
+                    "put it back under [policies]; `cairn policy rm` removes it once it is unused",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Requests a background walk of the tree that applies the policies to all files, unless the

@@ -10,6 +10,7 @@
 //! discards one without it. So each repair calls it first, to settle a stage that an interrupted
 //! run has left, and last, to install its own.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,11 +25,15 @@ use crate::metadata::{CopyState, EmbeddedEngine, Namespace, Redone, redo_log};
 use crate::replication::{
     Head, ReplicationError, load_checkpoint_events, load_head, newest_loadable,
 };
-use crate::runtime::{Clock, SystemClock, replace_file};
-use crate::store::{BlockIndex, reindex};
+use crate::runtime::{Clock, SystemClock, if_exists, replace_file};
+use crate::store::{BlockIndex, parse_staging_name, reindex};
 use crate::types::error::{Error, Result, damaged, failed};
+use crate::types::{Ino, printable_path};
 use crate::vfs::EngineIndex;
 use crate::volume::identity::{Identity, Lock};
+
+/// Maximum number of files with lost writes that the description of a rebuild names.
+const MAX_NAMED_FILES: usize = 20;
 
 /// The result of [`check_tables`].
 pub(crate) enum Tables {
@@ -98,7 +103,7 @@ fn stage_new_block_index(dir: &Path, profile: &Profile, old: EmbeddedEngine) -> 
 pub(crate) struct Rebuilt {
     /// Tells the user what the metadata was rebuilt from, and what may be lost.
     pub description: String,
-    /// The local store may hold the data of files that the new tree lacks.
+    /// The new tree may lack changes, whose data the local store may still hold.
     pub may_lack_files: bool,
 }
 
@@ -112,6 +117,38 @@ struct Replayed {
     stage: Stage,
     /// The part of the log that could be applied.
     redone: Redone,
+    /// The paths of the files whose uncommitted writes are lost.
+    truncated_files: Vec<String>,
+}
+
+/// Returns the paths of the files that have uncommitted writes in the volume's directory, which the
+/// rebuilt tree cannot use, and of which no backend's journal is known to have all. The staging
+/// files of the inodes in `unstaged` are leftovers.
+fn files_with_lost_writes(
+    dir: &Path,
+    namespace: &Namespace,
+    unstaged: &HashSet<Ino>,
+) -> Result<Vec<String>, ReplicationError> {
+    let mut paths = Vec::new();
+    for entry in if_exists(fs::read_dir(dir.join("store/staging")))?.into_iter().flatten() {
+        let name = entry?.file_name();
+        let Some((ino, _)) = name.to_str().and_then(parse_staging_name) else { continue };
+        let Some(inode) = namespace.tree.linked_inode(ino)? else { continue };
+
+        let is_in_journal = match namespace.chains.get(ino) {
+            Some(chain) if !chain.is_sealed(&inode) => {
+                !namespace.facts.has_unreplicated_acknowledgement(chain.mtime.seconds)?
+            }
+            _ => false,
+        };
+        if !is_in_journal && !unstaged.contains(&ino) {
+            paths.extend(namespace.path_of(ino)?.map(|path| printable_path(&path)));
+        }
+    }
+
+    paths.sort();
+    paths.dedup();
+    Ok(paths)
 }
 
 /// Loads a checkpoint of the volume in `dir`, and applies the log of the damaged metadata to it.
@@ -128,9 +165,11 @@ fn load_and_replay(dir: &Path, stage: Stage, head: &Head) -> Result<Replayed, Re
     // A namespace caches rows, so none may be open while the log changes them.
     let engine = Arc::clone(stage.namespace.engine());
     drop(stage.namespace);
-    let redone = redo_log(&dir.join("meta"), head.manifest.sequence, &*engine)?;
+    let mut unstaged = HashSet::new();
+    let redone = redo_log(&dir.join("meta"), head.manifest.sequence, &*engine, &mut unstaged)?;
     let namespace = Namespace::open(engine, SystemClock.now())?;
-    Ok(Replayed { stage: Stage { dir: stage.dir, namespace }, redone })
+    let truncated_files = files_with_lost_writes(dir, &namespace, &unstaged)?;
+    Ok(Replayed { stage: Stage { dir: stage.dir, namespace }, redone, truncated_files })
 }
 
 /// Indexes the local blocks, and marks the local copies that are not among them as lost.
@@ -161,17 +200,34 @@ fn invalidate_manifests(manifests: &[PathBuf]) -> Result<()> {
     manifests.iter().try_for_each(|path| replace_file(path, b"", 0o644)).map_err(failed)
 }
 
-fn describe_rebuild(manifest: &Manifest, redone: Redone, damaged_folder: &Path) -> String {
+fn describe_rebuild(
+    manifest: &Manifest,
+    redone: Redone,
+    truncated_files: &[String],
+    damaged_folder: &Path,
+) -> String {
     let outcome = match redone {
-        Redone::All => " and the log after it; files that were open may lack their last writes",
+        Redone::All => " and the log after it",
         Redone::UpToDamage => {
             " and the intact start of the log; later changes are lost unless a backend has them"
         }
         Redone::Nothing => "; any changes after that time are lost unless a backend has them",
     };
 
+    let lost_writes = match truncated_files {
+        [] => String::new(),
+        files if files.len() <= MAX_NAMED_FILES => {
+            format!("; the last writes to {} are lost", files.join(", "))
+        }
+        files => format!(
+            "; the last writes to {} and {} more files are lost",
+            files[..MAX_NAMED_FILES].join(", "),
+            files.len() - MAX_NAMED_FILES
+        ),
+    };
+
     format!(
-        "rebuilt the metadata from checkpoint {} of {}{outcome}, and the damaged files are in {}",
+        "rebuilt the metadata from checkpoint {} of {}{outcome}{lost_writes}, and the damaged files are in {}",
         manifest.sequence,
         humantime::format_rfc3339_seconds(manifest.created.to_system()),
         damaged_folder.display()
@@ -196,7 +252,7 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
         index_blocks(dir, &profile, &replayed.stage.namespace)?;
         Ok(replayed)
     });
-    let Replayed { stage, redone } = match loaded {
+    let Replayed { stage, redone, truncated_files } = match loaded {
         Ok(loaded) => loaded,
         Err(error) => {
             // The stage has no commit marker, so this discards it.
@@ -207,9 +263,13 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
 
     let now_ms = SystemClock.now().as_nanos() / 1_000_000;
     let damaged_folder = format!("damaged-{now_ms}");
-    let description = describe_rebuild(&head.manifest, redone, &dir.join(&damaged_folder));
+    let description =
+        describe_rebuild(&head.manifest, redone, &truncated_files, &dir.join(&damaged_folder));
     invalidate_manifests(&unloadable_manifests)?;
     stage.commit(&description, &damaged_folder)?;
     finish(dir)?;
-    Ok(Rebuilt { description, may_lack_files: redone != Redone::All })
+    Ok(Rebuilt {
+        description,
+        may_lack_files: redone != Redone::All || !truncated_files.is_empty(),
+    })
 }

@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 pub(super) fn stored_bytes(namespace: &Namespace) -> Result<u64, MetadataError> {
     let mut bytes = 0u64;
     namespace.each_content(&mut |_, record| {
-        if record.refs > 0 {
+        if record.is_pin() {
             bytes = bytes.saturating_add(record.stored_bytes());
         }
         ControlFlow::Continue(())

@@ -10,11 +10,13 @@
 use std::collections::BTreeSet;
 
 use crate::metadata::{
-    EventKind, EventRecord, FileCounts, MetadataError, Namespace, Points, RestorePoint,
+    CopyState, EventKind, EventRecord, FileCounts, InodeRecord, MetadataError, Namespace, Points,
+    RestorePoint,
 };
-use crate::replication::{Survey, Unsent, may_be_acknowledged};
+use crate::replication::{RolledBack, Survey, Unsent, is_unpinned, may_be_acknowledged};
 use crate::runtime::{Clock, SystemClock};
-use crate::types::{BackendId, Timestamp};
+use crate::types::error::{Error, damaged};
+use crate::types::{BackendId, Timestamp, counted};
 use crate::volume::workers::restore_points::mass_change::excuse_losses;
 
 /// The state that the user has requested.
@@ -28,11 +30,9 @@ pub(crate) enum Wanted {
 
 /// The rollbacks and unreadable files of the newest state.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Gaps {
-    /// Some changes were undone, because the backends lack their data.
-    pub has_undone_changes: bool,
-    /// Some of those may have been acknowledged to a program.
-    pub has_undone_acknowledged: bool,
+pub(super) struct Gaps<'r> {
+    /// The changes that were undone, because the backends lack their data.
+    pub rolled_back: &'r RolledBack,
     pub has_unreadable_files: bool,
 }
 
@@ -43,19 +43,39 @@ pub(crate) struct WholeState {
     pub time: Timestamp,
     pub files: u64,
     pub bytes: u64,
-    /// The number of the point's files that the backends have lost since.
+    /// The number of the point's files that the backends have lost since, or were not to get.
     pub unreadable_files: u64,
 }
 
 /// The extent to which the newest state matches a single moment in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wholeness {
-    /// Some file was rolled back or removed, or cannot be read.
+    /// Some file cannot be read, or was rolled back or removed although it was not unpinned.
     pub has_gaps: bool,
     /// The newest state lacks an acknowledged change, and may have later ones.
     pub is_mixed: bool,
     /// The state to go back to. `None` if the newest one is whole, or no restore point qualifies.
     pub whole: Option<WholeState>,
+}
+
+/// Returns the error of a recovery for which [`Wholeness::is_mixed`] holds.
+pub(crate) fn mixed_error() -> Error {
+    damaged(
+        "the volume was recovered and can be mounted, but it mixes moments: the reachable backends \
+         lack some saved changes and have later ones, so files that belong together, such as those \
+         of a repository or a database, may not match",
+    )
+}
+
+/// Fails if a recovery has removed or rolled back any `unpinned_files`.
+pub(super) fn check_unpinned(unpinned_files: u64) -> Result<(), Error> {
+    if unpinned_files == 0 {
+        return Ok(());
+    }
+
+    let files = counted(unpinned_files, "unpinned file", "unpinned files");
+    let text = format!("the volume was recovered and can be mounted, but no backend has {files}");
+    Err(damaged(text).with_hint("restore what is missing from a backup"))
 }
 
 /// Returns the newest point that one of the `reachable` backends is known to have had in full.
@@ -71,6 +91,62 @@ fn last_marked_point<'p>(
 /// Returns the number of files of `point` that cannot be read.
 fn unreadable_in(point: &RestorePoint, unreadable: &FileCounts) -> u64 {
     unreadable.get(&point.number).copied().unwrap_or(0)
+}
+
+/// The files that the reachable backends cannot supply.
+#[derive(Default)]
+struct UnreadableCounts {
+    /// Their number in each point.
+    all: FileCounts,
+    /// The same without the files that the marked point lacks by design, because their rules kept
+    /// them off these backends. Deleting such a file does not make a later point more whole.
+    unexpected: FileCounts,
+    /// Whether the present tree has one that may have been acknowledged, and was not unpinned.
+    lacks_acknowledged: bool,
+}
+
+impl UnreadableCounts {
+    fn take(
+        namespace: &Namespace,
+        reachable: &BTreeSet<BackendId>,
+        marked: Option<&RestorePoint>,
+    ) -> Result<Self, MetadataError> {
+        let is_marked =
+            |point: &&RestorePoint| marked.is_some_and(|marked| marked.number == point.number);
+
+        let mut counts = Self::default();
+        namespace.census.each_unreadable_file(reachable, &mut |file| {
+            let is_withheld = file.seen_by.iter().any(is_marked)
+                && was_never_sent(namespace, reachable, file.inode)?;
+            for point in file.seen_by {
+                *counts.all.entry(point.number).or_default() += 1;
+                *counts.unexpected.entry(point.number).or_default() += u64::from(!is_withheld);
+            }
+
+            if file.is_present && !counts.lacks_acknowledged {
+                counts.lacks_acknowledged = may_be_acknowledged(namespace, file.inode)?
+                    && !is_unpinned(namespace, file.inode)?;
+            }
+            Ok(())
+        })?;
+        Ok(counts)
+    }
+}
+
+/// Returns whether none of the `reachable` backends was expected to have the content of a file.
+fn was_never_sent(
+    namespace: &Namespace,
+    reachable: &BTreeSet<BackendId>,
+    inode: &InodeRecord,
+) -> Result<bool, MetadataError> {
+    let Some(root) = &inode.content else { return Ok(false) };
+    let Some(record) = namespace.content(root)? else {
+        // A record goes with its last copy. A version that is stored as a delta has never had one.
+        return Ok(namespace.deltas.version_delta(root)?.is_none());
+    };
+
+    let mut copies = record.copies.iter().filter(|copy| reachable.contains(&copy.backend));
+    Ok(copies.all(|copy| copy.state == CopyState::Released))
 }
 
 /// Returns the point with the fewest unreadable files, and the newest among equals.
@@ -97,16 +173,18 @@ fn choose_point<'p>(
 pub(super) fn examine(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
-    gaps: Gaps,
+    gaps: Gaps<'_>,
     wanted: Wanted,
 ) -> Result<Wholeness, MetadataError> {
-    if gaps.has_undone_changes {
+    let RolledBack { unsent, has_undone_acknowledged, unpinned_files } = gaps.rolled_back;
+    let undone_files = unsent.earlier.count + unsent.missing.count;
+    if undone_files > 0 {
         // The rollbacks must not raise the alarm about a mass change of files.
         excuse_losses(namespace)?;
     }
     let points = namespace.points.list();
     let marked = last_marked_point(&points, reachable);
-    let has_gaps = gaps.has_undone_changes || gaps.has_unreadable_files;
+    let has_gaps = undone_files > *unpinned_files || gaps.has_unreadable_files;
 
     // A write to an open file that no backend has received leaves no gap that could be seen.
     let may_lack_writes = match marked {
@@ -119,18 +197,15 @@ pub(super) fn examine(
         return Ok(Wholeness::default());
     }
 
-    let mut lacks_acknowledged = false;
-    let unreadable = namespace.census.unreadable_files(reachable, &mut |inode| {
-        lacks_acknowledged = lacks_acknowledged || may_be_acknowledged(namespace, inode)?;
-        Ok(())
-    })?;
-    let point = choose_point(&points, marked, &unreadable);
+    let unreadable = UnreadableCounts::take(namespace, reachable, marked)?;
+    let point = choose_point(&points, marked, &unreadable.unexpected);
 
     // Unreadable files show that the backends lagged only if they once had everything. A backend
     // that holds only a share of the files was never expected to have the others.
     let have_backends_lagged =
-        marked.is_some() && point.is_some_and(|point| unreadable_in(point, &unreadable) == 0);
-    let is_mixed = gaps.has_undone_acknowledged || (lacks_acknowledged && have_backends_lagged);
+        marked.is_some() && point.is_some_and(|point| unreadable_in(point, &unreadable.all) == 0);
+    let is_mixed =
+        *has_undone_acknowledged || (unreadable.lacks_acknowledged && have_backends_lagged);
     if let Some(point) = point {
         let should_hold = point.held || (is_mixed && wanted == Wanted::Newest);
         namespace.points.hold(point.number, should_hold)?;
@@ -141,7 +216,7 @@ pub(super) fn examine(
         time: point.created,
         files: point.files,
         bytes: point.bytes,
-        unreadable_files: unreadable_in(point, &unreadable),
+        unreadable_files: unreadable_in(point, &unreadable.all),
     });
     Ok(Wholeness { has_gaps, is_mixed, whole })
 }
@@ -155,9 +230,20 @@ pub(in crate::volume) fn hold_if_mixed(
     has_undone_acknowledged: bool,
 ) -> Result<(), MetadataError> {
     let reachable = survey.backends.iter().map(|surveyed| surveyed.id.clone()).collect();
-    let has_undone_changes = *unsent != Unsent::default();
-    let gaps = Gaps { has_undone_changes, has_undone_acknowledged, has_unreadable_files: false };
-    let wholeness = examine(namespace, &reachable, gaps, Wanted::Newest)?;
+    hold_after_rollback(namespace, &reachable, unsent, has_undone_acknowledged)
+}
+
+/// Like [`hold_if_mixed`], for any tree in which the files `unsent` were rolled back.
+pub(in crate::volume) fn hold_after_rollback(
+    namespace: &Namespace,
+    reachable: &BTreeSet<BackendId>,
+    unsent: &Unsent,
+    has_undone_acknowledged: bool,
+) -> Result<(), MetadataError> {
+    let rolled_back =
+        RolledBack { unsent: unsent.clone(), has_undone_acknowledged, unpinned_files: 0 };
+    let gaps = Gaps { rolled_back: &rolled_back, has_unreadable_files: false };
+    let wholeness = examine(namespace, reachable, gaps, Wanted::Newest)?;
 
     if wholeness.is_mixed
         && let Some(WholeState { name, .. }) = wholeness.whole

@@ -34,11 +34,17 @@ pub(super) struct SafetyFacts {
     pub unreadable_files: u64,
     /// Files with a good copy neither in a reachable location nor on an unplugged disk.
     pub lost_files: u64,
-    /// Files with damaged data that only the journal of a backend can repair.
+    /// Files whose uncommitted data is damaged on this disk.
     pub damaged_files: u64,
     /// Files that would be lost with the volume's disk: they have no trusted copy on a backend that
-    /// is on another device and is not past the grace period.
+    /// is on another device and is not past the grace period. Unpinned files are left out.
     pub local_only_files: u64,
+    /// Files that have no such copy because they are unpinned.
+    pub unpinned_files: u64,
+    /// Files that need a copy on another host, and have none that counts.
+    pub on_machine_files: u64,
+    /// The bytes that those copies would occupy.
+    pub on_machine_bytes: u64,
     /// Open files that need copies, and whose changes are still uncommitted after twice the sum of
     /// the commit and replication intervals.
     pub overdue_files: u64,
@@ -50,6 +56,8 @@ pub(super) struct SafetyFacts {
     // Replication and recovery.
     /// Some syncs were acknowledged from the local disk alone, and no checkpoint has them yet.
     pub has_local_syncs: bool,
+    /// Some backend on another host is meant to hold files.
+    pub has_off_machine_destination: bool,
     /// Some removable disk is unplugged.
     pub has_unplugged_disk: bool,
     /// After a recovery, the search for each file's blocks on the backends has not ended.
@@ -80,6 +88,8 @@ pub(super) struct BackendFacts {
     pub id: BackendId,
     /// The backend holds replicas on another device than the volume folder.
     pub is_remote: bool,
+    /// The backend holds replicas on another host.
+    pub is_off_machine: bool,
     /// The backend has been unreachable for longer than the grace period.
     pub is_past_grace_period: bool,
     /// The backend is a removable disk that is unplugged.
@@ -97,6 +107,8 @@ pub(super) struct BackendFacts {
     pub is_out_of_sync: bool,
     /// The number of files of which the backend has no trusted copy.
     pub missing_files: u64,
+    /// The number of those that are lost, or that their own rules keep off the backend.
+    pub omitted_files: u64,
     /// When the *recovery check* last passed. It tests whether a recovery could start from the
     /// backend without this machine.
     pub recovery_checked: Option<Timestamp>,

@@ -39,7 +39,7 @@ use crate::replication::{
     WholePoints,
 };
 use crate::runtime::Clock;
-use crate::types::{BackendId, Suggestion, Timestamp};
+use crate::types::{BackendId, Suggestion, Timestamp, counted};
 use crate::vfs::Vfs;
 
 /// Maximum number of queue entries that one `cairn status` reads.
@@ -160,12 +160,13 @@ impl Assessor {
                 .collect(),
             conflicts: self.checkpointer.conflicts().iter().map(summary).collect(),
             warnings,
-            notes: Vec::new(),
+            notes: unpinned_note(&facts).into_iter().collect(),
             holds: Vec::new(),
             public_backends,
             locks: self.locks(),
             unplugged: unplugged::disks(&self.registry, &self.namespace),
             awaits_disk: false,
+            backups_only: false,
             unreplicated: UnreplicatedChanges {
                 files: uncommitted.files,
                 bytes: uncommitted.bytes,
@@ -225,6 +226,10 @@ impl Assessor {
                     has_every_change,
                     is_being_checked: being_checked.contains(id),
                     missing_files: coverage.files(|holders| !holders.has_trusted(id)),
+                    omitted_files: coverage.files(|holders| {
+                        !holders.has_trusted(id)
+                            && !self.whole_points.is_awaited(&locations, id, holders)
+                    }),
                     ..self.base_backend_facts(backend, &locations)
                 }
             });
@@ -239,6 +244,16 @@ impl Assessor {
         };
         let is_protected = |holders: &Holders| {
             holders.copies.iter().any(|copy| copy.trusted && is_protecting(&copy.id))
+        };
+        let policies = self.replicator.policies();
+        let volume_policy = policies.base();
+        // A volume that keeps no file on a backend is unprotected, not unpinned.
+        let is_unpinned = |holders: &Holders| {
+            locations.keeps_only_local_copy(&policies.of(&holders.policies))
+                && !locations.keeps_only_local_copy(&volume_policy)
+        };
+        let is_on_machine = |holders: &Holders| {
+            locations.lacks_off_machine_copy(holders, &policies.of(&holders.policies))
         };
         let unreplayed = match following {
             Some(_) => Ok(0),
@@ -257,8 +272,16 @@ impl Assessor {
             lost_files: coverage.files(|holders| {
                 is_unreadable(holders, &locations) && !is_on_unplugged_disk(holders)
             }),
-            damaged_files: self.vfs.held_files().len() as u64,
-            local_only_files: coverage.files(|holders| !is_protected(holders)),
+            damaged_files: (self.vfs.held_files().len()
+                + self.vfs.staging_repair().damaged_files().len())
+                as u64,
+            local_only_files: coverage
+                .files(|holders| !is_protected(holders) && !is_unpinned(holders)),
+            unpinned_files: coverage
+                .files(|holders| !is_protected(holders) && is_unpinned(holders)),
+            on_machine_files: coverage.files(is_on_machine),
+            on_machine_bytes: coverage.bytes(is_on_machine),
+            has_off_machine_destination: locations.has_off_machine_destination(&volume_policy),
             overdue_files: uncommitted.overdue,
             journal_error: unreplayed.as_ref().err().map(ToString::to_string),
             unreplayed_files: unreplayed.unwrap_or(0),
@@ -300,6 +323,9 @@ impl Assessor {
         BackendFacts {
             id: id.clone(),
             is_remote: is_remote(backend, locations),
+            is_off_machine: locations
+                .number(id)
+                .is_some_and(|index| locations.is_off_machine(index)),
             is_past_grace_period: backend.given_up,
             is_unplugged: self.registry.is_unplugged(id),
             has_every_change: false,
@@ -308,6 +334,7 @@ impl Assessor {
             is_wiped,
             is_out_of_sync: voter.is_some_and(|store| !set.members.contains(store)),
             missing_files: u64::MAX,
+            omitted_files: 0,
             recovery_checked: check.passed,
             recovery_problem: check.problem,
             last_complete_restore_point: if gets_every_file {
@@ -381,6 +408,17 @@ impl Assessor {
             true
         })
     }
+}
+
+/// Returns a note on the files that have no backend copy because they are unpinned.
+fn unpinned_note(facts: &SafetyFacts) -> Option<String> {
+    (facts.unpinned_files > 0).then(|| {
+        format!(
+            "{} unpinned, and would be lost with this disk; {} protects a path again",
+            counted(facts.unpinned_files, "file is", "files are"),
+            Suggestion::cairn("policy set").arg("").words("PATH")
+        )
+    })
 }
 
 /// Returns the position and lag of a follower.

@@ -12,6 +12,7 @@ fn facts_with(change: Change) -> SafetyFacts {
     let backend = BackendFacts {
         id: "usb".parse().unwrap(),
         is_remote: true,
+        is_off_machine: false,
         is_past_grace_period: false,
         is_unplugged: false,
         has_every_change: true,
@@ -20,6 +21,7 @@ fn facts_with(change: Change) -> SafetyFacts {
         is_wiped: false,
         is_out_of_sync: false,
         missing_files: 0,
+        omitted_files: 0,
         recovery_checked: None,
         recovery_problem: None,
         last_complete_restore_point: Some(Timestamp::default()),
@@ -48,11 +50,13 @@ fn unplug_with_changes(facts: &mut SafetyFacts) {
 
 #[test]
 fn each_fact_that_denies_ok_has_its_condition() {
-    let table: [(Change, &str, &str); 21] = [
+    let table: [(Change, &str, &str); 23] = [
+        (|facts| facts.on_machine_files = 2, "no_off_machine_copy", "2 files"),
+        (|facts| facts.has_off_machine_destination = true, "no_off_machine_copy", "changes"),
         (|facts| facts.fence_reason = Some("taken over".into()), "fenced", "taken over"),
         (|facts| facts.conflicts = 2, "conflict", "2 conflicts"),
         (|facts| facts.unreadable_files = 1, "unreadable_files", "no reachable copy"),
-        (|facts| facts.damaged_files = 1, "unreadable_files", "journal"),
+        (|facts| facts.damaged_files = 1, "unreadable_files", "damaged"),
         (|facts| facts.backends[0].has_every_change = false, "checkpoint_not_replicated", "yet"),
         (
             |facts| facts.backends[0].is_past_grace_period = true,

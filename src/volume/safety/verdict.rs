@@ -8,8 +8,8 @@ use super::facts::{BackendFacts, SafetyFacts};
 use crate::protocol::operations::status::safety::{
     BackendCoverage, Condition, ConditionKind, Following, WholeCoverage,
 };
-use crate::types::counted;
 use crate::types::input::time::rfc3339;
+use crate::types::{ByteSize, counted};
 use crate::volume::file_names::printable_once;
 
 /// A follower whose updates have failed for this long is `behind`.
@@ -19,7 +19,7 @@ const STALE_AFTER_MS: u64 = 15_000;
 type Rule = fn(&SafetyFacts) -> Option<String>;
 
 /// The conditions and the rules that detect them, the most serious first.
-const RULES: [(ConditionKind, Rule); 15] = [
+const RULES: [(ConditionKind, Rule); 16] = [
     (ConditionKind::MetadataDamaged, metadata_damaged),
     (ConditionKind::Fenced, fenced),
     (ConditionKind::Conflict, conflict),
@@ -35,6 +35,7 @@ const RULES: [(ConditionKind, Rule); 15] = [
     (ConditionKind::BackendUnchecked, backend_unchecked),
     (ConditionKind::RecoveryCheckFailed, recovery_check_failed),
     (ConditionKind::RecoveryUnverified, recovery_unverified),
+    (ConditionKind::NoOffMachineCopy, no_off_machine_copy),
 ];
 
 /// Returns the conditions that keep the volume from being reported as `ok`.
@@ -73,7 +74,8 @@ pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCo
         recovery_checked: backend.recovery_checked.map(rfc3339),
         whole: last_complete_restore_point.map(|time| WholeCoverage {
             time: rfc3339(time),
-            waiting_files: backend.missing_files,
+            waiting_files: backend.missing_files.saturating_sub(backend.omitted_files),
+            omitted_files: backend.omitted_files,
         }),
     }
 }
@@ -140,7 +142,7 @@ fn unreadable_files(facts: &SafetyFacts) -> Option<String> {
     }
     (facts.damaged_files > 0).then(|| {
         let files = files_have(facts.damaged_files);
-        format!("{files} damaged data that only the journal of a backend can repair.")
+        format!("{files} uncommitted data that this disk has damaged; see `cairn events`.")
     })
 }
 
@@ -175,9 +177,27 @@ fn local_only_files(facts: &SafetyFacts) -> Option<String> {
     is_alone.then(|| "The volume has no backend outside this disk.".to_owned())
 }
 
+fn no_off_machine_copy(facts: &SafetyFacts) -> Option<String> {
+    if !is_writer(facts) {
+        return None;
+    }
+    if facts.on_machine_files > 0 {
+        let files = files_have(facts.on_machine_files);
+        let bytes = ByteSize(facts.on_machine_bytes);
+        return Some(format!("{files} no copy off this machine ({bytes})."));
+    }
+
+    // A recovery also needs the names, and the data that only the journal has so far.
+    let has_changes = facts.backends.iter().any(|backend| {
+        backend.is_off_machine && backend.has_every_change && !backend.is_past_grace_period
+    });
+    let applies = facts.has_off_machine_destination && facts.has_content && !has_changes;
+    applies.then(|| "The latest changes have not left this machine yet.".to_owned())
+}
+
 fn local_syncs(facts: &SafetyFacts) -> Option<String> {
     let applies = facts.has_local_syncs && has_remote_backend(facts) && facts.has_content;
-    applies.then(|| "Some synced changes are only on this disk so far.".to_owned())
+    applies.then(|| "Some closed or synced files are only on this disk so far.".to_owned())
 }
 
 fn open_files_overdue(facts: &SafetyFacts) -> Option<String> {

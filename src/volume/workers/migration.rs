@@ -16,7 +16,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::replication::{Checkpointer, Evacuation, Journal, Replicator, VersionTally};
+use crate::replication::{
+    Checkpointer, Evacuation, Journal, Replicator, VersionTally, WholePoints,
+};
 use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
 use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize, counted};
@@ -44,6 +46,7 @@ pub(crate) struct MigrationWorker {
     replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,
     journal: Arc<Journal>,
+    whole_points: Arc<WholePoints>,
     shutdown: Shutdown,
     /// The last evacuation of each draining backend that no present file needs any more.
     evacuations: Mutex<HashMap<BackendId, LastEvacuation>>,
@@ -56,6 +59,7 @@ impl MigrationWorker {
             replicator: Arc::clone(&volume.replicator),
             checkpointer: Arc::clone(&volume.checkpointer),
             journal: Arc::clone(volume.vfs.journal()),
+            whole_points: Arc::clone(&volume.whole_points),
             shutdown: volume.shutdown.clone(),
             evacuations: Mutex::default(),
         }
@@ -134,7 +138,7 @@ impl MigrationWorker {
 
     /// Returns whether `from` must stay because it has a whole state, while its successor `to` has
     /// none yet, still lacks data, and can be expected to catch up.
-    fn awaits_whole_successor(&self, from: &BackendId, to: &BackendId) -> Result<bool> {
+    fn awaits_whole_successor(&self, from: &BackendId, to: &BackendId) -> bool {
         let namespace = &self.membership.namespace;
         let locations = self.replicator.machine().locations();
         let points = namespace.points.list();
@@ -142,18 +146,12 @@ impl MigrationWorker {
         let may_catch_up = namespace.stats().queued > 0 && !has_lost_files;
 
         let is_whole = |id| !points.whole_on(id).is_empty();
-        let is_waiting = is_whole(from)
+        is_whole(from)
             && !is_whole(to)
             && locations.get(from).is_some_and(|backend| backend.readable)
             && locations.gets_every_file(to, &self.replicator.policies().base())
-            && may_catch_up;
-        if !is_waiting {
-            return Ok(false);
-        }
-
-        // With a limit of 0, the result is `None` if the backend lacks any content.
-        let lacks_data = namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none();
-        Ok(lacks_data)
+            && may_catch_up
+            && !self.whole_points.has_caught_up(to)
     }
 
     /// Returns whether the replaced backend `from` is no longer needed. `remaining` counts the
@@ -169,7 +167,7 @@ impl MigrationWorker {
         if remaining.versions > 0 && !is_lost {
             return Ok(false);
         }
-        Ok(!self.awaits_whole_successor(from, to)? && self.has_every_write(to)?)
+        Ok(!self.awaits_whole_successor(from, to) && self.has_every_write(to)?)
     }
 
     /// Advances every job by one step and finalizes the completed ones.

@@ -24,4 +24,5 @@ pub(crate) mod pack_maintenance;
 pub(crate) mod recovery;
 pub(crate) mod recovery_check;
 pub(crate) mod restore_points;
+pub(crate) mod staging_repair;
 mod webhook;

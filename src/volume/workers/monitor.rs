@@ -425,7 +425,7 @@ impl Monitor {
         for alarm in alarms.iter().filter(|alarm| alarm.kind == AlarmKind::Corrupt) {
             let Ok(root) = alarm.subject.parse::<Cid>() else { continue };
             match self.namespace.content(&root) {
-                Ok(Some(record)) if record.refs > 0 && record.good_copies().next().is_none() => {}
+                Ok(Some(record)) if record.is_pin() && record.good_copies().next().is_none() => {}
                 Ok(_) => self.events.clear(AlarmKind::Corrupt, &alarm.subject),
                 Err(error) => tracing::warn!(%error, "cannot recheck a corruption alarm"),
             }

@@ -5,26 +5,29 @@
 //! - The *rollback*, which returns each file whose data reached no backend to an earlier version.
 //!   It waits until every backend has responded or has been removed.
 //! - Checking that the backends have every block of the large files.
+//! - Keeping track of the contents that exist nowhere, in `lost_contents`.
 //!
 //! The first two begin with a *survey*, which reads the newest state of each reachable backend. The
 //! *tree* is this machine's metadata, with its files and directories.
+
+mod lost_contents;
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempts::Attempts;
-use super::restore_points::mass_change::excuse_losses;
-use crate::metadata::{CopyRecord, CopyState, EventKind, Namespace, VerifyMethod};
+use crate::metadata::{EventKind, Namespace};
 use crate::replication::{
     BlockCheck, Checkpointer, ContentName, Events, NamedFiles, PendingRollback, Registry,
-    Replicator, SavedPatches, Survey, Unsent, names_of_contents,
+    Replicator, SavedPatches, Survey, Unsent, may_be_acknowledged, names_of_contents,
 };
-use crate::runtime::{Clock, Next, Schedule, Worker};
+use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use crate::types::error::{Result, failed};
-use crate::types::{BackendId, Cid, Ino, VolumeId};
+use crate::types::{Cid, Ino, VolumeId};
 use crate::vfs::{Rollback, Vfs};
 use crate::volume::handle::Volume;
+use crate::volume::recovery::whole::hold_after_rollback;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a mount or a command waits for the backends. The background thread has no such
@@ -46,6 +49,7 @@ pub(crate) struct RecoveryWorker {
     vfs: Arc<Vfs>,
     events: Events,
     clock: Arc<dyn Clock>,
+    shutdown: Shutdown,
     survey_deadline: Duration,
 }
 
@@ -60,15 +64,18 @@ impl RecoveryWorker {
             vfs: Arc::clone(&volume.vfs),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
+            shutdown: volume.shutdown.clone(),
             survey_deadline: FOREGROUND_DEADLINE,
         }
     }
 
-    /// Starts a thread that ends once nothing is pending.
+    /// Starts a thread that ends once nothing is pending, and one that watches for lost contents.
     pub fn start(
         volume: &Volume,
         remove: impl Fn(&ContentName) -> Result<()> + Send + 'static,
     ) -> std::io::Result<()> {
+        lost_contents::start(volume)?;
+
         let worker = Self { survey_deadline: Duration::MAX, ..Self::new(volume) };
         if !worker.awaits_backends() && !worker.awaits_block_check() {
             return Ok(());
@@ -186,12 +193,14 @@ impl RecoveryWorker {
                 unsent.earlier.add_path(&path);
             }
         }
-        self.report_lost_changes(&unsent)
+        // The patches that are missing were written for an `fsync` or a `close`.
+        let has_undone_acknowledged = true;
+        self.report_lost_changes(&unsent, has_undone_acknowledged)
     }
 
-    /// Emits an event for each lost change. These losses must not also trigger the warning that
-    /// many files were overwritten or deleted.
-    fn report_lost_changes(&self, unsent: &Unsent) -> Result<()> {
+    /// Emits an event for each lost change, and holds the last whole state if the files now mix
+    /// moments.
+    fn report_lost_changes(&self, unsent: &Unsent, has_undone_acknowledged: bool) -> Result<()> {
         for (subject, detail) in unsent.events() {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
@@ -199,7 +208,10 @@ impl RecoveryWorker {
         if *unsent == Unsent::default() {
             return Ok(());
         }
-        excuse_losses(&self.namespace).map_err(failed)
+
+        let reachable = self.registry.reachable().into_iter().map(|(id, _)| id).collect();
+        hold_after_rollback(&self.namespace, &reachable, unsent, has_undone_acknowledged)
+            .map_err(failed)
     }
 
     /// Looks for the blocks of some more files. Returns false after an error.
@@ -242,25 +254,32 @@ impl RecoveryWorker {
         let mut unsent = Unsent::default();
         let mut unreadable = NamedFiles::default();
         let mut restored = HashSet::new();
+        let mut has_undone_acknowledged = false;
         for file in files {
             if restored.contains(&file.ino) {
                 continue;
             }
 
+            // The record of an upload has gone with its backend, if that was removed.
+            let inode = self.namespace.inode(file.ino).map_err(failed)?;
+            let was_acknowledged = !pending.was_unrecorded(&file.root)
+                || may_be_acknowledged(&self.namespace, &inode).map_err(failed)?;
+
             let outcome = self.vfs.roll_back(file.ino, &file.root, &patches);
             match outcome.map_err(failed)? {
                 Rollback::Restored => {
+                    has_undone_acknowledged |= was_acknowledged;
                     restored.insert(file.ino);
                     unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
                 }
                 Rollback::NoFallback => {
                     // The file has no earlier version. It is removed if its upload was never
                     // recorded. Otherwise it stays, but cannot be read.
+                    has_undone_acknowledged |= was_acknowledged;
                     let list = if pending.was_unrecorded(&file.root) {
                         remove(&file)?;
                         &mut unsent.missing
                     } else {
-                        self.record_as_lost(&file.root)?;
                         &mut unreadable
                     };
                     list.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
@@ -274,10 +293,14 @@ impl RecoveryWorker {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
 
-        self.report_lost_changes(&unsent)?;
+        self.report_lost_changes(&unsent, has_undone_acknowledged)?;
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
         patches.remove().map_err(failed)?;
+
+        // The remaining contents without a copy are those of snapshots and of unreadable files.
+        let is_cancelled = || self.shutdown.is_triggered();
+        self.replicator.lost_contents().search_nodes(&is_cancelled).map_err(failed)?;
         Ok(true)
     }
 
@@ -322,22 +345,5 @@ impl RecoveryWorker {
         }
 
         Ok(Some(lost))
-    }
-
-    /// Records that a content's replica is lost. Without any replica record, it would be mistaken
-    /// for a new content that only a cache holds.
-    fn record_as_lost(&self, root: &Cid) -> Result<()> {
-        let lost = CopyRecord {
-            backend: BackendId::local(),
-            state: CopyState::Lost,
-            at: self.clock.now(),
-            method: VerifyMethod::None,
-        };
-        let updated = self.namespace.update_contents(&[*root], &mut |_, record, _| {
-            if record.copies.is_empty() {
-                record.copies.push(lost.clone());
-            }
-        });
-        updated.map(drop).map_err(failed)
     }
 }

@@ -11,6 +11,7 @@ use reqwest::{Client, StatusCode, Url};
 use serde_json::Value;
 
 use super::delivery::{Attempt, HookResult, with_retries};
+use crate::backends::url_secrets::has_unescaped_password;
 use crate::config::HookConfig;
 use crate::runtime::SecretSource;
 use crate::types::Secret;
@@ -19,12 +20,13 @@ use crate::types::error::{Result, usage};
 /// Returns the webhook URL without its potentially secret parts.
 pub(crate) fn redacted_url(webhook: &str) -> String {
     match Url::parse(webhook) {
-        Ok(url) if matches!(url.scheme(), "http" | "https") => {
+        Ok(url) if matches!(url.scheme(), "http" | "https") && !has_unescaped_password(webhook) => {
             let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
             format!("{}://{}{port}", url.scheme(), url.host_str().unwrap_or_default())
         }
         // `env:NAME` and `file:PATH` only refer to the URL and are safe to show.
-        _ => webhook.to_owned(),
+        _ if SecretSource::parse(webhook).is_some() => webhook.to_owned(),
+        _ => "with an invalid URL".to_owned(),
     }
 }
 
@@ -47,7 +49,15 @@ struct Endpoint {
 
 /// Reads a hook's secrets, and builds its HTTP client.
 fn prepare(hook: &HookConfig) -> Result<Endpoint> {
-    let url = Url::parse(resolve_secret(&hook.webhook)?.expose())
+    let address = resolve_secret(&hook.webhook)?;
+    // The request would take the password to a host that has the user's name.
+    if has_unescaped_password(address.expose()) {
+        return Err(usage(
+            "invalid webhook URL: write `/`, `?` and `#` in a password as %2F, %3F and %23",
+        ));
+    }
+
+    let url = Url::parse(address.expose())
         .map_err(|error| usage(format!("invalid webhook URL: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
         return Err(usage(format!("a webhook must use http or https, not {}", url.scheme())));
@@ -134,6 +144,8 @@ mod tests {
         for (webhook, wanted) in [
             ("https://user:pass@hooks.example.org/T0/B1/x?key=y", "https://hooks.example.org"),
             ("http://127.0.0.1:81/secret", "http://127.0.0.1:81"),
+            ("https://user:pa/ss@hooks.example.org", "with an invalid URL"),
+            ("https://user:/pass@hooks.example.org", "with an invalid URL"),
             ("env:HOOK_URL", "env:HOOK_URL"),
             ("file:/etc/cairn/url", "file:/etc/cairn/url"),
         ] {

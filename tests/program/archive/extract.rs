@@ -273,7 +273,7 @@ fn export_reports_the_corrupt_copy_that_it_meets() {
     let mount = volume.mount();
     fs::write(mount.path("file"), content_of(5)).unwrap();
     volume.cairn(&["pin", "verify", "file", "--wait"]).ok();
-    volume.cairn(&["cache", "drop", "file"]).ok();
+    wait_until("the file is evicted", || volume.cairn(&["cache", "drop", "file"]).code == 0);
 
     corrupt_large_file(&world.path("b"));
     volume.cairn(&["export", "/", "-o", "all.car"]).fails(1, &["cannot read file"]);

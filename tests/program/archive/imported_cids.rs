@@ -229,7 +229,7 @@ fn other_hashes_are_recovered_from_s3_and_kubo() {
     let kubo = Kubo::new(&world);
     let mut daemon = KuboDaemon::start(&world);
     let mut s3 = S3Server::start(&world);
-    let urls = [s3.url("p", "&id=s3"), daemon.url("volume")];
+    let urls = [s3.url("p", "&id=s3"), daemon.separate_url("volume")];
     let volume = world.volume_on(&urls, "min=3,target=3,max=3");
     let mount = volume.mount();
     let tree = plant(&world, "tree", &mut Random::new(1));

@@ -160,7 +160,7 @@ fn deep_sparse_and_repetitive_trees_are_imported() {
 fn http_imports_and_pin_requests_have_the_same_limits() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
-    let volume = world.volume_on(&[kubo.url("volume")], POLICY);
+    let volume = world.volume_on(&[kubo.separate_url("volume")], POLICY);
     let site = HttpMount::new(&volume);
     let mut dag = Dag::default();
     let admin = token(&volume, "admin", "admin");

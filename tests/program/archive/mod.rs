@@ -11,6 +11,7 @@ mod intake;
 mod ipfs_car;
 mod kubo_interop;
 mod limits;
+mod monitoring;
 mod open_images;
 mod output_file;
 mod schedules;

@@ -83,7 +83,8 @@ fn kubo_bit_flips_cause_no_bad_reads_or_loss() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
     let proxy = Proxy::counting(kubo.port());
-    let url = kubo.url("bits").replace(&kubo.port().to_string(), &proxy.port().to_string());
+    let url =
+        kubo.separate_url("bits").replace(&kubo.port().to_string(), &proxy.port().to_string());
     serves_no_wrong_byte(&world, &url, &[proxy]);
 }
 

@@ -10,7 +10,9 @@ use cairnfs::backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, 
 use cairnfs::runtime::Bridge;
 use cairnfs::types::{Block, Cid, cid};
 
-use crate::support::{KuboDaemon, Mount, Proxy, Volume, World, open_with_retries, wait_until};
+use crate::support::{
+    KuboDaemon, Mount, Proxy, Random, Volume, World, open_with_retries, wait_until,
+};
 
 fn backend(kubo: &KuboDaemon<'_>, folder: &str) -> Arc<dyn Backend> {
     open(&BackendSpec::parse(&kubo.url(folder), &[]).unwrap(), true).unwrap()
@@ -196,7 +198,7 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
 fn published_name_is_stable_until_unpublished() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
-    let volume = volume(&world, &[kubo.url("")], "min=1,target=1,max=2");
+    let volume = volume(&world, &[kubo.separate_url("")], "min=1,target=1,max=2");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("site/sub")).unwrap();
 
@@ -410,11 +412,87 @@ fn write(mount: &Mount<'_>, name: &str, len: usize, seed: u8) -> Vec<u8> {
     data
 }
 
+/// Returns whether `status --check` passes.
+fn is_ok(volume: &Volume<'_>) -> bool {
+    volume.cairn(&["status", "--check"]).code == 0
+}
+
+#[test]
+fn closed_files_count_once_kubo_has_their_names() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    let url = kubo.separate_url("");
+    let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2");
+    volume.set(&["checkpoint.delta_interval_s=3600"]);
+    let mount = volume.mount();
+    write(&mount, "first", 100, 1);
+    wait_until("the volume is ok", || is_ok(&volume));
+
+    let photo = |n: u64| Random::new(n).bytes(30_000);
+    for n in 0..3 {
+        fs::write(mount.path(&format!("photo{n}")), photo(n)).unwrap();
+    }
+    wait_until("the volume is ok again", || is_ok(&volume));
+
+    mount.kill();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    volume.cairn(&["recover", "--from", &url]).ok();
+    let mount = volume.mount();
+    for n in 0..3 {
+        assert!(fs::read(mount.path(&format!("photo{n}"))).unwrap() == photo(n));
+    }
+}
+
+#[test]
+fn kubo_gets_names_soon_beside_a_backend_with_a_journal() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    let volume = world.volume_on(&[world.backend_url("b"), kubo.separate_url("")], "");
+    volume.set(&["checkpoint.delta_interval_s=3600"]);
+    let mount = volume.mount();
+    write(&mount, "first", 100, 1);
+
+    fs::write(mount.path("video"), Random::new(1).bytes(3 << 20)).unwrap();
+    wait_until("Kubo is complete", || {
+        let backends = volume.status()["safety"]["backends"].clone();
+        backends.as_array().unwrap().iter().all(|backend| backend["complete"] == true)
+    });
+}
+
+#[test]
+fn kubo_on_the_disk_of_the_volume_is_no_second_copy() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    let volume = world.volume_on(&[kubo.url("")], "min=2,target=2");
+    let mount = volume.mount();
+    write(&mount, "photo", 30_000, 1);
+
+    let backends = volume.status()["backends"].clone();
+    assert!(backends[0]["domain"].is_string(), "{backends}");
+    assert_eq!(backends[0]["domain"], backends[1]["domain"]);
+    assert!(!is_ok(&volume));
+
+    volume.cairn(&["backend", "set", "kubo", "domain=nas"]).ok();
+    wait_until("the copy on Kubo counts", || is_ok(&volume));
+}
+
+#[test]
+fn adopt_refuses_a_kubo_on_the_same_disk() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    fs::write(world.make_dir("photos").join("one"), "one").unwrap();
+
+    let url = format!("{}?public=1", kubo.url(""));
+    world
+        .cairn(&["adopt", "photos", "--backend", &url, "--volume", "volume"])
+        .fails(2, &["no backend is on another disk"]);
+}
+
 #[test]
 fn volume_survives_kubo_outage_and_recovers_from_it() {
     let world = World::mountable();
     let mut kubo = KuboDaemon::start(&world);
-    let url = kubo.url("");
+    let url = kubo.separate_url("");
     let volume = volume(&world, std::slice::from_ref(&url), "min=2,target=2,max=2,level=QUORUM");
     volume.probe_often();
     let mount = volume.mount();

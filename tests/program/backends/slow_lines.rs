@@ -15,7 +15,7 @@ use cairnfs::backends::{Backend, BackendSpec, open};
 use cairnfs::runtime::{self, Bridge};
 use cairnfs::types::Block;
 
-use crate::support::{Mount, Random, S3Server, Sshd, Volume, World, wait_until};
+use crate::support::{KuboDaemon, Mount, Random, S3Server, Sshd, Volume, World, wait_until};
 
 /// Each connection carries this much in each direction, ten times a second.
 const STEP_BYTES: usize = 4000;
@@ -194,6 +194,83 @@ fn sync_outlasts_the_level_deadline_also_after_failures() {
 
     site.volume.cairn(&["sync"]).ok();
     assert!(fs::read(site.recover(mount).path("video")).unwrap() == data);
+}
+
+#[test]
+fn fsync_and_close_wait_while_their_upload_advances() {
+    let world = World::mountable();
+    let url = format!("{}&bandwidth=2MiB", world.backend_url("b"));
+    let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2");
+    volume.set(&["replication.level_deadline_s=1"]);
+    let mount = volume.mount();
+    let data = |seed| Random::new(seed).bytes(10 << 20);
+
+    // The two uploads share the limit, so each also waits behind the other.
+    let closed = mount.path("closed");
+    let mut synced = File::create(mount.path("synced")).unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| fs::write(&closed, data(1)).unwrap());
+        synced.write_all(&data(2)).unwrap();
+        synced.sync_all().unwrap();
+    });
+
+    mount.kill();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    volume.cairn(&["recover", "--from", &url]).ok();
+    let mount = volume.mount();
+    assert!(fs::read(mount.path("closed")).unwrap() == data(1));
+    assert!(fs::read(mount.path("synced")).unwrap() == data(2));
+}
+
+#[test]
+fn fsync_waits_for_one_slow_journal_request() {
+    let world = World::mountable();
+    let site = Site::start(&world, "replication.level_deadline_s=1");
+    let mount = site.volume.mount();
+    mount.try_write(1).unwrap();
+    site.line.set_fast(false);
+
+    let data = Random::new(1).bytes(150_000);
+    let mut file = File::create(mount.path("letter")).unwrap();
+    file.write_all(&data).unwrap();
+    file.sync_all().unwrap();
+    drop(file);
+    assert!(fs::read(site.recover(mount).path("letter")).unwrap() == data);
+}
+
+#[test]
+fn fsync_and_umount_wait_for_a_slow_checkpoint() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    let line = SlowLine::to(kubo.port());
+    line.set_fast(true);
+    let url = kubo.separate_url("").replace(&kubo.port().to_string(), &line.port.to_string());
+    let policy = "min=2,target=2,on_degraded=fail";
+    let volume = world.volume_on(std::slice::from_ref(&url), policy);
+    volume.set(&["replication.level_deadline_s=1"]);
+    let mount = volume.mount();
+    volume.cairn(&["sync"]).ok();
+    line.set_fast(false);
+
+    // Each batch of directories adds about 150 kB of metadata, and no file data.
+    let make_directories = |seeds: std::ops::Range<u64>| {
+        for seed in seeds {
+            let path = mount.path(&seed.to_string());
+            fs::create_dir(&path).unwrap();
+            let noise = Random::new(seed).bytes(3000);
+            rustix::fs::setxattr(&path, "user.noise", &noise, rustix::fs::XattrFlags::empty())
+                .unwrap();
+        }
+    };
+    make_directories(0..50);
+    File::open(&mount.at).unwrap().sync_all().unwrap();
+    make_directories(50..100);
+    mount.umount().ok();
+
+    line.set_fast(true);
+    fs::remove_dir_all(&volume.dir).unwrap();
+    volume.cairn(&["recover", "--from", &url]).ok();
+    assert!(volume.mount().path("99").is_dir());
 }
 
 #[test]

@@ -555,7 +555,7 @@ fn volume_works_with_stuck_backend_and_reports_it() {
     let world = World::mountable();
     let hanging = HangingDirectory::new(&world);
     let volume = volume(&world, "min=1,target=2,max=2", 1);
-    volume.cairn(&["backend", "add", &world.backend_url("good")]).ok();
+    volume.cairn(&["backend", "add", &format!("{}&complete=0", world.backend_url("good"))]).ok();
     let mount = volume.mount();
     fs::write(mount.path("first"), b"first").unwrap();
     mount.umount().ok();

@@ -384,7 +384,8 @@ fn unreadable_files() {
     let site = Site::new(&world, &["b", "c"], "min=2,target=2,exclude=c");
     site.mount_with_file().umount().ok();
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
-    let site = Site { world: &world, volume: world.recover("c", "new volume").0 };
+    let site = Site { world: &world, volume: world.folder("new volume") };
+    site.volume.cairn(&["recover", "--from", &world.backend_url("c")]).fails(4, &["/f0"]);
     let (mount, _) = site.volume.mount_apart(&[]);
     let heal = site.suggested(&["status"], "Reconnect", "heal");
     assert!(site.volume.conditions().contains(&"unreadable_files".to_owned()));

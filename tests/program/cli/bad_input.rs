@@ -16,7 +16,7 @@ fn a_newer_volume_is_refused() {
     let world = World::new();
     world.cairn_ok(&["init", "--volume", &world.text("v")]);
     let path = world.path("v/volume.json");
-    let text = fs::read_to_string(&path).unwrap().replace("\"format\": 2", "\"format\": 9");
+    let text = fs::read_to_string(&path).unwrap().replace("\"format\": 3", "\"format\": 9");
     fs::write(&path, text).unwrap();
     let message = world.cairn_fails(1, &["status", "--volume", &world.text("v")]);
     assert!(message.contains("use a newer cairn"), "{message}");

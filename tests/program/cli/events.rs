@@ -308,19 +308,24 @@ fn hook_test_reports_responses() {
 fn webhook_receives_alarm_and_failure_is_logged() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
-    let server = Server::start(&["HTTP/1.1 200 OK\r\n", "HTTP/1.1 403 No\r\n"]);
+    let accepted = "HTTP/1.1 200 OK\r\n";
+    let server = Server::start(&[accepted, accepted, "HTTP/1.1 403 No\r\n", accepted]);
     let hooks = format!("[[hooks]]\non = [\"below_min\"]\nwebhook = \"{}/\"\n", server.url);
     configure(&volume, &hooks);
 
     let mount = volume.mount();
     switch(&world, "b", false);
     fs::write(mount.path("a"), b"a").unwrap();
-    wait_until("the webhook is called", || !server.requests().is_empty());
-    let request = server.requests().remove(0);
-    assert!(request.contains("\"alarm\":\"below_min\"") && request.contains("raised"), "{request}");
+    // One alarm is for the file's data, and one for its name.
+    wait_until("the webhook is called", || server.requests().len() == 2);
+    for request in server.requests() {
+        let is_raised = request.contains("\"alarm\":\"below_min\"") && request.contains("raised");
+        assert!(is_raised, "{request}");
+    }
+
     switch(&world, "b", true);
-    wait_until("the webhook is called again", || server.requests().len() == 2);
-    assert!(server.requests()[1].contains("cleared"));
+    wait_until("the webhook is called again", || server.requests().len() == 4);
+    assert!(server.requests()[2..].iter().all(|request| request.contains("cleared")));
 
     let failed = || events(&volume, &["--kind", "hook_failed"]);
     wait_until("the rejection is logged as an event", || failed().len() == 1);

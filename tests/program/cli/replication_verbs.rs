@@ -92,7 +92,11 @@ fn backend_verbs_confirm_in_sentences() {
     write_files(&world);
 
     says(&world, "backend drain b mnt --dry-run", &["holds 3 copies", "could not be moved"]);
-    says(&world, "backend add ./disk?domain=u mnt --id usb", &["Added the backend usb at "]);
+    says(
+        &world,
+        "backend add ./disk?domain=u&complete=0 mnt --id usb",
+        &["Added the backend usb at "],
+    );
     cairn(&world, "backend add ./x?id=one mnt --id two").fails(2, &["keep one"]);
     let added = says(&world, "backend add ./cairn mnt", &["Added the backend cairn"]);
     assert!(added.stderr.contains("same device") && added.stderr.contains("--id NAME"));

@@ -33,7 +33,8 @@ fn verdict_names_the_cause_and_its_next_step_works() {
     volume.cairn(&["policy", "set", "min=2,target=2"]).ok();
     wait_until("the state is ok", || verdict(&volume)[0] == "ok");
 
-    volume.cairn(&["backend", "add", &world.backend_url("spare")]).ok();
+    let spare = format!("{}&complete=0", world.backend_url("spare"));
+    volume.cairn(&["backend", "add", &spare]).ok();
     volume.cairn(&["checkpoint", "--now"]).ok();
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     wait_until("the alarm is raised", || volume.alarm("b").is_some());

@@ -90,8 +90,8 @@ fn a_volume_of_a_newer_format_is_refused_untouched() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let path = volume.dir.join("volume.json");
-    let newer = fs::read_to_string(&path).unwrap().replace("\"format\": 2", "\"format\": 3");
-    assert!(newer.contains("\"format\": 3"));
+    let newer = fs::read_to_string(&path).unwrap().replace("\"format\": 3", "\"format\": 4");
+    assert!(newer.contains("\"format\": 4"));
     fs::write(&path, &newer).unwrap();
     volume.cairn(&["status"]).fails(1, &["newer", "use a newer cairn"]);
     volume.cairn(&["mount", world.make_dir("mnt").to_str().unwrap()]).fails(1, &["newer"]);
@@ -104,11 +104,13 @@ fn format_1_volume_is_upgraded_and_locks_out_old_versions() {
     let volume = world.volume(&[], "");
     let path = volume.dir.join("volume.json");
     let newest = fs::read_to_string(&path).unwrap();
-    let first = newest.replace("\"format\": 2", "\"format\": 1");
-    assert_ne!(first, newest);
-    fs::write(&path, first).unwrap();
-    volume.cairn(&["fsck"]).ok();
-    assert_eq!(fs::read_to_string(&path).unwrap(), newest);
+    for format in [1, 2] {
+        let older = newest.replace("\"format\": 3", &format!("\"format\": {format}"));
+        assert_ne!(older, newest);
+        fs::write(&path, older).unwrap();
+        volume.cairn(&["fsck"]).ok();
+        assert_eq!(fs::read_to_string(&path).unwrap(), newest);
+    }
 }
 
 #[test]

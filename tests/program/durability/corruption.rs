@@ -188,7 +188,8 @@ fn corrupt_checkpoints_are_rewritten_not_uploaded() {
         }
 
         // A newly added backend receives everything, despite the local damage.
-        volume.cairn(&["backend", "add", &world.backend_url("late")]).ok();
+        let late = format!("{}&complete=0", world.backend_url("late"));
+        volume.cairn(&["backend", "add", &late]).ok();
         whole(&volume, &original, &what);
         recoverable(&world, "late", &original);
         volume.cairn(&["backend", "remove", "late", "--force"]).ok();
@@ -358,8 +359,8 @@ fn recovery_uses_newest_intact_checkpoint() {
 
     fs::remove_dir_all(world.path("c")).unwrap();
     let again = Volume { world: &world, dir: world.path("again") };
-    let run = again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
-    assert!(run.stderr.contains(later.file_name().unwrap().to_str().unwrap()), "{run:?}");
+    let damaged_name = later.file_name().unwrap().to_str().unwrap();
+    again.cairn(&["recover", "--from", &world.backend_url("b")]).fails(4, &[damaged_name]);
 
     let mount = again.mount();
     assert_eq!(difference(&original, &snapshot(&mount.path("tree"))), [""; 0]);

@@ -117,7 +117,7 @@ fn second_copies_are_added_at_a_mount_and_repaired_by_a_scrub() {
 }
 
 #[test]
-fn gc_names_the_lost_file_that_stops_it() {
+fn gc_goes_on_past_a_lost_file_of_a_snapshot() {
     let world = World::mountable();
     let volume = world.volume(&["b"], POLICY);
     let mount = volume.mount();
@@ -134,10 +134,10 @@ fn gc_names_the_lost_file_that_stops_it() {
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).may_fail();
     let (mount, _) = volume.mount_apart(&[]);
     fs::remove_file(mount.path("wedding")).unwrap();
-    let run = volume.cairn(&["gc", "--run", "--no-grace"]);
-    assert!(format!("{}{}", run.stdout, run.stderr).contains("kept/wedding"), "{run:#?}");
+    volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+    let listed = volume.cairn(&["snapshot", "ls"]).ok().stdout;
+    assert!(listed.contains("kept") && listed.contains("incomplete"), "{listed}");
 
-    volume.cairn(&["snapshot", "rm", "kept"]).ok();
     fs::write(mount.path("scratch"), content(1)).unwrap();
     volume.cairn(&["sync"]).may_fail();
     fs::remove_file(mount.path("scratch")).unwrap();

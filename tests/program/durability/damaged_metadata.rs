@@ -1,6 +1,7 @@
 //! `fsck --repair` keeps the files that only the damaged volume has.
 
 use std::fs;
+use std::io::Write;
 
 use super::corruption::{files, flip};
 use crate::support::{Volume, World, write_files};
@@ -41,12 +42,28 @@ fn repair_keeps_the_changes_after_the_last_checkpoint() {
 
         // The checkpoints have those changes too.
         fs::remove_dir_all(volume.dir.join("meta")).unwrap();
-        volume.cairn(&["fsck", "--repair"]).ok();
+        volume.cairn(&["fsck", "--repair"]).fails(6, &["may lack its latest changes"]);
         volume.mount().assert_files(&all);
         for backend in backends {
             world.recover(backend, "recovered").0.mount().assert_files(&all);
         }
     }
+}
+
+#[test]
+fn repair_that_loses_the_writes_to_an_open_file_fails() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1,level=LOCAL_DURABILITY");
+    volume.mount().umount().ok();
+    let mount = volume.mount();
+    let mut log = fs::File::create(mount.path("log")).unwrap();
+    log.write_all(&vec![7; 300_000]).and_then(|()| log.sync_all()).unwrap();
+    mount.kill();
+    drop(log);
+    fs::write(volume.dir.join("meta/version"), "????").unwrap();
+
+    volume.cairn(&["fsck", "--repair"]).fails(6, &["the last writes to /log are lost"]);
+    volume.cairn(&["fsck", "--deep"]).ok();
 }
 
 #[test]
@@ -67,7 +84,7 @@ fn repair_goes_past_a_damaged_checkpoint() {
         volume.cairn(&["fsck", "--repair"]).ok();
         volume.mount().assert_files(&[0, 1, 2]);
         fs::remove_dir_all(volume.dir.join("meta")).unwrap();
-        volume.cairn(&["fsck", "--repair"]).ok();
+        volume.cairn(&["fsck", "--repair"]).fails(6, &["may lack its latest changes"]);
         volume.mount().assert_files(&[0, 1, 2]);
     }
 }

@@ -171,6 +171,33 @@ fn log_is_whole_once_the_backend_returns() {
 }
 
 #[test]
+fn no_saved_state_takes_the_outdated_log() {
+    let world = World::mountable();
+    let volume = lose_machine(&world, Log::Open, 5);
+    recover_from_b(&volume);
+    let mount = volume.mount();
+    assert_log_is_withheld(&mount);
+
+    let target = world.text("backups");
+    let archive = world.text("all.car");
+    let commands: [&[&str]; 3] = [
+        &["snapshot", "create", "early"],
+        &["backup", "create", "/", "--to", &target],
+        &["export", "/", "-o", &archive],
+    ];
+    for command in commands {
+        let run = volume.cairn(command);
+        assert!(run.code != 0 && run.stderr.contains("cannot read /log"), "{run:?}");
+    }
+
+    reconnect_c(&world);
+    await_log(&mount);
+    for command in commands {
+        volume.cairn(command).ok();
+    }
+}
+
+#[test]
 fn backend_that_returns_ahead_is_fast_forwarded_to() {
     let world = World::mountable();
     let volume = lose_machine_after(&world, Log::Open, 5, |mount| {
@@ -206,7 +233,7 @@ fn log_has_the_remaining_lines_once_the_backend_is_removed() {
 
             let mounted = is_mounted.then(|| volume.mount());
             mounted.iter().for_each(assert_log_is_withheld);
-            volume.cairn(&["backend", "remove", "c", "--force"]).ok();
+            volume.cairn(&["backend", "remove", "c", "--force"]).fails(6, &["/log: rolled back"]);
 
             let mount = mounted.unwrap_or_else(|| volume.mount());
             assert_eq!(read_log(&mount), lines(5), "{log:?}");
@@ -240,10 +267,12 @@ fn late_patches_do_not_undo_a_restore() {
     let world = World::mountable();
     let volume = lose_machine(&world, Log::Open, 5);
     recover_from_b(&volume);
+    volume.set(&["restore_points.interval_s=1"]);
     let mount = volume.mount();
 
-    volume.cairn(&["snapshot", "create", "before"]).ok();
-    volume.cairn(&["restore", "/", "--at", "before"]).ok();
+    fs::write(mount.path("other"), "other").unwrap();
+    let point = super::point_data::point_with(&mount, "other", b"other");
+    volume.cairn(&["restore", "/", "--at", &point]).ok();
     assert_eq!(read_log(&mount), "");
 
     reconnect_c(&world);

@@ -4,6 +4,7 @@ pub mod corruption;
 mod crash;
 mod damaged_backend;
 mod damaged_metadata;
+mod damaged_staging;
 mod failpoints;
 mod journal;
 mod late_journal;

@@ -105,6 +105,7 @@ fn fenced_writer_fails_sync_and_keeps_unsent_data() {
     drop(unsent);
     assert_eq!(Errno::from_io_error(&mount.try_write(4).unwrap_err()), Some(Errno::ROFS));
     assert_fenced(&volume);
+    volume.cairn(&["checkpoint", "--now"]).fails(4, &["only on this machine", "b: "]);
     let refused = volume.cairn(&["gc", "--backend", "b", "--run", "--no-grace"]);
     assert_ne!(refused.code, 0, "{refused:?}");
     assert!([0, 2, 3].iter().all(|n| has_block_of(&world.path("b"), *n)));

@@ -93,6 +93,25 @@ fn replacing_a_backend_moves_the_data_of_the_points() {
 }
 
 #[test]
+fn replacing_a_dead_backend_fails_if_versions_are_lost() {
+    let world = World::mountable();
+    let volume = world.volume(&["old"], "min=2,target=2");
+    volume.probe_often();
+    let mount = volume.mount();
+    delete_photos(&volume, &mount);
+    volume.cairn(&["gc", "--run", "--backend", "local"]).ok();
+    fs::rename(world.path("old"), world.path("away")).unwrap();
+    // The replacement waits for those versions until the grace period ends.
+    volume.cairn(&["config", "set", "replication.grace_s=1"]).ok();
+    wait_until("the backend is presumed lost", || {
+        volume.status()["backends"][1]["copies_count"] == false
+    });
+
+    let replace = ["backend", "replace", "old", &world.backend_url("new"), "--wait"];
+    volume.cairn(&replace).fails(6, &["the restore points lose"]);
+}
+
+#[test]
 fn data_of_points_stays_local_while_its_disk_is_away() {
     let world = World::mountable();
     let url = format!("{}&removable=1", world.backend_url("usb"));

@@ -87,7 +87,7 @@ fn rollback_follows_the_removal_of_a_lost_backend() {
     let world = World::mountable();
     write_unsent(&world.volume(&["b", "c"], "min=2,target=3")).kill();
     let (volume, mount) = recover_without_c(&world);
-    volume.cairn(&["backend", "remove", "c", "--force"]).ok();
+    volume.cairn(&["backend", "remove", "c", "--force"]).fails(6, &["/ledger", "/fresh"]);
     assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
     let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
     assert!(events.contains("/ledger") && events.contains("/fresh"), "{events}");

@@ -1,5 +1,7 @@
 //! Tests of recoveries from one backend that is new or behind.
 
+mod lost_contents;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
@@ -115,7 +117,7 @@ fn report_describes_the_state_that_was_recovered() {
 
     // Of the newest state's two files, `pack` never arrived.
     let newest = world.folder("newest").cairn(&["recover", "--from", &from]);
-    assert!(newest.stdout.starts_with("Recovered 1 file into"), "{newest:?}");
+    assert!(newest.stdout.starts_with("Recovered 1 file (1.4 MiB) into"), "{newest:?}");
 
     let whole = world.folder("whole").cairn(&["recover", "--whole", "--from", &from]).ok();
     assert!(whole.stdout.starts_with("Recovered 2 files (2.9 MiB)"), "{whole:?}");
@@ -178,7 +180,7 @@ fn gc_leaves_a_lagging_backend_its_last_version_of_each_file() {
         let (recovered, run) = recover(&world, "recovered", &[]);
         assert_eq!(run.json()["unreadable"]["files"], 1, "{interval}");
         let (mount, _) = recovered.mount_apart(&["--take-over"]);
-        recovered.cairn(&["backend", "remove", "nas", "--force"]).ok();
+        recovered.cairn(&["backend", "remove", "nas", "--force"]).fails(6, &["index: rolled back"]);
         assert_versions(&mount, "repository", &[("index", 0), ("loose", 1)]);
     }
 }
@@ -260,6 +262,15 @@ fn has_whole_point_alarm(volume: &Volume<'_>) -> bool {
     volume.status()["alarms"].to_string().contains("usb/whole_point")
 }
 
+/// Waits for that alarm. A restore point that has caught a file while it was being written keeps
+/// that version in the queue, where it would count as present data, so the points are removed.
+fn await_whole_point_alarm(volume: &Volume<'_>) {
+    wait_until("the alarm is raised", || {
+        volume.cairn(&["gc", "--run", "--no-grace", "--backend", "local"]).may_fail();
+        has_whole_point_alarm(volume)
+    });
+}
+
 #[test]
 fn full_backend_keeps_its_whole_state_and_raises_an_alarm() {
     let world = World::mountable();
@@ -270,7 +281,7 @@ fn full_backend_keeps_its_whole_state_and_raises_an_alarm() {
     await_whole_with(&volume, 12_000_000);
 
     fs::write(mount.path("film"), film(1)).unwrap();
-    wait_until("the alarm is raised", || has_whole_point_alarm(&volume));
+    await_whole_point_alarm(&volume);
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     assert_eq!(coverage(&volume, "usb")["whole"]["waiting_files"], 1);
     let status = volume.cairn(&["status"]).ok().stdout;
@@ -280,7 +291,7 @@ fn full_backend_keeps_its_whole_state_and_raises_an_alarm() {
     fs::write(mount.path("sequel"), film(2)).unwrap();
     wait_until("the advice has ended", || !has_whole_point_alarm(&volume));
     fs::remove_file(mount.path("sequel")).unwrap();
-    wait_until("the alarm is raised again", || has_whole_point_alarm(&volume));
+    await_whole_point_alarm(&volume);
 
     volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb", "--abandon-whole"]).ok();
     wait_until("the backend is whole again", || {
@@ -384,7 +395,7 @@ fn open_file_without_its_base_goes_back_too() {
 
     let (newest, run) = recover(&world, "newest", &[]);
     run.fails(6, &["mixes moments"]);
-    newest.cairn(&["backend", "remove", "nas", "--force"]).ok();
+    newest.cairn(&["backend", "remove", "nas", "--force"]).fails(6, &["index: rolled back"]);
     let (mount, _) = newest.mount_apart(&["--take-over"]);
     assert_versions(&mount, "repository", &[("index", 0), ("loose", 1)]);
     mount.umount().ok();

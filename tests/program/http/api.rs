@@ -465,7 +465,7 @@ fn http_operations_are_audited() {
     site.by(&operator, Method::POST, "/api/replication/pins/verify", "{}").is(400, "usage");
     let tried = json!({ "text": "target=4,max=4", "dry_run": true });
     let tried = changed(&site, &admin, Method::PUT, "/api/policies", &tried);
-    assert_eq!((&tried["copies_to_make"], &tried["after"]["below_target"]), (&2.into(), &1.into()));
+    assert_eq!((&tried["copies_to_make"], &tried["after"]["below_target"]), (&0.into(), &1.into()));
 
     // Policies and settings.
     let archive = json!({ "name": "archive", "text": "min=1,target=1" });

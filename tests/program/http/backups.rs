@@ -203,6 +203,9 @@ fn schedules_and_versions_work_over_http() {
     fs::write(site.mount.path("file"), "second").unwrap();
     assert_eq!(get("/api/diff?from=daily-1&path=file")["changes"][0]["change"], "modified");
     assert_eq!(get("/api/versions?path=file")["versions"][0]["at"]["name"], "daily-1");
+    // The zone of an HTTP client is unknown, and in some zones this time is before the snapshot.
+    let zoneless = jiff::Timestamp::now().strftime("%FT%T");
+    site.by(&admin, Method::GET, &format!("/api/diff?from={zoneless}"), "").is(400, "usage");
     let restore = json!({ "path": "file", "at": "daily-1" });
     site.by(&operator, Method::POST, "/api/restore", &restore.to_string()).is(403, "forbidden");
     changed(&site, &admin, Method::POST, "/api/restore", &restore);

@@ -152,7 +152,7 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert!(viewer.page("/files?name=FILE").contains("/d/&lt;i&gt;file"));
 
     for path in [
-        "/backends/add",
+        "/add-backend",
         "/backends/b/remove",
         "/backends/b/drain",
         "/backups/new",
@@ -164,7 +164,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         admin.page(path);
     }
 
-    for path in ["/backends/none", "/backends/add?kind=none", "/files?path=none"] {
+    for path in ["/backends/none", "/add-backend?kind=none", "/files?path=none"] {
         let got = admin.get(path);
         assert!(got.status == 404 && got.body.contains("Go to the overview"), "{path}");
     }
@@ -234,7 +234,7 @@ fn forms_match_cli_and_report_outcome() {
     let page = admin.after("/pins", &format!("back=/pins&cid={cid}&to={other}"));
     assert!(page.contains(&format!("1 pin has a copy on {other}.")) && has(other), "{page}");
     assert!(!admin.page("/files").contains("3 of 2"));
-    assert_has(&admin.page("/backends/add?kind=file"), "<select id=\"encrypt\"");
+    assert_has(&admin.page("/add-backend?kind=file"), "<select id=\"encrypt\"");
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
     assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
 
@@ -323,10 +323,11 @@ fn forms_match_cli_and_report_outcome() {
     let place = world.path("new place");
     let add =
         |action: &str| format!("do={action}&kind=file&id=d&domain=d&place={}", place.display());
-    let tested = admin.post("/backends/add", &add("test"));
+    let tested = admin.post("/add-backend", &add("test"));
     assert!(tested.status == 200 && tested.body.contains("passed all"), "{}", tested.body);
+    assert!(!place.exists(), "a test should leave nothing behind");
     assert!(tested.body.contains("new place"), "the form should keep the entered text");
-    assert!(admin.after("/backends/add", &add("add")).contains("/backends/d"));
+    assert!(admin.after("/add-backend", &add("add")).contains("/backends/d"));
     assert_marked(&admin.post("/backends/d", "do=set&domain=d&alarm=lots"), "alarm", "lots");
     assert_has(
         &admin.after("/backends/d", "do=set&tier=cellar&domain=d"),
@@ -342,22 +343,30 @@ fn forms_match_cli_and_report_outcome() {
     assert_has(&admin.after("/backends/d", "do=remove&force=1"), "Removed the backend d.");
 
     let same_disk = format!("do=add&kind=file&id=e&place={}", world.path("e").display());
-    assert_has(&admin.after("/backends/add", &same_disk), "e is on the same disk");
+    assert_has(&admin.after("/add-backend", &same_disk), "e is on the same disk");
+
+    // Each further backend gets every file, so `max` must allow for them.
+    volume.cairn(&["policy", "set", "max=9"]).ok();
 
     // The address field reads what the command line reads.
     let typed = format!("do=add&kind=file&id=f&place={}?domain=attic", world.path("f").display());
-    assert_has(&admin.after("/backends/add", &typed), "<div>attic</div>");
+    assert_has(&admin.after("/add-backend", &typed), "<div>attic</div>");
     assert!(world.path("f").is_dir());
+
+    // No ID hides a backend's page.
+    let named_add = format!("do=add&kind=file&id=add&place={}", world.path("g").display());
+    admin.after("/add-backend", &named_add);
+    assert_has(&admin.page("/backends/add"), "<h1>add</h1>");
 
     let unmounted = world.path("no/such/disk");
     for place in [unmounted.to_str().unwrap(), "~ann/x", "ftp://disk/x"] {
-        let refused = admin.post("/backends/add", &format!("do=add&kind=file&place={place}"));
+        let refused = admin.post("/add-backend", &format!("do=add&kind=file&place={place}"));
         assert_marked(&refused, "place", place);
     }
 
-    let bad = admin.post("/backends/add", "do=add&kind=s3&place=bucket&auth=secret");
+    let bad = admin.post("/add-backend", "do=add&kind=s3&place=bucket&auth=secret");
     assert_marked(&bad, "auth", "secret");
-    assert_marked(&admin.post("/backends/add", "do=add&kind=azblob&place=box"), "account", "");
+    assert_marked(&admin.post("/add-backend", "do=add&kind=azblob&place=box"), "account", "");
     assert!(admin.after("/activity", "do=pause").contains("replication queue is paused"));
     admin.after("/activity", "do=resume");
     let status: Value = volume.status();

@@ -344,6 +344,14 @@ fn user_token_reveals_only_what_its_user_can_see() {
     }
     assert_eq!(ask(Method::POST, operation, r#"{"operation": "heal"}"#).status, 200);
 
+    // A heal does not name the files that it cannot change.
+    world.cairn(&["policy", "set", "exclude=a", &site.mount.text("closed")]).ok();
+    wait_until("the heal reports a blocked file", || {
+        let report = ask(Method::POST, operation, r#"{"operation": "heal"}"#).json();
+        report["cannot"][0]["contents"].is_u64()
+    });
+    ask(Method::POST, operation, r#"{"operation": "heal", "wait": true}"#);
+
     // Errors do not reveal which names exist.
     for path in ["/api/files/closed/sub/x", "/api/files/closed/absent/x"] {
         ask(Method::PUT, path, "").is(403, "forbidden");

@@ -481,3 +481,52 @@ fn ordinary_user_adopts_with_one_command() {
     assert!(again.ok().stderr.contains("/My Pictures (exists)"));
     site.assert_has(&before);
 }
+
+#[test]
+fn yes_sets_up_daily_snapshots_that_a_script_may_replace() {
+    let world = World::mountable();
+    let site = Site::new(&world, "disk");
+    site.sh("echo data >file");
+    let schedules =
+        || site.volume.cairn(&["--json", "schedule", "ls"]).ok().json()["schedules"].take();
+    let add = |days: &str| {
+        let daily = ["schedule", "add", "daily", "snapshot", "--every", "1d", "--keep-daily", days];
+        site.volume.cairn(&daily)
+    };
+
+    site.run("adopt", "", &["--yes"]).ok();
+    assert_eq!(schedules()[0]["schedule"]["keep_daily"], 30);
+    wait_until("the first snapshot exists", || {
+        site.volume.cairn(&["snapshot", "ls"]).ok().stdout.contains("daily-")
+    });
+
+    // Once the user has set the schedule, even to the same values, it is not replaced unasked.
+    add("30").ok();
+    add("7").fails(2, &["already exists"]);
+    site.volume.cairn(&["schedule", "rm", "daily"]).ok();
+    site.run("adopt", "", &["--yes", "--no-snapshots"]).ok();
+    assert!(schedules()[0].is_null());
+
+    site.run("adopt", "", &["--yes"]).ok();
+    add("7").ok();
+    site.run("adopt", "", &["--yes"]).ok();
+    assert_eq!(schedules()[0]["schedule"]["keep_daily"], 7);
+}
+
+#[test]
+fn failed_schedule_stops_neither_adopt_nor_leave() {
+    let world = World::mountable();
+    let site = Site::new(&world, "disk");
+    site.sh("echo data >file");
+    site.run("adopt", "", &["--yes"]).ok();
+    let target = world.text("absent/backups");
+    site.volume.cairn(&["schedule", "add", "usb", "backup", "--every", "1d", "--to", &target]).ok();
+    wait_until("only the backup is wrong", || {
+        site.volume.status()["safety"]["backups_only"] == true
+    });
+
+    let adopted = site.run("adopt", "", &["--yes"]).ok();
+    assert!(adopted.stdout.contains("\"usb\" has failed"), "{adopted:?}");
+    site.leave().ok();
+    assert_eq!(site.sh("cat file"), "data\n");
+}

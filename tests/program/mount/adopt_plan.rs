@@ -183,6 +183,37 @@ fn leave_counts_blocks_and_syncs_in_batches() {
 }
 
 #[test]
+fn copies_out_of_a_volume_fail_if_an_attribute_is_refused() {
+    require_programs(&["strace"]);
+    let world = World::mountable();
+    let site = Site::new(&world, "home");
+    site.sh("echo text >file");
+    site.adopt().ok();
+    let folder = site.folder.to_str().unwrap();
+    let backups = world.text("backups");
+    world.cairn_ok(&["backup", "create", folder, "--to", &backups]);
+    world.cairn_ok(&["export", folder, "-o", "all.car", "--metadata"]);
+
+    let refuse_times = ["-f", "--seccomp-bpf", "-o", "trace", "-e", "trace=utimensat"];
+    let program = ["-e", "inject=utimensat:error=EPERM", env!("CARGO_BIN_EXE_cairn")];
+    let cairn =
+        |words: &[&str]| world.run("strace", &[&refuse_times[..], &program, words].concat());
+    cairn(&["backup", "restore", "--from", &backups, "--to", "restored"])
+        .fails(1, &["could not be set"]);
+    cairn(&["car", "extract", "all.car", "--to", "extracted"]).fails(1, &["could not be set"]);
+
+    // The run that finishes a move also reports what an interrupted one could not set.
+    let crash = ["-E", "CAIRN_CRASH_AT=leave.dropped:2"];
+    let words = [&refuse_times[..], &crash, &program, &["leave", folder, "--yes"]].concat();
+    world.run("strace", &words).fails(-1, &["killed at"]);
+    world.cairn(&["leave", folder, "--yes"]).fails(1, &["file: cannot set the times"]);
+    assert!(!site.is_mounted());
+    for copy in ["restored", "extracted", "home/My Pictures"] {
+        assert_eq!(fs::read(world.path(copy).join("file")).unwrap(), b"text\n");
+    }
+}
+
+#[test]
 fn refused_undo_keeps_the_adoption() {
     let world = World::mountable();
     let site = Site::new(&world, "home");

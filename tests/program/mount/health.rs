@@ -89,7 +89,8 @@ fn threads_with(process: Pid, file: &str, text: &str) -> Vec<PathBuf> {
 #[test]
 fn hung_mount_fails_the_check_and_starves_the_watchdog() {
     let world = World::mountable();
-    let volume = world.volume_on(&[world.backend_url("b") + "&bandwidth=1kB/s"], "min=1,target=2");
+    let slow = world.backend_url("b") + "&bandwidth=1kB/s";
+    let volume = world.volume_on(&[slow], "min=1,target=2,wait_on=fsync");
     let manager = UnixDatagram::bind(world.path("notify")).unwrap();
     manager.set_nonblocking(true).unwrap();
     let take_reports = || {

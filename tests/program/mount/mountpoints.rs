@@ -27,11 +27,29 @@ fn mountpoint_remembers_its_volume() {
     fs::rename(world.path("unplugged"), &volume.dir).unwrap();
 
     world.cairn(&["init"]).ok();
-    let warning = world.cairn(&["mount", "mnt"]).ok().stderr;
-    let mount = default.mounted();
-    assert!(warning.contains(&volume.text()) && !mount.path("file").exists(), "{warning}");
-    mount.umount().ok();
+    shows_the_file(&["mount", "mnt"]);
     shows_the_file(&["mount", "mnt", "--remembered"]);
+
+    // The default volume does not stand in for one whose disk is unplugged.
+    fs::rename(&volume.dir, world.path("unplugged")).unwrap();
+    world.cairn(&["mount", "mnt"]).fails(3, &["which is missing"]);
+    world.cairn(&["mount", "mnt", "-o", "create"]).fails(3, &["--volume DIR"]);
+}
+
+#[test]
+fn mount_that_cannot_serve_fails() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1");
+    let mount =
+        format!("{} mount mnt --mkdir --volume {}", env!("CARGO_BIN_EXE_cairn"), volume.text());
+    let mount_under = |limit: &str| world.run("sh", &["-c", &format!("ulimit {limit} && {mount}")]);
+
+    volume.set(&["mount.threads=1000000"]);
+    mount_under("-v 8000000").fails(1, &["mount.threads"]);
+    volume.set(&["mount.threads=1000"]);
+    mount_under("-v 8000000").fails(1, &["mount.threads", "memory"]);
+    mount_under("-n 900").fails(1, &["mount.threads", "open files"]);
+    assert_eq!(fs::read_dir(world.path("mnt")).unwrap().count(), 0);
 }
 
 #[test]

@@ -6,6 +6,9 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
+use cairnfs::types::Timestamp;
+use serde_json::Value;
+
 use super::stored::{assert_attributes, assert_contents};
 use super::{THIRD, names_in, relocate, world_of_root};
 use crate::support::{Volume, World, detach};
@@ -79,6 +82,26 @@ fn adopted_folder_is_closed_from_its_next_mount_on() {
     adoption.0.cairn(&["umount"]).ok();
     assert_eq!(fs::metadata(world.path("home")).unwrap().mode() & 0o777, 0);
     adoption.run("leave", &["--yes"]);
+}
+
+#[test]
+fn recovered_volume_is_not_taken_for_an_adoption() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let mount = volume.mount();
+    fs::write(mount.path("file"), "data").unwrap();
+    mount.umount().ok();
+    let (recovered, _) = world.recover("b", "recovered");
+
+    // The new mountpoint gets the times that an adoption would have left.
+    let fresh = world.make_dir("fresh");
+    let identity = fs::read(recovered.dir.join("volume.json")).unwrap();
+    let identity: Value = serde_json::from_slice(&identity).unwrap();
+    let created: Timestamp = serde_json::from_value(identity["created"].clone()).unwrap();
+    fs::File::open(&fresh).unwrap().set_modified(created.to_system()).unwrap();
+    recovered.cairn(&["mount", "fresh"]).ok();
+    recovered.cairn(&["umount"]).ok();
+    assert_ne!(fs::metadata(&fresh).unwrap().mode() & 0o777, 0);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of the backup targets that releases 00105881 and 95125673 wrote.
+//! Tests of the backup targets that releases 00105881, 95125673 and 91adaaaf wrote.
 //!
 //! Each has two backups of the tree: one with gzip that has `draft`, and an incremental one with
 //! zstd that lacks it.
@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use super::stored::{assert_attributes, assert_contents};
-use super::{Release, SECOND, SINCE_SECOND, THIRD, names_in, world_of_root};
+use super::{FOURTH, Release, SECOND, SINCE_SECOND, THIRD, names_in, world_of_root};
 use crate::support::IDENTITY;
 
 /// Restores both backups of a target, and adds a third to it.
@@ -62,7 +62,9 @@ fn target_with_an_age_key_restores_and_grows() {
 
 #[test]
 fn target_with_a_passphrase_restores_and_grows() {
-    check_target(&SECOND, "", "backups-passphrase", &["--passphrase-file", "passphrase.txt"]);
+    for release in [SECOND, FOURTH] {
+        check_target(&release, "", "backups-passphrase", &["--passphrase-file", "passphrase.txt"]);
+    }
 }
 
 #[test]

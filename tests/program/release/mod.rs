@@ -7,6 +7,7 @@
 mod adoption;
 mod backups;
 mod interface;
+mod layouts;
 mod stored;
 mod structures;
 mod voting;
@@ -79,9 +80,12 @@ const SECOND: Release = Release {
 /// The same history as [`SECOND`]. In the state `killed`, a file `open` also has journal patches.
 const THIRD: Release = Release { commit: "95125673", ..SECOND };
 
-const RELEASES: [Release; 3] = [FIRST, SECOND, THIRD];
+/// The same history as [`THIRD`], except that `draft` read `second` in `auto-3`.
+const FOURTH: Release = Release { commit: "91adaaaf", ..SECOND };
+
+const RELEASES: [Release; 4] = [FIRST, SECOND, THIRD, FOURTH];
 /// The releases that have journals, restore points, encryption and backups.
-const SINCE_SECOND: [Release; 2] = [SECOND, THIRD];
+const SINCE_SECOND: [Release; 3] = [SECOND, THIRD, FOURTH];
 
 impl Release {
     fn fixture(&self, name: &str) -> String {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use reqwest::Method;
 
-use super::{FIRST, RELEASES, Release, SECOND, SINCE_SECOND, world_of_root};
+use super::{FIRST, FOURTH, RELEASES, Release, SECOND, SINCE_SECOND, world_of_root};
 use crate::support::{HttpMount, IDENTITY, Volume, World};
 
 /// Returns `pages` pages of 4 KiB, each filled with one byte value.
@@ -149,8 +149,9 @@ fn passphrase_and_recovery_key_open_the_encrypted_backend() {
 #[test]
 fn backends_recover_each_restore_point() {
     for release in SINCE_SECOND {
+        let later_point = if release.commit == FOURTH.commit { "auto-3" } else { "auto-2" };
         for (name, point, draft) in
-            [("compressed", "auto-1", "first\n"), ("encrypted", "auto-2", "second\n")]
+            [("compressed", "auto-1", "first\n"), ("encrypted", later_point, "second\n")]
         {
             let world = world_of_root();
             let options = [keys_of(name), &["--at", point]].concat();

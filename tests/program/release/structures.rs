@@ -1,4 +1,5 @@
 //! Tests of the pack index, deltas, journal patches and key endorsements of release 95125673.
+//! Release 91adaaaf has journal patches too.
 
 use std::fs;
 
@@ -6,7 +7,7 @@ use cairnfs::types::cid::of_raw;
 use serde_json::Value;
 
 use super::stored::{assert_contents, assert_synced, keys_of, pattern};
-use super::{THIRD, names_in, relocate, world_of_root};
+use super::{FOURTH, Release, THIRD, names_in, relocate, world_of_root};
 use crate::support::{IDENTITY, World};
 
 const MIB: usize = 1 << 20;
@@ -87,26 +88,30 @@ fn deltas_rebuild_an_open_file_at_each_point() {
     }
 }
 
-#[test]
-fn journal_patches_rebuild_an_open_file() {
+fn check_journal_patches(release: &Release) {
     let mut expected = pattern(256, 3);
     overwrite(&mut expected, 5000, "patched in place");
     expected.extend(b"patched at the end");
 
     let world = world_of_root();
-    let volume = THIRD.unpack(&world, "killed");
+    let volume = release.unpack(&world, "killed");
     let holders = world.run_ok("grep", &["-rlE", "patched (in place|at the end)", "directory"]);
     assert!(holders.lines().all(|path| path.starts_with("directory/journal/")), "{holders}");
     let mount = volume.mount_with(&["--take-over"]);
     assert!(fs::read(mount.path("open")).unwrap() == expected);
 
-    for (_, name) in THIRD.backends {
+    for (_, name) in release.backends {
         let world = world_of_root();
-        let recovered = THIRD.recover(&world, "killed", name, keys_of(name));
+        let recovered = release.recover(&world, "killed", name, keys_of(name));
         let mount = recovered.mount_with(&["--read-only"]);
         assert_synced(&mount.at);
         assert!(fs::read(mount.path("open")).unwrap() == expected, "{name}");
     }
+}
+
+#[test]
+fn journal_patches_rebuild_an_open_file() {
+    [THIRD, FOURTH].iter().for_each(check_journal_patches);
 }
 
 fn epochs_in(world: &World, directory: &str) -> Vec<Value> {

@@ -256,8 +256,7 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
     // A replica that has no other destination stays, and the command reports it.
     volume.cairn(&["policy", "set", "min=1,target=4,max=4"]).ok();
     volume.cairn(&["heal", "--wait"]).ok();
-    let told = volume.cairn(&["migrate", "d", "c", "--wait"]).ok().stderr;
-    assert!(told.contains("fewer copies than its target"), "{told}");
+    volume.cairn(&["migrate", "d", "c", "--wait"]).fails(4, &["fewer copies than its target"]);
 
     mount.umount().ok();
     let mount = volume.mount();
@@ -334,8 +333,11 @@ fn dead_backend_is_replaced_and_replacement_cancellable() {
     write(&mount, 0);
     wait_until("all replicas are verified", || settled(&volume));
     let other = world.backend_url("other");
+    // The pause keeps the replacement from finishing before it is cancelled.
+    volume.cairn(&["queue", "pause"]).ok();
     volume.cairn(&["backend", "replace", "c", &other]).ok();
     volume.cairn(&["backend", "replace", "c", "--stop"]).ok();
+    volume.cairn(&["queue", "resume"]).ok();
     assert_eq!(backend(&volume, "c")["draining"], false);
 
     volume.cairn(&["backend", "replace", "c", "--stop"]).fails(3, &["not being replaced"]);
@@ -354,7 +356,7 @@ fn dead_backend_is_replaced_and_replacement_cancellable() {
 fn rebalance_spreads_copies_evenly() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=2,max=3");
-    let place = |name: &str| format!("{}&capacity=10MB", world.backend_url(name));
+    let place = |name: &str| format!("{}&capacity=10MB&complete=0", world.backend_url(name));
     volume.cairn(&["backend", "add", &place("b")]).ok();
     let mount = volume.mount();
     write_large(&mount, "large", 40);
@@ -467,8 +469,7 @@ fn adoption_accepts_only_valid_blocks() {
     let archive = folder.join("archived.car");
     world.cairn(&["export", &mount.text("archived"), "-o", archive.to_str().unwrap()]).ok();
     let from = folder.to_str().unwrap();
-    let done = volume.cairn(&["backend", "import", "b", "--from", from]).ok();
-    assert!(done.stderr.contains("some.car"), "{}", done.stderr);
+    let done = volume.cairn(&["backend", "import", "b", "--from", from]).fails(6, &["some.car"]);
     assert_eq!(copies_at(&volume, "b"), 4, "{}", done.stdout);
 
     wait_until("all replicas are verified", || settled(&volume));

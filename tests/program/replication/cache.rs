@@ -394,6 +394,9 @@ fn removing_last_readable_copies_requires_force() {
     paths.sort_unstable();
     assert_eq!(paths, ["/f0", "/f1"]);
     assert_eq!(gone["given_up_cids"].as_array().unwrap().len(), 2, "{gone}");
+
+    volume.cairn(&["backend", "remove", "c", "--force"]).ok();
+    volume.cairn(&["pin", "verify", "f0", "--wait"]).fails(6, &["no copy is known"]);
     world.cairn(&["umount", "--force", mount.at.to_str().unwrap()]).may_fail();
     mount.forget();
 }
@@ -489,7 +492,9 @@ fn parallel_streams_download_each_leaf_once() {
         fs::write(mount.path(&format!("f{n}")), data).unwrap();
     }
     until_settled(&volume);
-    volume.cairn(&["cache", "drop", &mount.text("")]).ok();
+    wait_until("the cache is empty", || {
+        volume.cairn(&["cache", "drop", &mount.text("")]).code == 0
+    });
     mount.umount().ok();
 
     // The streams take turns, like players that all run at one speed.

@@ -53,7 +53,7 @@ fn kept_folder_is_readable_offline_until_it_is_dropped() {
 
     let mount = volume.mount();
     wait_until("everything is evicted", || {
-        let has_left_data = cache("drop", "").ok().stderr.contains("data here");
+        let has_left_data = cache("drop", "").code != 0;
         !has_left_data && blocks_taken(&volume) < 12 * MIB
     });
     assert!(cache("ls", "").ok().stderr.contains("nothing is kept"));
@@ -71,10 +71,17 @@ fn drop_leaves_data_that_no_backend_has() {
     volume.cairn(&["queue", "pause"]).ok();
     write_folder(&mount, "new", 0..1);
     world.cairn_ok(&["cid", &mount.text("new/0")]);
-    let run = world.cairn(&["cache", "drop", &mount.text("new")]).ok();
-    assert!(run.stderr.contains("1 file has data here"), "{run:?}");
+    world.cairn(&["cache", "drop", &mount.text("new")]).fails(5, &["1 file has data here"]);
     assert!(blocks_taken(&volume) >= 4 * MIB);
     volume.cairn(&["queue", "resume"]).ok();
+
+    // A small file is in the pack that is still open.
+    fs::write(mount.path("new/small"), bytes(7, 10_000)).unwrap();
+    volume.cairn(&["sync"]).ok();
+    wait_until("both files are evicted", || {
+        world.cairn(&["cache", "drop", &mount.text("new")]).code == 0
+    });
+    assert!(fs::read(mount.path("new/small")).unwrap() == bytes(7, 10_000));
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn degraded_state_is_consistent_across_interfaces() {
     });
     state_of(&mount, "file", &["below_target", "PARTIAL"]);
     until_state(&volume, "degraded");
-    assert_eq!(synced(&mount, "names"), (0, "TARGET_ACHIEVED".into()));
+    assert_eq!(synced(&mount, "names"), (0, "QUORUM_ACHIEVED".into()));
     File::open(&strict).unwrap().sync_all().unwrap();
 
     moves("c", false);

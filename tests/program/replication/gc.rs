@@ -124,8 +124,9 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
     let world = World::mountable();
     let shared = format!("{}&collect=0", world.backend_url("shared"));
     let volume = world.volume_on(&[world.backend_url("b"), shared], "min=3,target=3,level=ALL");
-    // A point would upload the rest of the paused stream.
+    // A point would upload the rest of the paused stream, and a timed flush would let it survive.
     volume.disable_burst_points();
+    volume.set(&["commit.interval_s=3600"]);
     let mount = volume.mount();
     let lying = |id: &str| data_bytes(&world.path(id)) >> 20;
 

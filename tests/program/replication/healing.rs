@@ -77,7 +77,7 @@ fn drain_replicates_first_and_keeps_last_copies() {
     volume.cairn(&["backend", "drain", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
 
     // A backend that is added again is new and is not draining.
-    volume.cairn(&["backend", "add", &world.backend_url("b")]).ok();
+    volume.cairn(&["backend", "add", &format!("{}&complete=0", world.backend_url("b"))]).ok();
     mount.umount().ok();
     let mount = volume.mount();
     let list = volume.cairn(&["--json", "backend", "list"]).ok().json();

@@ -14,4 +14,6 @@ mod policies;
 mod recoverability;
 mod recovery_check;
 mod removable;
+mod rule_changes;
 mod settings;
+mod unfinished;

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::support::{Mount, Volume, World, wait_until};
 
 /// Returns the locations that have a good replica of a file.
-fn places(mount: &Mount<'_>, name: &str) -> Vec<String> {
+pub(super) fn places(mount: &Mount<'_>, name: &str) -> Vec<String> {
     let info = mount.world.cairn(&["--json", "info", &mount.text(name)]).ok().json();
     let copies = info["copies"].as_array().cloned().unwrap_or_default();
     let good =
@@ -18,7 +18,7 @@ fn places(mount: &Mount<'_>, name: &str) -> Vec<String> {
     ids
 }
 
-fn until_copies(mount: &Mount<'_>, name: &str, count: usize) {
+pub(super) fn until_copies(mount: &Mount<'_>, name: &str, count: usize) {
     wait_until(&format!("{name} has {count} copies"), || places(mount, name).len() == count);
 }
 
@@ -39,7 +39,11 @@ fn origins(explained: &Value) -> BTreeMap<String, String> {
     parts.iter().map(|part| (text(&part["part"]), text(&part["from"]))).collect()
 }
 
-fn set_xattr(mount: &Mount<'_>, name: &str, text: &str) -> Result<(), rustix::io::Errno> {
+pub(super) fn set_xattr(
+    mount: &Mount<'_>,
+    name: &str,
+    text: &str,
+) -> Result<(), rustix::io::Errno> {
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::setxattr(mount.path(name), "user.cairn.policy", text.as_bytes(), flags)
 }
@@ -299,7 +303,7 @@ fn explain_lists_tier_backends_before_replication() {
 }
 
 #[test]
-fn undefined_policy_inherits_and_is_reported() {
+fn undefined_policy_is_refused() {
     let world = World::mountable();
     let volume = two_places_more(&world);
     volume.cairn(&["policy", "define", "archive", "target=3"]).ok();
@@ -324,32 +328,14 @@ fn undefined_policy_inherits_and_is_reported() {
     let text = fs::read_to_string(&path).unwrap();
     assert!(text.contains("archive = \"target=3\""), "{text}");
     fs::write(&path, text.replace("archive = \"target=3\"", "")).unwrap();
-    let mount = volume.mount();
-    wait_until("the status lists the undefined policy", || {
-        volume.status()["undefined_policies"][0] == "archive"
-    });
+    let at = world.make_dir("elsewhere");
+    volume.cairn(&["mount", at.to_str().unwrap()]).fails(2, &["`archive`", "used by /a"]);
 
-    let told = explain(&mount, "a/one");
-    assert!(told["rules"][1]["problem"].as_str().unwrap().contains("not defined"), "{told}");
-    assert!(told["policy"].as_str().unwrap().contains("target=1"), "{told}");
-
-    let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
-    assert!(log.contains("archive") && log.contains("not defined"), "{log}");
-    let status = volume.cairn(&["status"]).ok().stdout;
-    assert!(status.contains("policy archive, which is not defined"), "{status}");
-
-    // The policy applies again once it is redefined. Manual edits are also detected.
-    volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
-    wait_until("the status lists no undefined policy", || {
-        volume.status()["undefined_policies"] == serde_json::json!([])
-    });
-    mount.umount().ok();
-
-    let text = fs::read_to_string(&path).unwrap();
-    fs::write(&path, text.replace("archive = \"target=2\"", "archive = \"target=4\"")).unwrap();
+    // A definition that is edited in the file applies at the next mount.
+    fs::write(&path, text.replace("archive = \"target=3\"", "archive = \"target=4\"")).unwrap();
     let mount = volume.mount();
     until_copies(&mount, "a/one", 4);
     mount.umount().ok();
-    fs::write(&path, text.replace("archive = \"target=2\"", "archive = \"min=9\"")).unwrap();
+    fs::write(&path, text.replace("archive = \"target=3\"", "archive = \"min=9\"")).unwrap();
     volume.cairn(&["status"]).fails(2, &["[policies] archive", "min <= target"]);
 }

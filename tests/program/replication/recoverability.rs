@@ -15,7 +15,8 @@ fn coverage(volume: &Volume<'_>, id: &str) -> Value {
 #[test]
 fn status_and_recovery_report_backend_contents() {
     let world = World::mountable();
-    let mut urls = ["b", "c", "d"].map(|name| world.backend_url(name)).to_vec();
+    let pooled = |name| format!("{}&complete=0", world.backend_url(name));
+    let mut urls = ["b", "c", "d"].map(pooled).to_vec();
     urls.push(format!("{}&complete=1", world.backend_url("all")));
 
     let volume = world.volume_on(&urls, "");
@@ -46,8 +47,9 @@ fn status_and_recovery_report_backend_contents() {
     assert!(run.stderr.ends_with("not verified: 30 of 30\n"), "{run:?}");
     whole.mount_with(&["--read-only"]).assert_files(&(0..30).collect::<Vec<_>>());
     fs::remove_dir_all(world.path("all")).unwrap();
-    let (part, run) = world.recover("d", "part");
-    assert!(run.stderr.ends_with(&format!("not verified: {held} of 30\n")), "{run:?}");
+    let part = world.folder("part");
+    let run = part.cairn(&["recover", "--from", &world.backend_url("d")]);
+    let run = run.fails(4, &[&format!("not verified: {held} of 30\n")]);
     assert!(run.stderr.contains("\n  /f") && run.stderr.contains("(on all, "), "{run:?}");
     part.set(&["events.alarm_after_s=1"]);
     let _mount = part.mount();

@@ -67,7 +67,7 @@ fn no_route_or_form_takes_a_new_source_of_credentials() {
         {
             let mut form = url::form_urlencoded::Serializer::new(String::new());
             let form = form.extend_pairs(fields).extend_pairs(more).finish();
-            assert_refused(&site.ask(Method::POST, "/backends/add", &head, &form), &form);
+            assert_refused(&site.ask(Method::POST, "/add-backend", &head, &form), &form);
         }
     }
 

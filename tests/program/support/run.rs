@@ -22,10 +22,14 @@ impl Run {
     }
 
     /// Like [`Self::ok`], for a recovery that may lack writes which were acknowledged without their
-    /// replicas.
+    /// replicas, or files that only an unreachable backend has.
     #[track_caller]
     pub fn recovered(self) -> Self {
-        if self.code == 0 { self } else { self.fails(6, &["mixes moments"]) }
+        match self.code {
+            0 => self,
+            4 => self.fails(4, &["is unreachable", "cannot be read"]),
+            _ => self.fails(6, &["mixes moments"]),
+        }
     }
 
     /// Asserts that the process exited with `code` and that standard error contains each of

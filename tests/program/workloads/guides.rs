@@ -92,6 +92,13 @@ impl<'w> Guide<'w> {
         run(command, PATIENCE * 3).ok();
     }
 
+    /// Does what the offer does that [`Self::step_at_terminal`] has declined, though the guide says
+    /// to accept it.
+    #[track_caller]
+    fn enable_schedules(&self) {
+        self.world.cairn_ok(&["config", "confirm", self.folder]);
+    }
+
     #[track_caller]
     fn wait_for_ok(&self) {
         wait_until("the state is ok", || {
@@ -157,6 +164,7 @@ fn laptop_guide_ends_in_a_recovery() {
     guide.lose_machine();
     guide.step_at_terminal("cairn recover", 2);
     guide.assert_files(&files);
+    guide.enable_schedules();
     guide.finish();
 }
 

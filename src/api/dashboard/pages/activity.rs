@@ -25,6 +25,7 @@ use crate::protocol::operations::queue::{
     ListQueue, PauseQueue, QueueItem, QueueListing, ResumeQueue, RetryQueued,
 };
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
+use crate::protocol::operations::status::safety::ConditionKind;
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::request::IntoMessage;
 
@@ -42,7 +43,7 @@ pub(crate) async fn activity(view: View) -> Page {
         h1 { "Queue and jobs" }
         section aria-labelledby="waits" {
             h2 #waits { "Replication queue" }
-            @if view.may(Role::Operator) { (queue_controls(queue.paused.all)) }
+            @if view.may(Role::Operator) { (queue_controls(queue.paused.all, &status)) }
             div #queue data-live { (queue_section(&queue, &status)) }
         }
         section aria-labelledby="asked" {
@@ -53,12 +54,17 @@ pub(crate) async fn activity(view: View) -> Page {
     Ok(view.page("Queue and jobs", &body))
 }
 
-fn queue_controls(is_paused: bool) -> Markup {
+fn queue_controls(is_paused: bool, status: &VolumeStatus) -> Markup {
+    let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
+    let lacks_off_machine_copy =
+        conditions.any(|condition| condition.kind == ConditionKind::NoOffMachineCopy);
+
     html! {
         form.actions method="post" action="/activity" {
             @if is_paused { (button("resume", "Resume")) } @else { (button("pause", "Pause all")) }
             (button("retry", "Retry all now"))
             (button("heal", "Repair now"))
+            @if lacks_off_machine_copy { (button("off-machine", "Copy off this machine")) }
             (button("checkpoint", "Write a checkpoint"))
         }
     }
@@ -186,7 +192,11 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         "pause" => (Action::Pause, PauseQueue { backend: None }.into_message()),
         "resume" => (Action::Resume, ResumeQueue { backend: None }.into_message()),
         "retry" => (Action::Retry, RetryQueued { of: Vec::new() }.into_message()),
-        "heal" => (Action::Heal, Heal { backend: None, path: None, wait: true }.into_message()),
+        verb @ ("heal" | "off-machine") => {
+            let off_machine = verb == "off-machine";
+            let heal = Heal { backend: None, path: None, wait: true, off_machine };
+            (Action::Heal, heal.into_message())
+        }
         "checkpoint" => {
             (Action::Checkpoint, WriteCheckpoint { base: false, now: true }.into_message())
         }

@@ -65,7 +65,7 @@ impl KindForm {
         let scheme = name.replace(' ', "+");
         Self::all().into_iter().find(|form| form.name() == scheme).ok_or_else(|| {
             let text = format!("`{}` is not a kind of backend", name.escape_debug());
-            Problem::new(ProblemCode::NotFound, text).hint("/backends/add lists the kinds")
+            Problem::new(ProblemCode::NotFound, text).hint("/add-backend lists the kinds")
         })
     }
 
@@ -199,7 +199,7 @@ pub(crate) struct KindParams {
     kind: Option<String>,
 }
 
-/// Serves `GET /backends/add[?kind=]`: the list of kinds, or the form for one.
+/// Serves `GET /add-backend[?kind=]`: the list of kinds, or the form for one.
 pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page {
     view.caller.need(Role::Admin)?;
     if let Some(name) = params.kind {
@@ -213,7 +213,7 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
         ul.kinds {
             @for form in KindForm::all() {
                 li {
-                    a href={ "/backends/add?kind=" (form.name()) } {
+                    a href={ "/add-backend?kind=" (form.name()) } {
                         strong { (form.kind.title) }
                         span { (form.kind.summary) }
                     }
@@ -263,12 +263,12 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
 
     let body = html! {
         nav.way aria-label="Backends" {
-            a href="/backends" { "All backends" } " / " a href="/backends/add" { "Add" }
+            a href="/backends" { "All backends" } " / " a href="/add-backend" { "Add" }
         }
         h1 { (kind.title) }
         p { (kind.summary) }
         (outcome)
-        form.stack method="post" action="/backends/add" {
+        form.stack method="post" action="/add-backend" {
             input type="hidden" name="kind" value=(form.name());
             @if form.schemes.len() > 1 {
                 (scheme.select(fields, &form.schemes))
@@ -286,7 +286,7 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
     view.page("Backends", &body)
 }
 
-/// Handles `POST /backends/add`: tests or adds the backend.
+/// Handles `POST /add-backend`: tests or adds the backend.
 pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
     let form = KindForm::find(fields.value("kind"))?;

@@ -37,7 +37,7 @@ pub(crate) async fn backends(view: View) -> Page {
             }
         }
         div.tools {
-            @if view.may(Role::Admin) { a.button.first href="/backends/add" { "Add a backend" } }
+            @if view.may(Role::Admin) { a.button.first href="/add-backend" { "Add a backend" } }
             (cluster_link(&view, &status).await?)
             p.quiet {
                 "Copies can be spread over "

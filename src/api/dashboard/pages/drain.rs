@@ -95,7 +95,7 @@ fn preview_section(preview: &DrainPreview) -> Markup {
                     }
                     (sentence(&preview.blocked_reason))
                     " The drain finishes once another backend is available, or you "
-                    a href="/backends/add" { "add one" } "."
+                    a href="/add-backend" { "add one" } "."
                 }
                 ul.whole { @for path in &preview.blocked_paths { li { (file_link(path)) } } }
             }

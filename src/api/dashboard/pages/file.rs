@@ -13,6 +13,7 @@ use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     button, bytes, cell, explained_fact, fact, head, sentence,
 };
+use crate::api::dashboard::confirm_policy;
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
@@ -22,7 +23,9 @@ use crate::api::extract::VolumePath;
 use crate::backends::kind_named;
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
-use crate::protocol::operations::policy::{ExplainPolicy, PolicyExplanation, SetPolicy};
+use crate::protocol::operations::policy::{
+    ExplainPolicy, PolicyExplanation, PolicyScope, PreviewPolicy, SetPolicy,
+};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::Location;
 use crate::replication::{BackendState, CopyStatus};
@@ -201,6 +204,12 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
         "verify" => view.change(Action::Verify, VerifyPins::all_replicas(of), &back).await,
         "policy" => {
             let text = fields.value("text").to_owned();
+            let change =
+                PreviewPolicy { scope: PolicyScope::Path(path.clone()), text: text.clone() };
+            if let Some(page) = confirm_policy::question(&view, change, &fields, &back).await? {
+                return Ok(page);
+            }
+
             let request = SetPolicy { path: Some(path.clone()), text, dry_run: false };
             let job = view.run(Action::SetPolicy, request).await?;
             let Some(problem) = job.problem else { return Ok(View::redirect(&back, &[job])) };

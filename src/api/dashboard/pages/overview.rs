@@ -73,7 +73,7 @@ pub(crate) async fn overview(view: View) -> Page {
             @if status.backends.len() == 1 {
                 p {
                     "All data is only on this disk. "
-                    a href="/backends/add" { "Add a backend" } " for a second copy."
+                    a href="/add-backend" { "Add a backend" } " for a second copy."
                 }
             }
         }

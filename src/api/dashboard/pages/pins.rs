@@ -327,7 +327,7 @@ fn bulk_actions(view: &View, backends: &[Location]) -> Markup {
                 @for backend in backends.iter().filter(|backend| backend.id != "local") {
                     button type="submit" name="to" value=(backend.id) data-drop { (backend.id) }
                 }
-                @if backends.len() < 2 { a href="/backends/add" { "Add a backend first" } }
+                @if backends.len() < 2 { a href="/add-backend" { "Add a backend first" } }
                 span.quiet hidden data-drag { "or drag rows onto one" }
             }
         }

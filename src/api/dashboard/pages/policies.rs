@@ -17,9 +17,9 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
-use crate::api::dashboard::{outcome, settings_form};
+use crate::api::dashboard::{confirm_policy, outcome, settings_form};
 use crate::protocol::operations::policy::{
-    DefinePolicy, ListPolicies, Policies, RemovePolicy, SetPolicy,
+    DefinePolicy, ListPolicies, Policies, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
 };
 use crate::protocol::operations::settings::GetSettings;
 use crate::protocol::operations::status::report::ListBackends;
@@ -334,6 +334,13 @@ async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResu
     let mut notice = html! {};
     let mut is_accepted = false;
     if fields.is_valid() {
+        let change = PreviewPolicy { scope: PolicyScope::Volume, text: text.clone() };
+        if !dry_run
+            && let Some(page) = confirm_policy::question(view, change, &fields, "/policies").await?
+        {
+            return Ok(page);
+        }
+
         let job = view.run(action, SetPolicy { path: None, text, dry_run }).await?;
         is_accepted = job.problem.is_none();
         if is_accepted && !dry_run {
@@ -371,6 +378,11 @@ async fn define_policy(view: &View, mut fields: Fields) -> FormResult {
     if let Err(error) = check_name(&name) {
         fields.reject("name", error.to_string());
     } else {
+        let change = PreviewPolicy { scope: PolicyScope::Name(name.clone()), text: text.clone() };
+        if let Some(page) = confirm_policy::question(view, change, &fields, "/policies").await? {
+            return Ok(page);
+        }
+
         let job = view.run(Action::DefinePolicy, DefinePolicy { name, text }).await?;
         let Some(problem) = job.problem else { return Ok(View::redirect("/policies", &[job])) };
         fields.reject("text", problem);

@@ -69,7 +69,7 @@ fn path_in_backup(path: Option<&str>) -> Vec<u8> {
 /// A result with the `success` field that IPFS Kit clients check.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct Checked<T> {
-    /// False if the result reports damage.
+    /// False if the result reports damage, or a policy or quota that was not restored.
     success: bool,
     #[serde(flatten)]
     result: T,
@@ -350,8 +350,10 @@ pub(crate) async fn import(
         to: body.to.map(String::into_bytes),
         backend: Some(backend),
     };
-    let respond =
-        |result: ImportedBackup| Ok(Checked { success: result.damaged.count == 0, result });
+    let respond = |result: ImportedBackup| {
+        let success = result.damaged.count == 0 && result.unset_attributes == 0;
+        Ok(Checked { success, result })
+    };
     change.submit_with(&provider, Role::Admin, "restore a backup", request, respond).await
 }
 

@@ -40,6 +40,8 @@ pub(crate) struct GcResult {
     grace_s: u64,
     /// One entry per location.
     places: Vec<GcLocation>,
+    /// Present if a location could not be scanned, or if garbage is left for another request.
+    unfinished: Option<String>,
 }
 
 /// The result in one location: either `error` or the counters. A backend and the local store each

@@ -64,7 +64,7 @@ pub(super) fn apply_policy(path: &Path, step: &Step, options: &Options, report: 
         lsetxattr(path, "user.cairn.policy", policy.as_bytes(), XattrFlags::empty())
     {
         let reason = format!("cannot set the policy `{}`: {error}", printable(policy));
-        report.warnings.add(&step.path, reason);
+        report.add_unset_attribute(&step.path, reason);
     }
 }
 
@@ -81,7 +81,8 @@ pub(super) fn apply_flags(
 
     let Some(encoded_flags) = step.entry.xattrs.get(InodeFlags::ATTRIBUTE) else { return };
     if let Err(error) = add_flags(destination, &step.path, encoded_flags) {
-        report.warnings.add(&step.path, format_args!("cannot set the chattr flags: {error}"));
+        report
+            .add_unset_attribute(&step.path, format_args!("cannot set the chattr flags: {error}"));
     }
 }
 
@@ -95,8 +96,8 @@ fn add_flags(destination: &Destination, path: &[u8], encoded_flags: &str) -> io:
     flags.add_to(&file)
 }
 
-/// Sets everything but the policy and the flags. Failures are warnings, because the content is
-/// restored.
+/// Sets everything but the policy and the flags. Failures are only recorded, so that the
+/// restore goes on.
 pub(super) fn apply(file: impl AsFd, step: &Step, options: &Options, report: &mut Restored) {
     let entry = &step.entry;
     if !options.attributes {
@@ -114,8 +115,15 @@ pub(super) fn apply(file: impl AsFd, step: &Step, options: &Options, report: &mu
     // Only root can give files away, so for other users that failure is expected.
     let is_root = rustix::process::geteuid().is_root();
     for refusal in saved_attributes(entry).apply(file) {
-        if is_root || refusal.attribute != Refusal::OWNER {
+        if !is_root && refusal.attribute == Refusal::OWNER {
+            continue;
+        }
+
+        // A user may restore into a directory of someone else's, which keeps its own attributes.
+        if !is_root && step.path.is_empty() && entry.kind == FileKind::Directory {
             report.warnings.add(&step.path, refusal);
+        } else {
+            report.add_unset_attribute(&step.path, refusal);
         }
     }
 }

@@ -107,13 +107,24 @@ pub(crate) struct Restored {
     pub damaged_parts: Problems,
     /// Paths that could not be created in the destination.
     pub failed: Problems,
-    /// Attributes that could not be set.
+    /// Attributes that could not be set, and other differences from the saved tree.
     pub warnings: Problems,
+    /// Number of the `warnings` that are about an attribute, a policy or a quota that was refused.
+    #[serde(default)]
+    pub unset_attributes: u64,
     /// Number of policies and quotas that a destination outside a mount cannot take.
     pub unapplied_rules: u64,
     /// The directories in a mount that have a quota, with its limits. The caller sets them.
     #[serde(skip)]
     pub quotas: Vec<(PathBuf, String)>,
+}
+
+impl Restored {
+    /// Records that the destination has refused an attribute of `path`.
+    pub fn add_unset_attribute(&mut self, path: &[u8], reason: impl std::fmt::Display) {
+        self.warnings.add(path, reason);
+        self.unset_attributes += 1;
+    }
 }
 
 /// The work of one step.

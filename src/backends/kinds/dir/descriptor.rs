@@ -107,7 +107,7 @@ impl BackendConfig for DirSettings {
     }
 
     fn remote_host(&self) -> Option<String> {
-        None
+        share_host(&self.path)
     }
 
     fn local_path(&self) -> Option<&Path> {
@@ -167,7 +167,7 @@ impl BackendConfig for ArchiveSettings {
     }
 
     fn remote_host(&self) -> Option<String> {
-        None
+        share_host(&self.path)
     }
 
     fn local_path(&self) -> Option<&Path> {
@@ -183,4 +183,12 @@ impl BackendConfig for ArchiveSettings {
         let limits = pack::Limits::archives(self.format, self.pack_size);
         Ok(Arc::new(open_pack_layout(self.format.name(), directory, limits, context.cache_dir)?))
     }
+}
+
+/// Returns the server of a directory on a network share.
+fn share_host(path: &Path) -> Option<String> {
+    crate::runtime::file_server_of(path).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot read the mount table");
+        None
+    })
 }

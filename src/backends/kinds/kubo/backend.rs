@@ -229,7 +229,11 @@ impl KuboBackend {
             tracing::warn!("{message}; its replicas are not counted");
         }
 
-        let failure_domain = options.domain_or(&address.failure_domain());
+        let detected_domain = match super::repository::find(address, &rpc)? {
+            Some(repository) => repository.failure_domain(),
+            None => address.failure_domain(),
+        };
+        let failure_domain = options.domain_or(&detected_domain);
         Ok(Self {
             holders: Holders::new(&address.folder),
             inventories: InventoryIndex::open(&address.folder, dir)?,

@@ -20,6 +20,7 @@ mod inventory;
 mod inventory_index;
 mod privacy;
 mod publish;
+pub(crate) mod repository;
 mod retrieve;
 pub(crate) mod scheme;
 mod shared_pins;

@@ -9,6 +9,9 @@
 //! retires the old packs, and marks blocks that were deleted in the meantime as dead in the new
 //! packs. A crash at any point leaves only retired packs.
 //!
+//! Another writer cannot tell a new pack from the leftover of a crash. It therefore *condemns* a
+//! pack in the head before it deletes it. Of the two updates, only the first one succeeds.
+//!
 //! Packs of *second copies*, which duplicate important blocks, are never merged with the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,7 +48,7 @@ struct PackPosition {
 }
 
 /// The old and the new position of a repacked block.
-struct Relocation {
+pub(super) struct Relocation {
     from: PackPosition,
     to: PackPosition,
 }
@@ -270,10 +273,7 @@ impl PackBackend {
     /// Deletes the retired packs that `is_due` selects by name and time of retirement. Returns
     /// their number.
     async fn delete_retired_where(&self, is_due: impl Fn(&str, i64) -> bool) -> Result<u64> {
-        let head = &self.refresh_head().await?.head;
-        self.replaced_packs.lock().retain(|name| head.retired.contains_key(name));
-        let expired = head.retired.iter().filter(|(name, retired_at)| is_due(name, **retired_at));
-        let expired: Vec<String> = expired.map(|(name, _)| name.clone()).collect();
+        let expired = self.condemn_where(is_due).await?;
         if expired.is_empty() {
             return Ok(0);
         }
@@ -291,6 +291,32 @@ impl PackBackend {
             };
             if self.swap_head(current, Positions::new(), drop_from_head).await? {
                 return Ok(expired.len() as u64);
+            }
+        }
+
+        Err(self.contended())
+    }
+
+    /// Returns the retired packs that `is_due` selects, once no writer can activate them.
+    async fn condemn_where(&self, is_due: impl Fn(&str, i64) -> bool) -> Result<Vec<String>> {
+        for _ in 0..ATTEMPTS_MAX {
+            let current = self.refresh_head().await?;
+            let head = &current.head;
+            self.replaced_packs.lock().retain(|name| head.retired.contains_key(name));
+            let due = head.retired.iter().filter(|(name, retired_at)| is_due(name, **retired_at));
+            let due: Vec<String> = due.map(|(name, _)| name.clone()).collect();
+
+            // A pack that this handle has replaced is not a new one, and needs no update.
+            let may_be_new = |name: &String| {
+                head.can_activate(name) && !self.replaced_packs.lock().contains(name)
+            };
+            if !due.iter().any(may_be_new) {
+                return Ok(due);
+            }
+
+            let condemn = |head: &mut Head| due.iter().for_each(|name| head.condemn(name));
+            if self.swap_head(current, Positions::new(), condemn).await? {
+                return Ok(due);
             }
         }
 
@@ -446,12 +472,7 @@ impl PackBackend {
 
         // Mark the new packs retired before uploading, so that readers ignore them until the
         // switch.
-        self.edit_head(|head| {
-            for pack in &packs {
-                head.retired.insert(pack.name.clone(), now().seconds);
-            }
-        })
-        .await?;
+        self.edit_head(|head| packs.iter().for_each(|pack| head.announce(&pack.name))).await?;
 
         for NamedPack { name, sealed } in &packs {
             self.pack_store.put(name, sealed.bytes.clone()).await?;
@@ -461,16 +482,23 @@ impl PackBackend {
     }
 
     /// Activates the uploaded `packs` and retires `old_packs`, in one update of the head.
-    async fn activate(
+    pub(super) async fn activate(
         &self,
         old_packs: &[String],
         packs: &[NamedPack],
         relocations: &[Relocation],
     ) -> Result<Repacked> {
+        // Releases up to 0.3.0 delete a pack without condemning it.
+        for pack in packs {
+            if self.pack_store.length(&pack.name).await?.is_none() {
+                return Ok(Repacked::default());
+            }
+        }
+
         for _ in 0..ATTEMPTS_MAX {
             let current = self.refresh_head().await?;
-            if !packs.iter().all(|pack| current.head.retired.contains_key(&pack.name)) {
-                // Another writer has cleaned them up as leftovers of a crash.
+            if !packs.iter().all(|pack| current.head.can_activate(&pack.name)) {
+                // Another writer deletes them as leftovers of a crash.
                 return Ok(Repacked::default());
             }
 

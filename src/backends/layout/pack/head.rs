@@ -21,6 +21,10 @@ use crate::types::error::{Result, damaged, usage};
 /// Seconds for which retired packs are kept, for readers with a stale index.
 pub(super) const READER_GRACE_S: i64 = 3600;
 
+/// The time of retirement of a *condemned* object: one whose deletion has begun, so that it must
+/// never be activated. Its grace period has expired for every writer, so any of them may finish it.
+const CONDEMNED: i64 = 0;
+
 /// Format version of the head.
 const FORMAT: u32 = 1;
 /// Size limit in bytes, for readers and writers. It is this large because release 00105881 did not
@@ -83,6 +87,23 @@ impl Head {
     pub fn has_expired_packs(&self) -> bool {
         let cutoff = now().seconds - READER_GRACE_S;
         self.retired.values().any(|retired_at| *retired_at <= cutoff)
+    }
+
+    /// Retires a new object before its upload, so that readers ignore it until it is activated.
+    pub fn announce(&mut self, name: &str) {
+        self.retired.entry(name.to_owned()).or_insert(now().seconds);
+    }
+
+    /// Returns whether `name` is retired, and no writer has begun to delete it.
+    pub fn can_activate(&self, name: &str) -> bool {
+        self.retired.get(name).is_some_and(|retired_at| *retired_at != CONDEMNED)
+    }
+
+    /// Rules out the activation of a retired object. The head must say so before it is deleted.
+    pub fn condemn(&mut self, name: &str) {
+        if let Some(retired_at) = self.retired.get_mut(name) {
+            *retired_at = CONDEMNED;
+        }
     }
 
     /// Removes these objects from the stored index, and retires them at the Unix time `retired_at`.

@@ -232,6 +232,7 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
         }
         PeerRequest::Publish => {
             let volume = state.volume()?;
+            volume.await_replay()?;
             volume.vfs.commit_all().map_err(failed)?;
             await_backlog(&volume.replicator).map_err(failed)?;
             encode(&volume.vfs.sync_directory(Ino::ROOT).map_err(failed)?)

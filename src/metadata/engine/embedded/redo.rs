@@ -12,6 +12,7 @@
 //! After it, the checkpoint clears the dirty marks, which list the rows that it had to include.
 //! That writes [`keys::MARKS_TAKEN`].
 
+use std::collections::HashSet;
 use std::path::Path;
 
 use super::lsm_tree::{LOG_KEY, is_block_index_key};
@@ -21,6 +22,7 @@ use crate::metadata::engine::traits::Engine;
 use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::decode;
+use crate::types::Ino;
 
 /// The extent to which [`redo_log`] has restored the changes after a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,13 +84,33 @@ fn should_redo(key: &[u8]) -> bool {
     key != LOG_KEY && key.first() != Some(&keys::STAGED) && !is_block_index_key(key)
 }
 
+/// Returns the file whose staged bytes the row `key` describes, if it is the first of those rows.
+fn staged_header_of(key: &[u8]) -> Option<Ino> {
+    keys::number_in(key).filter(|ino| key == keys::number(keys::STAGED, *ino)).map(Ino)
+}
+
 /// Repeats the commits of the log in `dir` on `engine`, which holds `checkpoint` and is not in use.
-pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Result<Redone> {
+/// Adds to `unstaged` the files whose staged bytes those commits have committed or discarded.
+pub(crate) fn redo_log(
+    dir: &Path,
+    checkpoint: u64,
+    engine: &dyn Engine,
+    unstaged: &mut HashSet<Ino>,
+) -> Result<Redone> {
     let Some(spanning) = find_spanning_run(dir, checkpoint)? else { return Ok(Redone::Nothing) };
 
     for_each_intact_commit(dir, &mut |number, rows| {
         if number != spanning.number {
             return Ok(());
+        }
+
+        for (key, value) in rows_in(rows) {
+            let Some(ino) = staged_header_of(key) else { continue };
+            if value.is_some() {
+                unstaged.remove(&ino);
+            } else {
+                unstaged.insert(ino);
+            }
         }
 
         engine.admit()?;

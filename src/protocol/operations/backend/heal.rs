@@ -23,6 +23,9 @@ pub(crate) struct Heal {
     pub path: Option<Vec<u8>>,
     /// Waits until healing completes.
     pub wait: bool,
+    /// Also uploads the older files that have no copy off this machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub off_machine: bool,
 }
 
 impl Request for Heal {
@@ -30,7 +33,7 @@ impl Request for Heal {
     type Response = HealReport;
 
     fn is_open_to_user_tokens(&self) -> bool {
-        self.path.is_none()
+        self.path.is_none() && !self.off_machine
     }
 }
 

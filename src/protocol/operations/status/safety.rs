@@ -83,6 +83,9 @@ pub struct Safety {
     /// The state is not `ok` only because such a disk is away, and all files can be read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_disk: bool,
+    /// The state is not `ok` only because of a schedule or a backup. The files have their copies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups_only: bool,
     /// Changes to open files that are on no backend yet.
     pub unreplicated: UnreplicatedChanges,
     /// Committed data in the replication queue; absent while the queue is empty.
@@ -272,6 +275,8 @@ named_enum! {
         CheckpointNotReplicated = "checkpoint_not_replicated",
         /// Some files have no trusted replica outside the volume's own disk.
         LocalOnlyFiles = "local_only_files",
+        /// A backend is on another host, but some files or changes are only on this machine.
+        NoOffMachineCopy = "no_off_machine_copy",
         /// Syncs at `LOCAL_DURABILITY` wait for the next checkpoint.
         LocalSyncs = "local_syncs",
         /// Changes to open files remain uncommitted long after `commit.replicate_open_s`.
@@ -288,6 +293,14 @@ named_enum! {
         RecoveryUnverified = "recovery_unverified",
         /// A read has met damage in the local metadata.
         MetadataDamaged = "metadata_damaged",
+        /// A backup of the volume is known to be damaged.
+        BackupDamaged = "backup_damaged",
+        /// The last run of a schedule has failed.
+        ScheduleFailed = "schedule_failed",
+        /// A schedule has missed its runs, or its removable target has been away for too long.
+        ScheduleOverdue = "schedule_overdue",
+        /// A schedule does not run until the owner confirms it.
+        ScheduleDisabled = "schedule_disabled",
     }
 }
 
@@ -343,13 +356,21 @@ pub struct BackendCoverage {
 pub struct WholeCoverage {
     /// The moment of that state (RFC 3339).
     pub time: String,
-    /// Number of present files that the backend lacks.
+    /// Number of present files that the backend has yet to receive.
     pub waiting_files: u64,
+    /// Number of present files that it will not receive, because of their rules or their loss.
+    #[serde(default)]
+    pub omitted_files: u64,
 }
 
 impl std::fmt::Display for WholeCoverage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "restores everything as of {}", local_time(&self.time))?;
+        if self.omitted_files > 0 {
+            let files = counted(self.omitted_files, "file", "files");
+            write!(f, ", except {files} (unpinned, excluded or lost)")?;
+        }
+
         match self.waiting_files {
             0 => Ok(()),
             count => write!(f, "; {} waiting", counted(count, "newer file is", "newer files are")),

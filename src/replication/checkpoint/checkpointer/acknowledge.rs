@@ -12,10 +12,11 @@ use std::sync::Arc;
 use super::{CheckpointKind, Checkpointer, POLL_INTERVAL};
 use crate::replication::backend::registry::WaitProgress;
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Decision, DomainSet, Requirement, domains_of};
+use crate::replication::machine::{Candidate, Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
-use crate::replication::send::deadline::{LevelDeadline, Patience};
+use crate::replication::send::deadline::{LevelDeadline, UploadState};
 use crate::replication::voting::wait::VoterWait;
+use crate::types::BackendId;
 
 /// The smallest metadata quorum, if there are that many locations.
 const MIN_QUORUM: usize = 3;
@@ -43,17 +44,8 @@ impl Checkpointer {
     /// Returns `Metadata` or `Io` if the local write fails, or `BelowLevel` if the level is not
     /// reached and the policy fails degraded writes.
     pub fn acknowledge(self: &Arc<Self>, policy: &Policy) -> Result<WriteResult> {
-        self.acknowledge_with(policy, Patience::FromStart)
-    }
-
-    /// Like [`Self::acknowledge`]. `patience` selects the moment from which the deadline counts.
-    pub(crate) fn acknowledge_with(
-        self: &Arc<Self>,
-        policy: &Policy,
-        patience: Patience,
-    ) -> Result<WriteResult> {
         match self.record(policy)? {
-            Some(sequence) => self.bridge.block_on(self.reached_with(sequence, policy, patience)),
+            Some(sequence) => self.bridge.block_on(self.reached(sequence, policy)),
             None => Ok(WriteResult::TargetAchieved),
         }
     }
@@ -74,7 +66,8 @@ impl Checkpointer {
     }
 
     /// Performs the remote part of [`Checkpointer::acknowledge`]: waits until enough locations hold
-    /// `sequence`. Does not wait for unreachable backends, and does not occupy a thread.
+    /// `sequence`, for as long as an upload that it needs advances. Does not wait for unreachable
+    /// backends, and does not occupy a thread.
     ///
     /// # Errors
     /// Returns `BelowLevel` if the level is not reached and the policy fails degraded writes.
@@ -83,33 +76,20 @@ impl Checkpointer {
         sequence: u64,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
-        self.reached_with(sequence, policy, Patience::FromStart)
-    }
-
-    /// Like [`Self::reached`]. `patience` selects the moment from which the deadline counts.
-    fn reached_with(
-        self: &Arc<Self>,
-        sequence: u64,
-        policy: &Policy,
-        patience: Patience,
-    ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         let this = Arc::clone(self);
         let policy = policy.clone();
         async move {
             let mut voters = VoterWait::new(&this.registry, &policy);
-            let mut deadline = LevelDeadline::new(
-                patience.adjusted_for(&this.registry.voting),
-                this.options.level_deadline,
-                &this.clock,
-            );
+            let mut deadline = LevelDeadline::new(this.options.level_deadline, &this.clock);
 
             let mut changes = this.change_count.subscribe();
             loop {
-                let Requirements { level, quorum } = this.requirements(sequence, &policy);
+                let holders = this.holders_of(sequence);
+                let Requirements { level, quorum } = this.requirements(&holders, &policy);
                 this.registry.refuse_if_fenced()?;
                 // Unless the local store is a cache, it is one of the copies that `quorum` counts.
                 let is_on_backend = quorum.have > usize::from(!this.registry.is_local_cache());
-                let is_late = deadline.has_expired(|| this.is_uploading(sequence))
+                let is_late = deadline.has_expired(this.needed_uploads(&holders, &policy))
                     || this.registry.write_refusal().is_some()
                     || this.shutdown.is_triggered();
                 let waiter = this.registry.waiter(&policy, WaitProgress { is_on_backend, is_late });
@@ -127,6 +107,9 @@ impl Checkpointer {
                         drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
                         continue;
                     }
+                    Decision::Succeed if this.is_target_out_of_reach(&policy) => {
+                        Ok(WriteResult::QuorumAchieved)
+                    }
                     Decision::Succeed => Ok(WriteResult::TargetAchieved),
                     Decision::Degrade if is_on_backend => Ok(WriteResult::BelowQuorum),
                     Decision::Degrade => Ok(WriteResult::NoReplication),
@@ -142,11 +125,47 @@ impl Checkpointer {
         }
     }
 
-    /// Returns whether a backend that lacks `sequence` is receiving a checkpoint.
-    fn is_uploading(&self, sequence: u64) -> bool {
+    /// Returns whether an outage leaves the metadata fewer reachable copies than the target.
+    fn is_target_out_of_reach(&self, policy: &Policy) -> bool {
+        let locations = self.registry.locations();
+        let backends = || locations.all.iter().filter(|location| !location.id.is_local());
+        let reachable: Vec<BackendId> = backends()
+            .filter(|backend| backend.readable)
+            .map(|backend| backend.id.clone())
+            .collect();
+        reachable.len() < backends().count()
+            && domains_of(&locations, &reachable, policy.distinct).len()
+                < usize::from(policy.target)
+    }
+
+    /// Returns the backends that hold checkpoint `sequence` or a later one.
+    fn holders_of(&self, sequence: u64) -> Vec<BackendId> {
         let state = self.state.lock();
-        let lacks = |id| state.complete.get(id).is_none_or(|held| *held < sequence);
-        state.peers.iter().any(|(id, peer)| peer.is_uploading() && lacks(id))
+        let holders = state.complete.iter().filter(|(_, held)| **held >= sequence);
+        holders.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns the state of the uploads to the backends that a checkpoint needs besides `holders`.
+    fn needed_uploads(&self, holders: &[BackendId], policy: &Policy) -> UploadState {
+        let present = self.requirements(holders, policy);
+        let awaited_voters = self.registry.voting.awaited_backends();
+        let is_needed = |id: &BackendId| {
+            let with_it = self.requirements(&[holders, std::slice::from_ref(id)].concat(), policy);
+            let raises =
+                |now: Requirement, then: Requirement| !now.is_met() && then.have > now.have;
+            raises(present.level, with_it.level)
+                || raises(present.quorum, with_it.quorum)
+                || awaited_voters.contains(id)
+        };
+
+        let locations = self.registry.locations();
+        let mut state = UploadState::Idle;
+        for Candidate { id, available, .. } in &locations.all {
+            if *available && !id.is_local() && !holders.contains(id) && is_needed(id) {
+                state = state.max(self.upload_state(id));
+            }
+        }
+        state
     }
 
     /// Records that checkpoint `sequence` was waited for. From now on, a backend counts as holding
@@ -179,13 +198,11 @@ impl Checkpointer {
         policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
     }
 
-    /// Compares the copies of checkpoint `sequence` with the two numbers that it must reach.
-    fn requirements(&self, sequence: u64, policy: &Policy) -> Requirements {
-        let mut holders = self.state.lock().complete.clone();
-        holders.retain(|_, held| *held >= sequence);
+    /// Compares a checkpoint's copies on `holders` with the two numbers that it must reach.
+    fn requirements(&self, holders: &[BackendId], policy: &Policy) -> Requirements {
         let locations = self.registry.locations();
-        let held = domains_of(&locations, holders.keys(), policy.distinct);
-        let devices = domains_of(&locations, holders.keys(), Domain::Device);
+        let held = domains_of(&locations, holders, policy.distinct);
+        let devices = domains_of(&locations, holders, Domain::Device);
         let wanted = self.metadata_copies(policy);
         Requirements {
             level: Requirement::new(

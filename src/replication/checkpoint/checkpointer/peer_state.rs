@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 
 use crate::backends::Backend;
 use crate::replication::history::BackendNote;
+use crate::replication::send::deadline::UploadState;
 use crate::runtime::Cancel;
 
 /// The number of consecutive unfinished uploads that still count as progress.
@@ -51,6 +52,7 @@ pub(super) enum ReserveUse {
 
 /// The checkpointer's state of one backend.
 #[derive(Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
 pub(super) struct Peer {
     /// A copy of what the metadata stores about the backend's last known state.
     pub note: BackendNote,
@@ -65,6 +67,8 @@ pub(super) struct Peer {
     /// Requests a check that this session still owns the backend, unless one ran recently. The
     /// publisher clears this.
     pub wants_claim_check: bool,
+    /// Whether the publisher is in the middle of a task, which the next upload has to wait for.
+    pub is_working: bool,
     /// Refers to the token of [`Peer::begin_upload`], which lives as long as the upload does.
     pub upload: Weak<()>,
     /// The uploads that have begun since the last successful one.
@@ -73,13 +77,18 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Returns whether an upload is running that is worth waiting for. A retry after a failure is
-    /// not, because retries may never end. A backend that refuses only writes seems to recover
-    /// after each failure, so only its first few uploads count.
-    pub fn is_uploading(&self) -> bool {
-        self.upload.strong_count() > 0
-            && !self.failed
-            && self.unfinished_uploads <= MAX_UNFINISHED_UPLOADS
+    /// Returns how the upload of the newest checkpoint is doing. A backend that refuses only writes
+    /// seems to recover after each failure, so only its first few uploads count as progress.
+    pub fn upload_state(&self) -> UploadState {
+        let is_running = self.upload.strong_count() > 0;
+        let is_next = self.is_working && !self.failed;
+        if (is_running || is_next) && self.unfinished_uploads <= MAX_UNFINISHED_UPLOADS {
+            UploadState::Advancing
+        } else if is_running {
+            UploadState::Retrying
+        } else {
+            UploadState::Idle
+        }
     }
 
     /// Notes the start of an upload, which counts as running until the returned token is dropped.
@@ -105,11 +114,22 @@ mod tests {
         let mut peer = Peer::default();
         let is_progress = |peer: &mut Peer| {
             let _upload = peer.begin_upload();
-            peer.is_uploading()
+            peer.upload_state() == UploadState::Advancing
         };
         assert_eq!([(); 5].map(|()| is_progress(&mut peer)), [true, true, true, false, false]);
 
         peer.note_published();
         assert!(is_progress(&mut peer));
+    }
+
+    #[test]
+    fn retry_and_preparation_of_an_upload_are_progress() {
+        let mut peer = Peer { is_working: true, ..Peer::default() };
+        assert_eq!(peer.upload_state(), UploadState::Advancing);
+
+        peer.failed = true;
+        assert_eq!(peer.upload_state(), UploadState::Idle);
+        let _upload = peer.begin_upload();
+        assert_eq!(peer.upload_state(), UploadState::Advancing);
     }
 }

@@ -23,6 +23,7 @@ use crate::replication::history::BackendNote;
 use crate::replication::journal::segments::SegmentId;
 use crate::replication::journal::streams::{Streams, Trim};
 use crate::replication::machine::BackendAccess;
+use crate::replication::send::deadline::{LevelDeadline, UploadState};
 use crate::runtime::within;
 use crate::types::BackendId;
 
@@ -34,7 +35,7 @@ const RELEASE_DEADLINE: Duration = Duration::from_secs(3);
 pub(crate) struct MetadataState {
     /// Backends whose newest checkpoint contains every acknowledged change.
     pub holders: Vec<BackendId>,
-    /// Whether syncs were acknowledged from the local disk that no checkpoint has yet.
+    /// Whether syncs or closes were acknowledged whose metadata only the local disk has.
     pub local_syncs: bool,
     /// Reachable backends that have not been reconciled since they were opened or came back.
     pub unchecked: Vec<BackendId>,
@@ -55,8 +56,20 @@ impl Checkpointer {
         self.state.lock().peers.get(id).cloned().unwrap_or_default()
     }
 
+    /// Returns how the upload of the newest checkpoint to a backend is doing.
+    pub(crate) fn upload_state(&self, id: &BackendId) -> UploadState {
+        self.state.lock().peers.get(id).map_or(UploadState::Idle, Peer::upload_state)
+    }
+
     pub(crate) fn is_uploading_to(&self, id: &BackendId) -> bool {
-        self.state.lock().peers.get(id).is_some_and(Peer::is_uploading)
+        self.upload_state(id) == UploadState::Advancing
+    }
+
+    /// Sets [`Peer::is_working`]. It wakes nobody, or the publisher would never sleep.
+    pub(super) fn set_working(&self, id: &BackendId, is_working: bool) {
+        if let Some(peer) = self.state.lock().peers.get_mut(id) {
+            peer.is_working = is_working;
+        }
     }
 
     /// Lets the next checkpoint use a full backend's *reserve*, which is space beyond its capacity.
@@ -100,9 +113,9 @@ impl Checkpointer {
             && period.backend.ptr_eq(&Arc::downgrade(&current))
     }
 
-    /// Waits until a backend is reconciled. Returns false if that fails or takes too long.
+    /// Waits until a backend is reconciled. Returns false if that fails or stalls.
     pub(crate) fn await_backend(&self, id: &BackendId) -> bool {
-        let start = Instant::now();
+        let mut deadline = LevelDeadline::new(self.options.level_deadline, &self.clock);
         loop {
             let seen_count = *self.change_count.borrow();
             if self.is_reconciled(id) {
@@ -111,10 +124,34 @@ impl Checkpointer {
 
             let is_hopeless =
                 self.is_fenced() || self.shutdown.is_triggered() || self.registry.get(id).is_none();
-            if is_hopeless || start.elapsed() >= self.options.level_deadline {
+            if is_hopeless || deadline.has_expired(self.upload_state(id)) {
                 return false;
             }
             self.wait_for_change(seen_count, POLL_INTERVAL);
+        }
+    }
+
+    /// Waits until the reachable backends have checkpoint `sequence`, or until `is_late` returns
+    /// true for the state of the uploads to those that lack it.
+    pub(super) fn await_reachable(
+        &self,
+        sequence: u64,
+        poll_interval: Duration,
+        mut is_late: impl FnMut(UploadState) -> bool,
+    ) {
+        while self.registry.access() == BackendAccess::Write && !self.shutdown.is_triggered() {
+            let seen_count = *self.change_count.borrow();
+            let locations = self.registry.locations();
+            let lagging = locations.all.iter().filter(|location| {
+                location.available
+                    && !location.id.is_local()
+                    && self.state.lock().complete.get(&location.id) < Some(&sequence)
+            });
+            let uploads = lagging.map(|location| self.upload_state(&location.id)).max();
+            if uploads.is_none_or(&mut is_late) {
+                return;
+            }
+            self.wait_for_change(seen_count, poll_interval);
         }
     }
 

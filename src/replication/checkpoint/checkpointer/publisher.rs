@@ -136,7 +136,9 @@ impl<'c> Publisher<'c> {
         let source = Source { backend: &backend, bridge: &checkpointer.bridge };
         let writable = checkpointer.registry.access() == BackendAccess::Write
             && !backend.capabilities().read_only;
+        checkpointer.set_working(self.id, true);
         let result = self.perform_due_task(&source, period, writable);
+        checkpointer.set_working(self.id, false);
         if let Err(ReplicationError::Fenced { .. }) = &result {
             checkpointer.fence(checkpointer.session.ownership.describe_loss(self.id, &source));
         }
@@ -244,6 +246,7 @@ impl<'c> Publisher<'c> {
                 return Ok(false);
             }
 
+            let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
             if self.verify_claim_and_head(source)? {
                 let bytes = manifest.encode()?.into();
                 let sequence = manifest.sequence;
@@ -649,7 +652,6 @@ impl<'c> Publisher<'c> {
         let start = Instant::now();
         let tracker = checkpointer.registry.tracker(id);
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
-        let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
 
         let is_repair = self.published_at.is_some() && held_sequence == 0;
         let files = FileUpload { manifest: &manifest, held_sequence, is_repair };

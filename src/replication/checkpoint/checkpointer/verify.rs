@@ -12,7 +12,7 @@ use crate::replication::checkpoint::remote_check::{has_files, read_back};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::history::Head;
-use crate::replication::send::deadline::{LevelDeadline, Patience};
+use crate::replication::send::deadline::LevelDeadline;
 use crate::types::BackendId;
 
 /// Maximum repair rounds. Each repairs at least one DAG level, and the largest files have three
@@ -60,13 +60,12 @@ impl Checkpointer {
 
     /// Waits until the backend has the whole newest checkpoint.
     fn wait_until_complete(&self, id: &BackendId) -> Result<()> {
-        let mut deadline =
-            LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline, &self.clock);
+        let mut deadline = LevelDeadline::new(self.options.level_deadline, &self.clock);
         while !self.is_complete_at(id) {
             if let Some(reason) = self.registry.write_refusal() {
                 return Err(BackendError::new(ErrorKind::Denied, reason).into());
             }
-            if deadline.has_expired(|| self.is_uploading_to(id)) {
+            if deadline.has_expired(self.upload_state(id)) {
                 let text = "timed out uploading the newest checkpoint";
                 return Err(BackendError::new(ErrorKind::Timeout, text).into());
             }

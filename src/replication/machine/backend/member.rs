@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use super::health::Health;
 use super::monthly_usage::MonthlyUsage;
-use crate::backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage};
+use crate::backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage, is_public};
 use crate::metadata::BackendRecord;
 use crate::replication::backend::status::{BackendState, BackendStatus};
+use crate::replication::machine::planning::locations::Candidate;
 use crate::replication::machine::time::since;
 use crate::types::{BackendId, Timestamp};
 
@@ -30,6 +31,17 @@ pub struct Facts {
     pub read_only: bool,
 }
 
+/// Which files a backend's URL asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Share {
+    /// The URL leaves it to placement.
+    Unspecified,
+    /// Every file: `complete=1`, or a removable disk.
+    Complete,
+    /// Only a part: `complete=0`.
+    Pooled,
+}
+
 /// One entry of the backend table.
 #[derive(Debug, Clone)]
 pub struct Member {
@@ -46,8 +58,10 @@ pub struct Member {
     pub(super) facts: Facts,
     /// Whether the backend has been opened.
     pub(super) open: bool,
-    /// Whether the backend gets a copy of everything.
-    pub(super) complete: bool,
+    pub(super) share: Share,
+    /// Whether the URL makes the backend read-only, or lets it publish plaintext. No file is then
+    /// sent there only to get it off this machine.
+    pub(super) is_restricted: bool,
     /// The options of a disk that may be unplugged, or `None` for any other backend.
     pub(super) removable: Option<Removable>,
     /// Whether the last attempt to open the backend found its disk absent, as opposed to failing.
@@ -66,9 +80,24 @@ impl Member {
     /// Sets the URL, and the fields that are derived from its options.
     pub(super) fn set_url(&mut self, url: String) {
         self.removable = Removable::of(&url);
-        self.complete = UrlOptions::of(&url).complete == Some(true)
-            || self.removable.is_some_and(|disk| disk.is_complete);
+        let options = UrlOptions::of(&url);
+        self.share = match options.complete {
+            Some(true) => Share::Complete,
+            Some(false) => Share::Pooled,
+            None if self.removable.is_some() => Share::Complete,
+            None => Share::Unspecified,
+        };
+
+        let publishes_plaintext = !options.is_encrypted() && is_public(&url);
+        self.is_restricted = options.read_only || options.as_is || publishes_plaintext;
         self.url = url;
+    }
+
+    /// Returns whether the owner's settings let a file be sent here to get it off this machine. The
+    /// backend's health does not matter.
+    pub(super) fn accepts_off_machine_copies(&self) -> bool {
+        let is_in_service = !self.record.read_only && !self.record.draining;
+        is_in_service && !self.is_restricted && self.share != Share::Pooled
     }
 
     pub(crate) fn is_absent(&self) -> bool {
@@ -151,6 +180,40 @@ impl Member {
     #[must_use]
     pub fn used_up(&self) -> Micros {
         self.spent.cost(&self.settings.price)
+    }
+
+    /// Returns the planner's view of this backend. The host, site and provider that its settings do
+    /// not name are those in `local_domains`.
+    pub(super) fn candidate(&self, id: &BackendId, local_domains: &[String; 4]) -> Candidate {
+        let [_, host, site, provider] = local_domains;
+        let domains = [
+            self.facts.domain.clone(),
+            self.settings.host.as_ref().unwrap_or(host).clone(),
+            self.settings.site.as_ref().unwrap_or(site).clone(),
+            self.settings.provider.as_ref().unwrap_or(provider).clone(),
+        ];
+
+        let state = self.health.state;
+        let (latency, mebibyte) = self.health.pace();
+        Candidate {
+            id: id.clone(),
+            domains,
+            durable: self.facts.durable,
+            cache: false,
+            state,
+            readable: self.open && state != BackendState::Down,
+            available: self.open && matches!(state, BackendState::Up | BackendState::Degraded),
+            space: self.usage.capacity_bytes.zip(self.usage.available_bytes),
+            room: self.usable_bytes(),
+            stopped: self.stopped(),
+            draining: self.record.draining,
+            paused: self.record.paused,
+            given_up: self.health.given_up,
+            trusted_since: self.health.trusted_since,
+            latency,
+            mebibyte,
+            settings: self.settings.clone(),
+        }
     }
 
     /// Returns the row that `status` shows for this backend.

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use super::health::{Health, HealthChange, ReturnCheck};
 use super::locations_cache::LocationsCache;
-use super::member::{Facts, Member};
+use super::member::{Facts, Member, Share};
 use super::monthly_usage::MonthlyUsage;
 use super::shared_disks::SharedDisks;
 use crate::backends::{BackendError, Micros, PlaceSettings, Usage, kind_of};
-use crate::metadata::BackendRecord;
+use crate::metadata::{BackendRecord, PlacementFacts};
 use crate::replication::backend::status::{BackendState, BackendStatus};
 use crate::replication::machine::planning::locations::{Candidate, Locations};
 use crate::replication::machine::planning::migration_set::Moves;
@@ -63,6 +63,7 @@ pub struct BackendTable {
     /// Whether the local store is a cache.
     is_local_cache: bool,
     shared_disks: SharedDisks,
+    placement: PlacementFacts,
     /// The stores that vote in a cluster, or are being filled to do so.
     voters: BTreeSet<BackendId>,
     access: BackendAccess,
@@ -74,22 +75,6 @@ pub struct BackendTable {
 /// Returns the saturating sum of `costs`.
 fn total_cost(costs: impl IntoIterator<Item = Micros>) -> Micros {
     Micros(costs.into_iter().fold(0, |sum: u64, Micros(cost)| sum.saturating_add(cost)))
-}
-
-/// Returns a backend's device, host, site and provider. Those that its settings do not name are the
-/// local store's.
-fn domain_names(
-    device: &str,
-    settings: &PlaceSettings,
-    local_domains: &[String; 4],
-) -> [String; 4] {
-    let [_, host, site, provider] = local_domains;
-    [
-        device.to_owned(),
-        settings.host.as_ref().unwrap_or(host).clone(),
-        settings.site.as_ref().unwrap_or(site).clone(),
-        settings.provider.as_ref().unwrap_or(provider).clone(),
-    ]
 }
 
 impl BackendTable {
@@ -111,6 +96,7 @@ impl BackendTable {
             ceiling: None,
             is_local_cache: false,
             shared_disks: SharedDisks::default(),
+            placement: PlacementFacts::default(),
             voters: BTreeSet::new(),
             access: BackendAccess::Write,
             initial_return_check: ReturnCheck::Disabled,
@@ -135,6 +121,14 @@ impl BackendTable {
         if shared != self.shared_disks {
             self.shared_disks = shared;
             self.losses += 1;
+            self.invalidate();
+        }
+    }
+
+    pub(crate) fn set_placement(&mut self, placement: PlacementFacts) {
+        if placement != self.placement {
+            self.placement = placement;
+            self.epoch += 1;
             self.invalidate();
         }
     }
@@ -223,7 +217,8 @@ impl BackendTable {
 
         let mut member = Member {
             url: String::new(),
-            complete: false,
+            share: Share::Unspecified,
+            is_restricted: false,
             removable: None,
             is_absent: false,
             settings,
@@ -715,27 +710,10 @@ impl BackendTable {
     }
 
     fn backend_candidate(&self, id: &BackendId, member: &Member) -> Candidate {
-        let state = member.health.state;
-        let (latency, mebibyte) = member.health.pace();
-        Candidate {
-            id: id.clone(),
-            domains: domain_names(&member.facts.domain, &member.settings, &self.local_domains),
-            durable: member.facts.durable,
-            cache: false,
-            state,
-            readable: member.open && state != BackendState::Down,
-            available: member.open && matches!(state, BackendState::Up | BackendState::Degraded),
-            space: member.usage.capacity_bytes.zip(member.usage.available_bytes),
-            room: member.usable_bytes(),
-            stopped: member.stopped(),
-            draining: member.record.draining,
-            paused: self.paused || member.record.paused,
-            given_up: member.health.given_up || self.access == BackendAccess::Fenced,
-            trusted_since: member.health.trusted_since,
-            latency,
-            mebibyte,
-            settings: member.settings.clone(),
-        }
+        let mut candidate = member.candidate(id, &self.local_domains);
+        candidate.paused |= self.paused;
+        candidate.given_up |= self.access == BackendAccess::Fenced;
+        candidate
     }
 
     fn build_locations(&self) -> Locations {
@@ -751,9 +729,19 @@ impl BackendTable {
             self.members.iter().filter(|(_, member)| member.allowed_absence().is_some());
         locations.unplugged = unplugged.filter_map(|(id, _)| locations.number(id)).collect();
         locations.voters.clone_from(&self.voters);
-        let complete =
-            self.members.iter().filter(|(id, member)| member.complete || self.voters.contains(id));
-        locations.complete = complete.filter_map(|(id, _)| locations.number(id)).collect();
+        locations.placement = self.placement;
+
+        for (id, member) in &self.members {
+            let Some(index) = locations.number(id) else { continue };
+            if member.share == Share::Complete || self.voters.contains(id) {
+                locations.complete.push(index);
+            }
+            if member.accepts_off_machine_copies() && locations.is_off_machine(index) {
+                locations.off_machine.push(index);
+            }
+            locations.has_pooled_backend |=
+                member.share == Share::Pooled || member.settings.tier.is_some();
+        }
         locations
     }
 

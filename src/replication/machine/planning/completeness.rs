@@ -4,6 +4,10 @@
 //! with `complete=1`, or if the policy's *target* (the number of copies to keep) is so high that
 //! placement needs every eligible location. Copies count once per *failure domain*, which is
 //! storage that fails as a unit.
+//!
+//! A volume with more backends than that either *mirrors* its files to all of them, or *pools* them
+//! and gives each a share. It starts to mirror when a further backend would otherwise make it pool,
+//! and does so for each policy whose `max` allows it and that does not ask for pooling.
 
 use super::locations::{Candidate, DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord};
@@ -13,8 +17,7 @@ use crate::types::BackendId;
 
 /// Returns whether placement may choose a location, now or after an outage.
 fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
-    let has_zero_weight =
-        policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
+    let has_zero_weight = policy.has_zero_weight(&location.id);
     let takes_copies = location.state != BackendState::ReadOnly && !location.draining;
 
     location.holds_copies()
@@ -22,7 +25,57 @@ fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
         && !policy.exclude.contains(&location.id)
 }
 
+impl Policy {
+    /// Returns whether the policy's weights give a backend no replica.
+    #[inline]
+    pub(crate) fn has_zero_weight(&self, id: &BackendId) -> bool {
+        self.strategy == Strategy::Custom && self.weights.get(id) == Some(&0)
+    }
+
+    /// Returns whether the policy says how to choose among backends.
+    fn ranks_backends(&self) -> bool {
+        self.strategy != Strategy::default()
+            || !self.weights.is_empty()
+            || !self.tiers.is_empty()
+            || !self.prefer.is_empty()
+    }
+}
+
 impl Locations {
+    /// Returns whether the owner has asked for pooling, in `policy` or in a backend's URL.
+    pub(crate) fn is_pooling_chosen(&self, policy: &Policy) -> bool {
+        self.has_pooled_backend || policy.ranks_backends()
+    }
+
+    /// Returns how many copies a file has if every location that `policy` allows gets one.
+    pub(crate) fn copies_if_mirrored(&self, policy: &Policy) -> usize {
+        self.all.iter().filter(|location| is_eligible(location, policy)).count()
+    }
+
+    /// Returns whether the files with `policy` go to every backend.
+    pub(crate) fn mirrors(&self, policy: &Policy) -> bool {
+        // A lower target than the volume had when it began to mirror asks for fewer copies.
+        self.placement.mirrored_target.is_some_and(|target| policy.target >= target)
+            && !self.is_pooling_chosen(policy)
+            && self.copies_if_mirrored(policy) <= usize::from(policy.max)
+    }
+
+    /// Returns whether the location with this `index` gets the files with `policy` even if they
+    /// have reached their target without it.
+    pub(crate) fn must_hold(&self, index: usize, policy: &Policy) -> bool {
+        let location = &self.all[index];
+        self.complete.contains(&index)
+            || (self.mirrors(policy) && !location.id.is_local() && is_eligible(location, policy))
+    }
+
+    /// Returns the backends that take copies under `policy`, but only of some files.
+    pub(crate) fn partial_backends(&self, policy: &Policy) -> impl Iterator<Item = &Candidate> {
+        self.all.iter().filter(move |location| {
+            let is_backend = !location.id.is_local() && is_eligible(location, policy);
+            is_backend && !self.gets_every_file(&location.id, policy)
+        })
+    }
+
     /// Returns whether `policy` places every content on the backend, whatever the content's CID.
     pub(crate) fn gets_every_file(&self, id: &BackendId, policy: &Policy) -> bool {
         let Some(index) = self.number(id) else { return false };
@@ -34,11 +87,13 @@ impl Locations {
             let is_leaving = location.draining && !self.voters.contains(id);
             return location.holds_copies() && !is_leaving && !policy.exclude.contains(id);
         }
-        if !is_eligible(&location, policy) || !policy.tiers.is_empty() {
+        if !is_eligible(&location, policy) {
             return false;
         }
 
-        self.is_always_chosen(index, policy)
+        self.mirrors(policy)
+            || self.gets_every_off_machine_copy(index, policy)
+            || (policy.tiers.is_empty() && self.is_always_chosen(index, policy))
     }
 
     /// Returns whether the policy's target is so high that placement never has to choose between

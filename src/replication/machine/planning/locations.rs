@@ -16,7 +16,7 @@ use rustc_hash::FxBuildHasher;
 
 use super::migration_set::Moves;
 use crate::backends::PlaceSettings;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, Stats};
+use crate::metadata::{ContentRecord, CopyRecord, CopyState, PlacementFacts, Stats};
 use crate::replication::backend::status::BackendState;
 use crate::replication::policy::{Domain, Policy};
 use crate::types::{BackendId, Timestamp};
@@ -92,6 +92,12 @@ pub struct Locations {
     pub thrifty: bool,
     /// Indices of the backends with `complete=1`, which get a copy of everything.
     pub(crate) complete: Vec<usize>,
+    /// Whether some backend has `complete=0` or a tier, by which the owner has asked for pooling.
+    pub(crate) has_pooled_backend: bool,
+    /// Indices of the backends on other hosts whose settings let them take any file.
+    pub(crate) off_machine: Vec<usize>,
+    /// The copies that the volume makes beyond a policy's target.
+    pub(crate) placement: PlacementFacts,
     /// The voting stores of a cluster, which are its nodes' own disks. They get a copy of
     /// everything, and release no replica.
     pub(crate) voters: BTreeSet<BackendId>,
@@ -220,7 +226,8 @@ impl Locations {
         let shared_by_rest = |largest: usize| {
             free[..free.len() - largest].iter().sum::<u64>() / (copies - largest) as u64
         };
-        let complete = self.complete.iter().map(|number| &self.all[*number]).filter(is_writable);
+        let complete = (0..self.all.len()).filter(|number| self.must_hold(*number, policy));
+        let complete = complete.map(|number| &self.all[number]).filter(is_writable);
         let upper_bounds = (0..copies).map(shared_by_rest).chain(complete.map(free_at));
         let with_all_copies = upper_bounds.min()?;
 

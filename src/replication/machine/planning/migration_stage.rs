@@ -10,7 +10,7 @@
 use super::locations::{Candidate, DomainSet, Standing};
 use super::planner::{Content, Moment, is_active, of_tier};
 use crate::replication::backend::status::BackendState;
-use crate::replication::policy::{Strategy, TierRule};
+use crate::replication::policy::TierRule;
 use crate::types::BackendId;
 
 /// Progress of one content's migration.
@@ -36,6 +36,8 @@ const BACKEND_REMOVED: &str = "its place is not the volume's any more";
 const LOCAL_COPY: &str = "the local store has its own copy";
 const EXCLUDED_BY_POLICY: &str = "its policy wants no copy there";
 const BELOW_TARGET: &str = "without both it would have fewer copies than its target";
+const MIRRORED: &str = "every backend gets every file, unless one has complete=0";
+const LAST_OFF_MACHINE: &str = "the source has the only copy off this machine";
 const TIER_TOO_SMALL: &str = "its tier would have too few copies";
 pub(in crate::replication::machine) const TOO_FEW_VERIFIED: &str =
     "others do not have enough proven copies yet";
@@ -95,9 +97,11 @@ impl Content<'_> {
         if locations.complete.contains(&from) {
             return Stage::Stays("the source backend has complete=1");
         }
+        if locations.must_hold(from, self.policy) {
+            return Stage::Stays(MIRRORED);
+        }
 
-        let has_zero_weight = self.policy.strategy == Strategy::Custom
-            && self.policy.weights.get(&destination.id).is_some_and(|weight| *weight == 0);
+        let has_zero_weight = self.policy.has_zero_weight(&destination.id);
         if has_zero_weight || !destination.durable || self.is_unwanted(destination, moment) {
             return Stage::Stays(EXCLUDED_BY_POLICY);
         }
@@ -106,6 +110,12 @@ impl Content<'_> {
         if let Err(reason) = self.check_policy(&remaining, source.settings.tier.as_deref(), moment)
         {
             return Stage::Stays(reason);
+        }
+        if locations.is_off_machine(from)
+            && locations.places_off_machine(self.record, self.policy)
+            && !remaining.iter().any(|index| locations.is_off_machine(*index))
+        {
+            return Stage::Stays(LAST_OFF_MACHINE);
         }
         if standing(to) == Some(Standing::Good) {
             return Stage::Leave;

@@ -9,6 +9,7 @@ pub(super) mod level;
 pub(super) mod locations;
 pub(super) mod migration_set;
 pub(super) mod migration_stage;
+mod off_machine;
 pub(super) mod outcome;
 pub(super) mod placement;
 pub(super) mod planner;

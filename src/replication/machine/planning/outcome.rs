@@ -46,6 +46,8 @@ pub fn apply(
             Some(state) => (state, VerifyMethod::Audit),
             None => return false,
         },
+        // The local entry of a lost content says so already, and must go on marking it.
+        Outcome::Bad(_) if id.is_local() && record.is_lost() => return false,
         Outcome::Bad(state) => (*state, VerifyMethod::ReadBack),
         Outcome::Released(confirmed) => {
             let content = Content { root, record, policy };

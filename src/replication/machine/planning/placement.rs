@@ -221,7 +221,11 @@ fn is_in_tier(location: &Candidate, tier: &str) -> bool {
 }
 
 /// Returns the indices of the backends, in the order of precedence that [`choose`] describes.
-fn best_first(wanted: &Wanted<'_>, damaged: &[usize], locations: &Locations) -> Vec<usize> {
+pub(super) fn best_first(
+    wanted: &Wanted<'_>,
+    damaged: &[usize],
+    locations: &Locations,
+) -> Vec<usize> {
     let policy = wanted.policy;
     let ranking = Ranking::new(wanted.root, wanted.bytes, policy);
     let mut ranked = Vec::new();
@@ -295,14 +299,12 @@ pub fn choose(
 /// Returns the first reason why the location with this `index` cannot take the replica, if any.
 fn why_ineligible(wanted: &Wanted<'_>, index: usize, location: &Candidate) -> Option<&'static str> {
     let policy = wanted.policy;
-    let has_zero_weight = policy.strategy == Strategy::Custom
-        && policy.weights.get(&location.id).is_some_and(|weight| *weight == 0);
     let lacks_space = location.free_bytes().is_some_and(|free| free < wanted.bytes);
     let is_in_other_tier = wanted.tier.is_some_and(|tier| !is_in_tier(location, tier));
 
     let reason = match location.state {
         _ if policy.exclude.contains(&location.id) => "excluded by the policy",
-        _ if has_zero_weight => "its weight is 0",
+        _ if policy.has_zero_weight(&location.id) => "its weight is 0",
         _ if location.draining => "it is being drained",
         _ if location.paused => "paused",
         BackendState::Down => "down",
@@ -334,7 +336,7 @@ pub fn certain<'p>(
 
     // Run placement for an arbitrary CID, and check below that the CID made no difference.
     let root = &Cid::default();
-    let copies = usize::from(policy.target);
+    let copies = usize::from(if locations.mirrors(policy) { policy.max } else { policy.target });
     let wanted =
         Wanted { root, bytes: 0, policy, copies, tier: None, successor: None, untimely: &[] };
     let Choice { selected, passed_over } = choose(&wanted, &covered, &[], locations);

@@ -243,6 +243,10 @@ impl<'c> Content<'c> {
 /// Returns the replication state and the plan for one content.
 #[must_use]
 pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
+    if content.record.is_written_off() {
+        return Verdict { pin: PinState::BelowMin, copies: 0, plan: Plan::Satisfied };
+    }
+
     let policy = content.policy;
     let record = content.record;
     let classified = content.classify(moment);
@@ -256,7 +260,15 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     builder.fill_complete();
 
     if builder.fill_tiers().is_continue() {
-        builder.fill_target();
+        // The copy off this machine is usually an extra one, so that it takes no place from a
+        // backend that a write would rather wait for. It comes first only if `max` leaves no room.
+        if policy.target >= policy.max {
+            builder.fill_off_machine();
+            builder.fill_target();
+        } else {
+            builder.fill_target();
+            builder.fill_off_machine();
+        }
         builder.repair_damaged();
         builder.fill_beside_local();
     }
@@ -306,8 +318,10 @@ struct PlanBuilder<'w> {
     tier_shortfall: Option<String>,
     /// Whether some tier that lacks replicas can eventually get them.
     is_tier_attainable: bool,
-    /// The index of a backend with `complete=1` that lacks a copy and cannot take one now.
+    /// The index of a backend that must hold every file, lacks a copy and cannot take one now.
     blocked_complete_backend: Option<usize>,
+    /// The index of the best backend for the copy off this machine, if none can take it now.
+    blocked_off_machine_backend: Option<usize>,
 }
 
 impl<'w> PlanBuilder<'w> {
@@ -327,6 +341,7 @@ impl<'w> PlanBuilder<'w> {
             tier_shortfall: None,
             is_tier_attainable: false,
             blocked_complete_backend: None,
+            blocked_off_machine_backend: None,
         }
     }
 
@@ -420,16 +435,25 @@ impl<'w> PlanBuilder<'w> {
             }
         }
 
-        let wanted = Wanted {
+        let wanted = self.wanted(copies, tier, &untimely);
+        choose(&wanted, &self.covered, &self.classified.damaged, self.moment.places)
+    }
+
+    /// Returns a placement request for this content.
+    fn wanted<'r>(&self, copies: usize, tier: Option<&'r str>, untimely: &'r [usize]) -> Wanted<'r>
+    where
+        'w: 'r,
+    {
+        let content = self.content;
+        Wanted {
             root: content.root,
             bytes: content.record.stored_bytes(),
             policy: content.policy,
             copies,
             tier,
             successor: self.successor(),
-            untimely: &untimely,
-        };
-        choose(&wanted, &self.covered, &self.classified.damaged, self.moment.places)
+            untimely,
+        }
     }
 
     /// Returns the successor of a replaced backend that has or had a replica.
@@ -579,7 +603,9 @@ impl<'w> PlanBuilder<'w> {
 
     /// Returns whether the only missing replicas are tier replicas that `max` rules out.
     fn is_blocked_by_max(&self) -> bool {
-        !self.is_below_attainable_target() && !self.is_tier_attainable
+        !self.is_below_attainable_target()
+            && !self.is_tier_attainable
+            && self.blocked_off_machine_backend.is_none()
     }
 
     /// Returns the reason why needed work is blocked, or `None` if no replica is missing.
@@ -589,9 +615,7 @@ impl<'w> PlanBuilder<'w> {
         let have = self.classified.kept_domains.len();
         let target = usize::from(policy.target);
         if !self.is_below_attainable_target() && self.tier_shortfall.is_none() {
-            let index = self.blocked_complete_backend?;
-            let id = &locations.all[index].id;
-            return Some(format!("{id} has complete=1 and cannot take a copy now"));
+            return self.blocked_extra_reason();
         }
 
         let mut reason = copy_count(have, target);

@@ -422,16 +422,21 @@ impl BackendQueues {
         work_by_root
     }
 
-    /// Returns the locations at which a content's task is queued or running, or may be waiting for
-    /// space in the queue.
-    pub(crate) fn locations_with_task(&self, root: &Cid) -> impl Iterator<Item = &BackendId> {
-        let key = self.busy.get(root).map(|busy| busy.key);
-        let has_task = move |queue: &BackendQueue| {
-            queue.running.contains_key(root)
-                || key.is_some_and(|key| queue.is_queued(&key))
-                || (queue.overflowed && queue.len() > 0)
-        };
-        self.by_backend.iter().filter(move |(_, queue)| has_task(queue)).map(|(id, _)| id)
+    /// Returns whether a content's task is running at a location.
+    pub(crate) fn is_running_at(&self, id: &BackendId, root: &Cid) -> bool {
+        self.by_backend.get(id).is_some_and(|queue| queue.running.contains_key(root))
+    }
+
+    /// Returns whether a content's task is queued or running at a location.
+    pub(crate) fn has_task_at(&self, id: &BackendId, root: &Cid) -> bool {
+        let Some(busy) = self.busy.get(root) else { return false };
+        self.is_running_at(id, root)
+            || self.by_backend.get(id).is_some_and(|queue| queue.is_queued(&busy.key))
+    }
+
+    /// Returns whether tasks may be waiting for space in a location's queue.
+    pub(crate) fn is_overflowing(&self, id: &BackendId) -> bool {
+        self.by_backend.get(id).is_some_and(|queue| queue.overflowed && queue.len() > 0)
     }
 
     /// Returns the backends with tasks ready to run. Starts the batching timer of any queue that is

@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use super::shared_files::FilePermit;
 use super::term::Term;
-use crate::metadata::{ClientId, WriteMark};
+use super::unfinished::Stage;
+use crate::metadata::{ClientId, Receipt, WriteMark};
 use crate::types::Ino;
 use crate::vfs::error::Result;
 use crate::vfs::filesystem::Vfs;
@@ -117,6 +118,43 @@ pub(in crate::vfs::forward) fn mark_log_obsolete(
     Ok(())
 }
 
+/// Makes the truncations and copies that were applied to a file durable, and then their receipts.
+/// This must precede any other change of the file, which a repetition would otherwise undo.
+pub(in crate::vfs::forward) async fn finish_changes(
+    term: &Term,
+    permit: &FilePermit<'_>,
+) -> Result<()> {
+    if term.unfinished.lock().applied_to(permit.ino).is_empty() {
+        return Ok(());
+    }
+    make_durable(term, permit.ino).await?;
+    mark_log_obsolete(term, permit)?;
+
+    let rows = term.client_rows()?;
+    let changes = {
+        // The lock keeps a later call in the same slot from storing its receipt first.
+        let unfinished = term.unfinished.lock();
+        let changes = unfinished.applied_to(permit.ino);
+        for (slot, change) in &changes {
+            if let Stage::Applied { result, .. } = change.stage {
+                rows.set_receipt(
+                    slot.client,
+                    slot.slot,
+                    Receipt { serial: change.serial, result },
+                )?;
+            }
+        }
+        changes
+    };
+    term.publish(permit.ino).await?;
+    permit.note_published();
+
+    for (slot, finished) in changes {
+        term.unfinished.lock().remove_if(slot, |change| *change == finished);
+    }
+    Ok(())
+}
+
 /// Prepares a file for a change that `client` will log, by ending the tenure of any other writer.
 /// `None` stands for a mount that keeps no log.
 pub(in crate::vfs::forward) async fn prepare_for_writer(
@@ -124,6 +162,7 @@ pub(in crate::vfs::forward) async fn prepare_for_writer(
     permit: &FilePermit<'_>,
     client: Option<ClientId>,
 ) -> Result<()> {
+    finish_changes(term, permit).await?;
     if permit.tenure().is_some_and(|tenure| Some(tenure.client) != client) {
         end_tenure(term, permit).await?;
     }

@@ -11,10 +11,13 @@
 //! `durability`). So each file has one log, whose order is the order in which the old leader
 //! applied it.
 //!
-//! The leader keeps three kinds of rows in the replicated metadata for its successor:
+//! The leader keeps four kinds of rows in the replicated metadata for its successor:
 //!
 //! A *receipt* is the result of a change that was answered only when it was durable. A repetition
 //! of that change finds the receipt, and is not applied again.
+//!
+//! An *announcement* precedes a truncation or a copy, whose receipt follows only after its sync
+//! (see `unfinished`).
 //!
 //! A *mark* belongs to one client and one file. It has the serial number up to which the client's
 //! log is durable and must not be replayed. It may also have an *intent*: the serial number of a
@@ -34,4 +37,5 @@ pub(super) mod sequencer;
 pub(super) mod shared_files;
 pub(super) mod slots;
 pub(super) mod term;
+mod unfinished;
 pub(super) mod write_log;

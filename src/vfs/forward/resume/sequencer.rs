@@ -31,16 +31,16 @@ use std::time::Instant;
 use rustix::io::Errno;
 
 use super::durability::{
-    TemporaryHandle, end_tenure, keep_without_name, make_durable, mark_log_obsolete,
-    prepare_for_writer,
+    TemporaryHandle, end_tenure, finish_changes, keep_without_name, make_durable,
+    mark_log_obsolete, prepare_for_writer,
 };
 use super::roster::Connected;
 use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::FilePermit;
 use super::term::Term;
+use super::unfinished::{Change, ClientSlot, Stage};
 use crate::metadata::{
-    ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, Receipt, RenameMode, WriteMark,
-    replaying,
+    ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, RenameMode, WriteMark, replaying,
 };
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::Result;
@@ -62,6 +62,12 @@ struct ChangeId {
     number: CallNumber,
 }
 
+impl ChangeId {
+    fn slot(self) -> ClientSlot {
+        ClientSlot { client: self.client, slot: self.number.slot }
+    }
+}
+
 /// The files whose names a change of a directory entry affects.
 #[derive(Default)]
 struct NamedFiles {
@@ -79,10 +85,6 @@ struct ReceiptResult(u64);
 impl ReceiptResult {
     /// The result of a change that yields neither an inode nor a count.
     const EMPTY: Self = Self(0);
-
-    fn from_inode(Ino(number): Ino) -> Self {
-        Self(number)
-    }
 
     /// Returns the inode that the call created, linked, or truncated on opening.
     fn inode(self) -> Ino {
@@ -163,7 +165,14 @@ impl Sequencer {
             self.term.roster.lock().note_contact(client, Instant::now());
         }
 
-        match call {
+        // A new call in a slot shows that the client has given up the previous one.
+        let slotted_change = change_id.filter(|_| !call.is_logged());
+        if let Some(id) = slotted_change {
+            let is_earlier = |change: &Change| change.serial < id.number.serial;
+            self.term.unfinished.lock().remove_if(id.slot(), is_earlier);
+        }
+
+        let result = match call {
             Call::Reclaim(step) => Box::pin(self.reclaim(step)).await,
             Call::Open { id, target: OpenTarget::Existing(ino), options } => {
                 Box::pin(self.open(id, ino, options)).await
@@ -181,7 +190,14 @@ impl Sequencer {
                 Some(ino) => Box::pin(self.change_durably(ino, call, change_id)).await,
                 None => self.executor.run(call).await,
             },
+        };
+
+        // The client gets an answer now, whatever it is, and so will not repeat the call.
+        if let Some(id) = slotted_change {
+            let is_this = |change: &Change| change.serial == id.number.serial;
+            self.term.unfinished.lock().remove_if(id.slot(), is_this);
         }
+        result
     }
 
     /// Makes all changes of the session durable.
@@ -394,14 +410,6 @@ impl Sequencer {
         poll_fn(|context| receipt.during(|| work.as_mut().poll(context))).await
     }
 
-    /// Adds the receipt of a change to a file's data, which has no transaction of its own.
-    fn add_receipt(&self, change_id: Option<ChangeId>, result: ReceiptResult) -> Result<()> {
-        let Some(ChangeId { client, number }) = change_id else { return Ok(()) };
-        let ReceiptResult(result) = result;
-        let receipt = Receipt { serial: number.serial, result };
-        Ok(self.term.client_rows()?.set_receipt(client, number.slot, receipt)?)
-    }
-
     /// Runs a change that is not logged, unless its receipt shows that an earlier attempt has done
     /// so.
     async fn change_durably(
@@ -413,44 +421,99 @@ impl Sequencer {
         if let Some(result) = self.earlier_result(ino, change_id).await? {
             return self.rebuild_reply(ino, &call, result).await;
         }
-        // A copy is the only change that gets here and is not an edit.
-        let Call::Edit { edit, .. } = &call else { return self.copy(ino, call, change_id).await };
-        if let Some(name) = edit.name().cloned() {
-            return self.change_name(ino, &name, call, change_id).await;
+        match &call {
+            Call::Edit { edit: Edit::SetAttributes(SetAttr { size: Some(_), .. }), .. }
+            | Call::Copy { .. } => return self.change_data(ino, call, change_id).await,
+            Call::Edit { edit, .. } => {
+                if let Some(name) = edit.name().cloned() {
+                    return self.change_name(ino, &name, call, change_id).await;
+                }
+            }
+            _ => {}
         }
 
         let permit = self.term.files.acquire(ino).await;
         end_tenure(&self.term, &permit).await?;
-        let truncates = matches!(edit, Edit::SetAttributes(SetAttr { size: Some(_), .. }));
-        if !truncates {
-            return self.run_with_receipt(call, ino, None, change_id).await;
-        }
-        let answer = self.executor.run(call).await?;
-
-        // Sync the truncation, unless the executor has done so. Otherwise a successor could replay
-        // the next write on a file that still has the bytes that were cut off.
-        if self.executor.client().is_some() && !self.executor.vfs().syncs.journals_on_close(ino)? {
-            make_durable(&self.term, ino).await?;
-        }
-        self.add_receipt(change_id, ReceiptResult::EMPTY)?;
-        Ok(answer)
+        self.run_with_receipt(call, ino, None, change_id).await
     }
 
-    /// Runs a copy between files, and syncs it at once. A copy cannot be replayed, because its
-    /// source may change.
-    async fn copy(&self, ino: Ino, call: Call, change_id: Option<ChangeId>) -> Result<Reply> {
+    /// Runs a truncation or a copy, and syncs it at once. A copy cannot be replayed, because its
+    /// source may change. Without the sync of a truncation, a successor could replay the next write
+    /// on a file that still has the bytes that were cut off.
+    async fn change_data(
+        &self,
+        ino: Ino,
+        call: Call,
+        change_id: Option<ChangeId>,
+    ) -> Result<Reply> {
         let permit = self.term.files.acquire(ino).await;
-        prepare_for_writer(&self.term, &permit, change_id.map(|change| change.client)).await?;
-        let answer = self.executor.run(call).await?;
-
-        if change_id.is_some()
-            && let Reply::Number(copied) = &answer
-        {
-            make_durable(&self.term, ino).await?;
-            mark_log_obsolete(&self.term, &permit)?;
-            self.add_receipt(change_id, ReceiptResult(*copied))?;
+        let Some(id) = change_id else {
+            prepare_for_writer(&self.term, &permit, None).await?;
+            return self.executor.run(call).await;
+        };
+        // Another call may have finished this change during the wait for the permit.
+        if let Some(result) = self.earlier_result(ino, change_id).await? {
+            return self.rebuild_reply(ino, &call, result).await;
         }
-        Ok(answer)
+
+        let result = self.apply_once(&permit, call, id).await;
+        if result.is_err()
+            && self.term.is_valid()
+            && let Ok(rows) = self.term.client_rows()
+        {
+            // The client will not repeat the call, so no successor may wait for that.
+            rows.remove_announcement(id.client, id.number.slot)?;
+        }
+        result
+    }
+
+    /// Announces and applies a truncation or a copy, unless an earlier attempt in this term has
+    /// done so, and makes it durable with its receipt.
+    async fn apply_once(&self, permit: &FilePermit<'_>, call: Call, id: ChangeId) -> Result<Reply> {
+        let ChangeId { client, number } = id;
+        let ino = permit.ino;
+        let is_copy = matches!(call, Call::Copy { .. });
+        let stage = self.term.unfinished.lock().stage(client, number);
+
+        let answer = match stage {
+            Some(Stage::Applied { result, .. }) => {
+                self.rebuild_reply(ino, &call, ReceiptResult(result)).await?
+            }
+            Some(Stage::Inherited) if self.term.grace_ended.is_cancelled() => {
+                return Err(io_error("the call was repeated too late, and may have taken effect"));
+            }
+            Some(Stage::Inherited) | None => {
+                if is_copy {
+                    prepare_for_writer(&self.term, permit, Some(client)).await?;
+                } else {
+                    finish_changes(&self.term, permit).await?;
+                    end_tenure(&self.term, permit).await?;
+                }
+
+                // A full disk must not prevent the truncation that would free it.
+                let rows = self.term.client_rows()?;
+                if let Err(error) = rows.announce(client, number.slot, number.serial) {
+                    tracing::warn!(%error, %ino, "cannot announce a change to the next leader");
+                }
+                let answer = self.executor.run_without_sync(call).await?;
+
+                // The receipt of a truncation names the file, which a repeated creation opens.
+                let result = if let Reply::Number(copied) = answer { copied } else { ino.0 };
+                let stage = Stage::Applied { ino, result };
+                self.term
+                    .unfinished
+                    .lock()
+                    .insert(id.slot(), Change { serial: number.serial, stage });
+                answer
+            }
+        };
+
+        match finish_changes(&self.term, permit).await {
+            Ok(()) => Ok(answer),
+            Err(error) if is_copy => Err(error),
+            // Any other errno would tell the program that the file is unchanged.
+            Err(error) => Err(io_error(&format!("cannot replicate a change: {error}"))),
+        }
     }
 
     /// Runs a change of a directory entry, after ending the tenures of the files that it involves.
@@ -586,10 +649,10 @@ impl Sequencer {
                 let ino = entry.ino;
                 let edit = Edit::SetAttributes(SetAttr { size: Some(0), ..SetAttr::default() });
                 let truncation = Call::Edit { ino, edit, writer: None };
-                let Reply::Entry(entry) = self.change_durably(ino, truncation, None).await? else {
+                let Reply::Entry(entry) = self.change_data(ino, truncation, change_id).await?
+                else {
                     return Err(Errno::IO.into());
                 };
-                self.add_receipt(change_id, ReceiptResult::from_inode(ino))?;
                 Ok(Reply::Opened { entry, is_append_only })
             }
             (answer, _) => Ok(answer),

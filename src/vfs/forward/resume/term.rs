@@ -5,10 +5,11 @@
 //! replicated metadata, for its successor, and *publishes* them by waiting until they are durable.
 //!
 //! A term begins with a grace period, in which the clients of the previous leader reclaim their
-//! open files and locks, and no other call runs.
+//! open files and locks. They then repeat their unfinished truncations and copies. No other call
+//! runs meanwhile.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use rustix::io::Errno;
 
 use super::roster::{Connected, Roster};
 use super::shared_files::{ClosedHandles, SharedFiles};
+use super::unfinished::{Change, ClientSlot, Stage, Unfinished};
 use crate::metadata::{ClientId, ClientRecord, ClientRows};
 use crate::runtime::Cancel;
 use crate::types::Ino;
@@ -53,6 +55,10 @@ pub(in crate::vfs::forward) struct Term {
     pub locks: Mutex<LockTable>,
     pub files: SharedFiles,
     pub roster: Mutex<Roster>,
+    pub unfinished: Mutex<Unfinished>,
+    /// Cancelled once all clients have reclaimed their state, so that inherited changes may run.
+    pub reclaims_ended: Cancel,
+    reclaims_ended_at: OnceLock<Instant>,
     /// Cancelled at the end of the grace period. Until then, only calls that reclaim are run.
     pub grace_ended: Cancel,
     is_closed: AtomicBool,
@@ -67,31 +73,45 @@ impl Term {
             is_known_to_resume: false,
             patience: Duration::ZERO,
         };
-        let term = Self::new(leadership, Weak::new(), Roster::default());
+        let term = Self::new(leadership, Weak::new(), Roster::default(), Unfinished::default());
         term.grace_ended.cancel();
         term
     }
 
     /// Begins the grace period for the clients of the previous leader.
     pub fn begin(leadership: Leadership, vfs: &Arc<Vfs>) -> Result<Arc<Self>> {
+        let rows = &vfs.shared.namespace.clients;
         let mut roster = Roster::default();
-        for (client, record) in vfs.shared.namespace.clients.clients()? {
+        let mut unfinished = Unfinished::default();
+        for (client, record) in rows.clients()? {
             // An older record is trusted only if all leaders keep these records current. Otherwise
             // a leader in between may have given the client's locks to others without removing it.
             if record.epoch + 1 == leadership.epoch || leadership.is_known_to_resume {
                 roster.add_previous_client(client, &record.node, Instant::now());
+                for (slot, serial) in rows.unconfirmed_calls(client)? {
+                    let change = Change { serial, stage: Stage::Inherited };
+                    unfinished.insert(ClientSlot { client, slot }, change);
+                }
             }
         }
-        Ok(Self::new(leadership, Arc::downgrade(vfs), roster))
+        Ok(Self::new(leadership, Arc::downgrade(vfs), roster, unfinished))
     }
 
-    fn new(leadership: Leadership, vfs: Weak<Vfs>, roster: Roster) -> Arc<Self> {
+    fn new(
+        leadership: Leadership,
+        vfs: Weak<Vfs>,
+        roster: Roster,
+        unfinished: Unfinished,
+    ) -> Arc<Self> {
         Arc::new(Self {
             leadership,
             vfs,
             locks: Mutex::default(),
             files: SharedFiles::default(),
             roster: Mutex::new(roster),
+            unfinished: Mutex::new(unfinished),
+            reclaims_ended: Cancel::default(),
+            reclaims_ended_at: OnceLock::new(),
             grace_ended: Cancel::default(),
             is_closed: AtomicBool::default(),
         })
@@ -192,6 +212,7 @@ impl Term {
             vfs.shared.namespace.clients.retain_clients(stays)?;
             for client in clients {
                 roster.remove(*client);
+                self.unfinished.lock().remove_client(*client);
             }
         }
 
@@ -204,7 +225,8 @@ impl Term {
         Ok(())
     }
 
-    /// Ends the grace period once every client has reclaimed its state, or has expired.
+    /// Ends the grace period once every client has reclaimed its state and repeated its inherited
+    /// changes, or has expired.
     pub fn end_grace_if_complete(&self) -> Result<()> {
         let roster = self.roster.lock();
         if self.grace_ended.is_cancelled() || !roster.is_complete() {
@@ -212,10 +234,22 @@ impl Term {
         }
         let vfs = self.writable_vfs()?;
 
+        // A client never repeats a call that its program has abandoned, so this wait is limited.
+        self.reclaims_ended.cancel();
+        let waited = self.reclaims_ended_at.get_or_init(Instant::now).elapsed();
+        let inherited = self.unfinished.lock().inherited();
+        if !inherited.is_empty() && waited < self.leadership.patience {
+            return Ok(());
+        }
+        for ClientSlot { client, slot } in inherited {
+            vfs.shared.namespace.clients.remove_announcement(client, slot)?;
+        }
+
         // A full disk must not keep the cluster from reading.
         if let Err(error) = self.remove_unclaimed(&vfs, &roster) {
             tracing::warn!(%error, "cannot remove what the previous leader's clients have left");
         }
+        vfs.set_awaits_replay(false);
         self.grace_ended.cancel();
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! The leader's defences against a node that misbehaves.
 
+mod repeats;
+
 use std::sync::Arc;
 use std::time::Duration;
 

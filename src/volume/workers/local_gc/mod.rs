@@ -10,7 +10,8 @@
 //!
 //! Data is therefore deleted only when the newest checkpoint no longer references it, and a crash
 //! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
-//! unknown, so no block is provably dead.
+//! unknown, so no block is provably dead. The exception is a content that is *lost*: every location
+//! has answered that it cannot supply it. What remains of it is kept.
 //!
 //! A *pin*, or *content*, is the data of a file, identified by its root CID. Its *row* in the
 //! metadata counts the files that refer to it, and lists its replicas.
@@ -376,6 +377,11 @@ impl Collector {
         let _reclaiming = self.namespace.engine().reclaiming();
         // Delete the incomplete snapshots that a crash has left.
         self.namespace.finish_snapshots().map_err(failed)?;
+        let is_cancelled = || self.shutdown.is_triggered();
+        if let Err(error) = self.replicator.lost_contents().search_nodes(&is_cancelled) {
+            tracing::warn!(%error, "cannot look for the files that have no good copy");
+        }
+
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("daemon.collect.begun");
 
@@ -497,8 +503,9 @@ impl Collector {
             let Some(base) = staged.base else { continue };
             // A cache may hold only part of the base, as with any pin.
             let is_cache = self.store.budget().is_some();
-            let record = if is_cache { self.namespace.content(&base) } else { Ok(None) };
-            self.mark_content(mark, &base, record.map_err(failed)?.as_ref())?;
+            let record = self.namespace.content(&base)?;
+            let record = record.filter(|record| is_cache || record.is_lost());
+            self.mark_content(mark, &base, record.as_ref())?;
         }
         Ok(())
     }
@@ -553,7 +560,8 @@ impl Collector {
             match self.store.get(id) {
                 Err(error @ (StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
                     tracing::warn!(%error, %root, "an earlier version of a file is damaged");
-                    Ok(None)
+                    // With the node of another copy, the blocks below it stay.
+                    Ok(self.replicator.fetch(id).ok())
                 }
                 block => Ok(block.map_err(failed)?),
             }
@@ -567,6 +575,12 @@ impl Collector {
         root: &Cid,
         record: Option<&ContentRecord>,
     ) -> Result<(), MarkError> {
+        if let Some(record) = record.filter(|record| record.is_lost()) {
+            let losses = self.replicator.lost_contents();
+            return mark
+                .partial_dag(root, &mut |id| Ok(losses.node(record, None, id).map_err(failed)?));
+        }
+
         // If all good replicas are remote, the local store may hold only part of the DAG.
         let partial = record.is_some_and(|record| {
             let mut good = record.good_copies().peekable();

@@ -340,10 +340,7 @@ impl RestorePointKeeper {
         }
 
         for (id, _) in self.registry.reachable() {
-            // With a limit of 0, the result is `Some` only if the backend lacks nothing.
-            let has_all_data =
-                self.namespace.whole.lacking_contents(&id, 0).map_err(failed)?.is_some();
-            if has_all_data {
+            if self.whole_points.has_caught_up(&id) {
                 self.whole_points.abandon(&id).map_err(failed)?;
             }
         }

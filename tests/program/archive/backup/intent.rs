@@ -152,8 +152,10 @@ fn printed_times_select_their_backup_and_local_ones_are_questioned() {
         assert_eq!(id(&site.restore("out", &["--at", time]).ok().json()), created);
     }
 
-    let east = jiff::tz::TimeZone::fixed(jiff::tz::offset(5));
-    let local = jiff::Timestamp::now().to_zoned(east).strftime("%F %T").to_string();
+    // As UTC this time is after the snapshot and the backup, and five hours east it is before them.
+    world.cairn(&["snapshot", "create", "earlier", &site.mount.text("")]).ok();
+    let in_an_hour = jiff::Timestamp::now() + jiff::SignedDuration::from_hours(1);
+    let local = in_an_hour.strftime("%F %T").to_string();
     let cairn = env!("CARGO_BIN_EXE_cairn");
     let tree = site.mount.text("tree");
     for words in
@@ -162,7 +164,7 @@ fn printed_times_select_their_backup_and_local_ones_are_questioned() {
         let mut command = world.command(cairn);
         command.env("TZ", "EAST-5").args(words).args(["--at", &local]);
         crate::support::run(command, std::time::Duration::from_mins(1))
-            .fails(2, &["in the future", "+05:00"]);
+            .fails(2, &["selects different", "+05:00"]);
     }
 }
 

@@ -182,7 +182,7 @@ fn backends_of_other_volumes_are_left_alone() {
     other.cairn(&["init", "--backend", &plain]).ok();
     other.cairn(&["checkpoint", "--now"]).ok();
 
-    let volume = world.encrypted_volume(&[world.backend_url("c")], POLICY);
+    let volume = world.encrypted_volume(&[world.backend_url("c")], "min=2,target=2");
     volume.cairn(&["backend", "add", &url]).fails(1, &["holds unencrypted data"]);
     volume.cairn(&["backend", "add", &plain]).ok();
     volume.cairn(&["backend", "set", "b", "encrypt=1"]).fails(2, &["another volume"]);
@@ -256,7 +256,7 @@ fn backups_and_backends_read_passphrases_alike() {
 #[test]
 fn plaintext_backend_is_announced_and_the_configuration_keeps_its_mode() {
     let world = World::new();
-    let volume = world.encrypted_volume(&[world.backend_url("b")], POLICY);
+    let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
     let config = world.path("linked.toml");
     fs::rename(volume.dir.join("cairn.toml"), &config).unwrap();
     std::os::unix::fs::symlink(&config, volume.dir.join("cairn.toml")).unwrap();

@@ -113,7 +113,7 @@ fn kubo_passes_conformance_and_holds_only_age_files() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
     passes_conformance(&world, 200, &|folder| kubo.url(folder));
-    hides_and_recovers(&world, &kubo.url("p"), Some(&|| kubo.repo().join("blocks")));
+    hides_and_recovers(&world, &kubo.separate_url("p"), Some(&|| kubo.repo().join("blocks")));
 
     let pins = kubo
         .ipfs(&["pin", "ls", "--type=direct", "--names", "--name=cairn:p:cairn-packs/0"])

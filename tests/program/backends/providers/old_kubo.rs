@@ -9,6 +9,6 @@ fn oldest_kubo_passes_conformance_and_recovers() {
     let kubo = KuboDaemon::start_oldest(&world);
     assert!(kubo.ipfs(&["version"]).ok().stdout.contains("0.40."));
     assert_conformance(|folder| created(&kubo.url(folder)));
-    let url = kubo.url("volume");
+    let url = kubo.separate_url("volume");
     assert_recovery(&world.volume_on(std::slice::from_ref(&url), POLICY), &[&url]).umount().ok();
 }

@@ -96,7 +96,7 @@ impl<'w> Service<'w> {
             ["volume", "backups", "new"].map(|name| self.url(name) + "&lock=30d");
         for words in [
             &["backend", "set", "store", "lock=30d", mountpoint][..],
-            &["backend", "add", &new.replace("id=store", "id=new"), mountpoint],
+            &["backend", "add", &new.replace("id=store", "id=new&complete=0"), mountpoint],
             &["backend", "test", &volume],
             &["backup", "create", mountpoint, "--to", &backups],
             &["backup", "renew", "--from", &backups],

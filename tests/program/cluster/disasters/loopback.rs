@@ -116,6 +116,7 @@ fn any_node_keeps_the_other_side_of_a_conflict() {
     fs::hard_link(a.path("new/inner/large"), a.path("link")).unwrap();
     symlink("inner/large", a.path("new/symlink")).unwrap();
     fs::set_permissions(a.path("new"), fs::Permissions::from_mode(0o750)).unwrap();
+    site.cairn("a", &["snapshot", "create", "before"]).ok();
     write_synced(&a.path("changed"), "theirs").unwrap();
     kill(&site, "b", b);
     kill(&site, "a", a);
@@ -140,6 +141,7 @@ fn any_node_keeps_the_other_side_of_a_conflict() {
     for mount in [&b, &c] {
         await_file(mount, "new/symlink", large(1));
         await_file(mount, "changed", "theirs");
+        await_file(mount, ".snapshots/before/changed", "old");
         wait_until("this side's file is gone", || !mount.path("forced").exists());
         assert_eq!(fs::metadata(mount.path("link")).unwrap().nlink(), 2);
         assert_eq!(fs::metadata(mount.path("new")).unwrap().mode() & 0o777, 0o750);

@@ -132,7 +132,12 @@ impl<'w> KuboDaemon<'w> {
         found[0].clone()
     }
 
-    /// Returns a backend URL for `folder`.
+    /// Like [`Self::url`], for a backend that stands for a node with a disk of its own.
+    pub fn separate_url(&self, folder: &str) -> String {
+        format!("{}?domain=kubo", self.url(folder))
+    }
+
+    /// Returns a backend URL for `folder`. The backend shares its disk with the test's volumes.
     pub fn url(&self, folder: &str) -> String {
         format!("ipfs://127.0.0.1:{}/{folder}", self.port)
     }

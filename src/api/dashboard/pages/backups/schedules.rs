@@ -45,7 +45,8 @@ const TIME_OF_DAY: Input =
 const TARGET: Input = Input::new(
     "target",
     "Target",
-    "A path in a backup folder, or the target of another schedule. Not for snapshots.",
+    "A path in a backup folder, or the target of another schedule. Not for snapshots. Add \
+     ?removable=1 for a disk that is not always plugged in.",
 );
 const PATH: Input = Input::new("path", "Folder to back up", "Leave empty for the whole volume.");
 const SAMPLE: Input =
@@ -339,7 +340,8 @@ async fn admit_target(
     if let Some(target) = spec.target.as_ref().filter(|target| target.starts_with('/'))
         && spec.task == ScheduleTask::Backup
         && existing.iter().all(|other| other.schedule.location() != spec.location())
-        && let Err(problem) = admit_folder(view, target, Admit::AnyFolder).await
+        && let Err(problem) =
+            admit_folder(view, ScheduleSpec::split_removable(target).0, Admit::AnyFolder).await
     {
         fields.reject("target", problem.detail);
     }

@@ -216,14 +216,12 @@ impl PackBackend {
 
         // Record the object as retired before uploading it, so that it is deleted later if a crash
         // prevents its activation.
-        self.edit_head(|head| {
-            head.retired.insert(object.name.clone(), now().seconds);
-        })
-        .await?;
+        self.edit_head(|head| head.announce(&object.name)).await?;
 
         self.pack_store.put(&object.name, sealed.bytes).await?;
         self.edit_head(|head| {
-            if head.retired.remove(&object.name).is_some() {
+            if head.can_activate(&object.name) {
+                head.retired.remove(&object.name);
                 head.index.push(object.clone());
                 head.retire_index_objects(replaced, now().seconds);
             }

@@ -210,3 +210,32 @@ async fn well_compressed_full_packs_are_not_repacked() {
     assert!(!backend.compact().await.unwrap());
     assert_eq!(names(), before);
 }
+
+#[tokio::test]
+async fn pack_that_another_writer_deletes_is_not_activated() {
+    // The other writer stops at each of its requests in turn.
+    for last_request in 1..12 {
+        let fixture = Fixture::new();
+        let blocks = [block(1, 1000), block(2, 10)];
+        let (_, first) = fixture.open();
+        first.put_many(&blocks).await.unwrap();
+        first.delete(&blocks[0].cid).await.unwrap();
+        let old_pack = first.pack_of(&blocks[1].cid).unwrap();
+
+        // The new pack has waited for its activation for so long that it looks like a leftover.
+        let new_pack = first.seal(PackFormat::Car, vec![blocks[1].clone()]).await.unwrap();
+        first.edit_head(|head| head.retired.extend([(new_pack.name.clone(), 1)])).await.unwrap();
+        first.pack_store.put(&new_pack.name, new_pack.sealed.bytes.clone()).await.unwrap();
+
+        let (store, second) = fixture.open();
+        *store.fail_from.lock() = Some((last_request, true));
+        drop(second.delete_retired().await);
+
+        let is_deleted = !fixture.objects.lock().by_name.contains_key(&new_pack.name);
+        let head = &first.refresh_head().await.unwrap().head;
+        assert!(!is_deleted || !head.can_activate(&new_pack.name), "request {last_request}");
+        first.activate(&[old_pack], &[new_pack], &[]).await.unwrap();
+        let (_, reader) = fixture.open();
+        assert_eq!(reader.get(&blocks[1].cid, None).await.unwrap(), blocks[1].data);
+    }
+}

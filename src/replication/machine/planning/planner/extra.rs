@@ -1,27 +1,59 @@
 //! Plans the extra copies, which are made even if they add no failure domain.
 //!
 //! A *failure domain* is storage that fails as a unit, and normally gets one copy of a file. There
-//! are two exceptions: backends configured with `complete=1`, which get every file, and backends
-//! that share the local store's disk.
+//! are three exceptions: backends that must hold every file, the copy off this machine, and
+//! backends that share the local store's disk.
 
 use super::PlanBuilder;
 use crate::replication::backend::status::BackendState;
 use crate::replication::machine::planning::job::Job;
-use crate::replication::policy::Strategy;
+use crate::replication::machine::planning::placement::best_first;
 
 impl PlanBuilder<'_> {
-    /// Copies to every backend with `complete=1`, unless the policy excludes it. Nothing is queued
-    /// for an unplugged disk, because all contents are planned again when it returns.
+    /// Copies to every backend that must hold all files, unless the policy excludes it. Nothing is
+    /// queued for an unplugged disk, because all contents are planned again when it returns.
     pub(super) fn fill_complete(&mut self) {
         let locations = self.moment.places;
-        for &index in &locations.complete {
-            if !self.lacks_copy(index) || locations.unplugged.contains(&index) {
+        if locations.complete.is_empty() && !locations.mirrors(self.content.policy) {
+            return;
+        }
+
+        for index in 0..locations.all.len() {
+            let is_missing =
+                locations.must_hold(index, self.content.policy) && self.lacks_copy(index);
+            if !is_missing || locations.unplugged.contains(&index) {
                 continue;
             }
             let is_planned = self.add_extra(index);
             if !is_planned && locations.all[index].state != BackendState::ReadOnly {
                 self.blocked_complete_backend = Some(index);
             }
+        }
+    }
+
+    /// Copies to the best backend on another host, unless one has a copy or is about to get one.
+    pub(super) fn fill_off_machine(&mut self) {
+        let policy = self.content.policy;
+        let record = self.content.record;
+        let locations = self.moment.places;
+        if record.refs == 0
+            || !locations.places_off_machine(record, policy)
+            || self.holding.iter().any(|index| locations.is_off_machine(*index))
+        {
+            return;
+        }
+
+        // Verifying a stale replica is cheaper than uploading a new one.
+        let wanted = self.wanted(1, None, &[]);
+        let mut destinations = best_first(&wanted, &self.classified.damaged, locations);
+        destinations.retain(|index| {
+            locations.is_off_machine_destination(*index, policy) && self.lacks_copy(*index)
+        });
+        destinations.sort_by_key(|index| !self.classified.stale.contains(index));
+
+        let is_planned = destinations.iter().any(|index| self.add_extra(*index));
+        if !is_planned {
+            self.blocked_off_machine_backend = destinations.first().copied();
         }
     }
 
@@ -38,16 +70,29 @@ impl PlanBuilder<'_> {
                 return;
             }
 
-            let has_zero_weight =
-                policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
             if index != local
                 && locations.domain(index, policy.distinct) == domain
-                && !has_zero_weight
+                && !policy.has_zero_weight(&location.id)
                 && self.lacks_copy(index)
             {
                 self.add_extra(index);
             }
         }
+    }
+
+    /// Returns why an extra copy cannot be made now, or `None` if none is missing.
+    pub(super) fn blocked_extra_reason(&self) -> Option<String> {
+        let locations = self.moment.places;
+        if let Some(index) = self.blocked_off_machine_backend {
+            let id = &locations.all[index].id;
+            return Some(format!("no copy is off this machine, and {id} cannot take one now"));
+        }
+
+        let index = self.blocked_complete_backend?;
+        let id = &locations.all[index].id;
+        let role =
+            if locations.complete.contains(&index) { "has complete=1" } else { "gets every file" };
+        Some(format!("{id} {role} and cannot take a copy now"))
     }
 
     /// Returns whether the location with this index may hold a copy and has none, planned or

@@ -58,10 +58,12 @@ impl Content<'_> {
             return Plan::Act(jobs);
         }
 
+        let is_excluded = surplus.iter().any(|index| self.policy.exclude.contains(&id(*index)));
+        let undo = if is_excluded { "exclude fewer backends, " } else { "" };
         let names: Vec<String> = surplus.into_iter().map(|index| id(index).to_string()).collect();
         Plan::Stuck(format!(
             "cannot release the surplus copy at {}: {} of {required_verified} other copies are \
-             verified; add a backend or lower the target",
+             verified; {undo}add a backend or lower the target",
             names.join(", "),
             verified.len(),
         ))
@@ -205,7 +207,7 @@ impl Content<'_> {
 
         let excess = classified.kept.len().saturating_sub(max);
         if excess > 0 {
-            surplus.extend(self.release_order(classified, moment).into_iter().take(excess));
+            surplus.extend(self.beyond_max(excess, classified, moment));
         }
 
         debug_assert!(
@@ -213,6 +215,37 @@ impl Content<'_> {
             "the local replica is never released"
         );
         surplus
+    }
+
+    /// Returns the locations of up to `excess` replicas to release. The last copy off this machine
+    /// is never among them.
+    fn beyond_max(
+        &self,
+        excess: usize,
+        classified: &ClassifiedCopies<'_>,
+        moment: &Moment<'_>,
+    ) -> Vec<usize> {
+        let locations = moment.places;
+        let order = self.release_order(classified, moment);
+        let mut released: Vec<usize> = order.iter().copied().take(excess).collect();
+
+        let mut kept = classified.kept.iter().map(|kept| kept.index);
+        if !locations.places_off_machine(self.record, self.policy)
+            || kept.any(|index| locations.is_off_machine(index) && !released.contains(&index))
+        {
+            return released;
+        }
+
+        // Another replica goes in its place, unless a tier rule would only recreate that one.
+        if let Some(best) = released.iter().rposition(|index| locations.is_off_machine(*index)) {
+            released.remove(best);
+            released.extend(
+                order.into_iter().skip(excess).find(|index| {
+                    !self.is_needed_by_tier(&locations.all[*index], classified, moment)
+                }),
+            );
+        }
+        released
     }
 
     /// Returns the locations of the kept replicas that could be released, in the order in which
@@ -255,7 +288,7 @@ impl Content<'_> {
             let location = &locations.all[index];
             // Releasing a replica that cannot be deleted gains nothing.
             let is_deletable = !location.id.is_local() && location.state != BackendState::ReadOnly;
-            if !is_deletable || locations.complete.contains(&index) {
+            if !is_deletable || locations.must_hold(index, self.policy) {
                 continue;
             }
 

@@ -1,0 +1,74 @@
+//! Counts the files of a recovered volume, for the report of the recovery.
+//!
+//! An *orphan* is a file that was deleted while it was open. A *chain* has the changes to a file
+//! that only the journal has.
+
+use super::Recovery;
+use crate::metadata::{MetadataError, Namespace};
+use crate::replication::{LossList, unreadable};
+use crate::types::FileKind;
+use crate::types::error::{Result, failed};
+use crate::volume::handle::Volume;
+
+/// The number of files in a tree, and their total size.
+pub(super) struct Totals {
+    pub files: u64,
+    pub bytes: u64,
+}
+
+impl Totals {
+    /// Counts the files without the orphans, which the next session deletes, and with their chains.
+    pub fn of(namespace: &Namespace) -> Result<Self, MetadataError> {
+        let stats = namespace.stats();
+        let mut files = stats.files;
+        let mut bytes = stats.bytes;
+        for ino in namespace.orphans()? {
+            let inode = namespace.inode(ino)?;
+            if inode.kind == FileKind::File && !ino.is_frozen() {
+                files = files.saturating_sub(1);
+                bytes = bytes.saturating_sub(inode.size);
+            }
+        }
+
+        for (ino, chain) in namespace.chains.all() {
+            if let Some(inode) = namespace.tree.linked_inode(ino)?
+                && !chain.is_sealed(&inode)
+            {
+                bytes = bytes.saturating_sub(inode.size).saturating_add(chain.size);
+            }
+        }
+
+        Ok(Self { files, bytes })
+    }
+}
+
+/// The files of one state of a recovered volume.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FileCount {
+    pub files: u64,
+    pub bytes: u64,
+    /// The number of the files that the reachable backends cannot supply.
+    pub unreadable_files: u64,
+}
+
+impl FileCount {
+    pub fn of_newest_state(recovery: &Recovery) -> Self {
+        let Recovery { files, bytes, unreadable, .. } = recovery;
+        Self { files: *files, bytes: *bytes, unreadable_files: unreadable.files }
+    }
+
+    /// Counts the present files of an open volume.
+    pub fn of(volume: &Volume) -> Result<Self> {
+        let namespace = &volume.namespace;
+        let Totals { files, bytes } = Totals::of(namespace).map_err(failed)?;
+
+        let reachable = volume.registry.reachable().into_iter().map(|(id, _)| id).collect();
+        let awaiting = volume.vfs.files_awaiting_patches().into_iter().collect();
+        let unreadable = unreadable(namespace, &reachable, &awaiting, &mut LossList::default());
+        Ok(Self { files, bytes, unreadable_files: unreadable.map_err(failed)?.files })
+    }
+
+    pub fn readable_files(self) -> u64 {
+        self.files.saturating_sub(self.unreadable_files)
+    }
+}
