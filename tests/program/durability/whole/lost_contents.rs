@@ -36,7 +36,10 @@ fn await_ok(volume: &Volume<'_>) {
 /// Asserts that both collectors run, and that `usb` gets a whole state with a new file.
 fn assert_nothing_is_held_up(world: &World, volume: &Volume<'_>, mount: &Mount<'_>) {
     let before = coverage(volume, "usb")["whole"]["time"].clone();
+    let is_stored = || find_stored(&world.path("usb"), &version(6)[..4096]).is_some();
     fs::write(mount.path("temporary"), version(6)).unwrap();
+    // Files that are uploaded together share a pack, and one that is half alive is not compacted.
+    wait_until("the first file is stored", is_stored);
     fs::write(mount.path("note"), version(7)).unwrap();
     fs::remove_file(mount.path("temporary")).unwrap();
     wait_until("the whole state advances", || {
@@ -48,7 +51,7 @@ fn assert_nothing_is_held_up(world: &World, volume: &Volume<'_>, mount: &Mount<'
     wait_until("the garbage is deleted", || {
         volume.cairn(&["gc", "--run", "--no-grace", "--backend", "local"]).ok();
         volume.cairn(&["gc", "--run", "--no-grace", "--backend", "usb"]).ok();
-        find_stored(&world.path("usb"), &version(6)[..4096]).is_none()
+        !is_stored()
     });
 }
 
