@@ -366,7 +366,8 @@ pub(super) fn umount(
 }
 
 /// Waits until one of the backends has the changes, provided that all of them are up. The wait for
-/// the final checkpoint can end before that, as it has been seen to just after a mount.
+/// the final checkpoint does not ensure that: a newer checkpoint may have been written meanwhile,
+/// and a reconciliation may reset the record of what a backend holds.
 fn await_healthy_backends(volume: &Volume, checkpoint: Option<u64>, timeout: Option<Duration>) {
     const POLL: Duration = Duration::from_millis(100);
     let level_deadline = Duration::from_secs(volume.config.replication.level_deadline_s);
