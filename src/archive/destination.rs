@@ -19,7 +19,7 @@ use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::io::Errno;
 
 use crate::archive::backup::error::{BackupError, Message, Result};
-use crate::runtime::{Directory, if_exists, open_entry, rename_new};
+use crate::runtime::{Directory, SavedAccess, if_exists, open_entry, rename_new};
 use crate::types::{FileKind, printable};
 
 /// A path that reaches one name through its open parent directory. It is valid only while this
@@ -46,6 +46,15 @@ pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
 struct CachedDirectory {
     path: PathBuf,
     directory: Rc<Directory>,
+}
+
+/// The outcome of [`Destination::narrow`].
+pub(super) enum Narrowing {
+    Done,
+    /// The directory stays writable for more users than the saved one, but shows them nothing more.
+    StillWritable(String),
+    /// The directory would show its files to other users, so nothing may be put into it.
+    StillExposed(String),
 }
 
 /// The top directory of a restore or extraction, through which all names below it are reached.
@@ -102,6 +111,46 @@ impl Destination {
         *last_used =
             Some(CachedDirectory { path: path.to_owned(), directory: Rc::clone(&directory) });
         Ok(directory)
+    }
+
+    /// Fails if the top, whose permissions stay as they are, is more open than the saved directory.
+    pub fn refuse_if_more_open(&self, saved: SavedAccess<'_>) -> Result<()> {
+        let is_exposed = self.directory(b"").and_then(|top| saved.is_exposed_by(&*top));
+        if !is_exposed.map_err(BackupError::at(&self.path))? {
+            return Ok(());
+        }
+
+        let shown = |path: &Path| printable(&path.to_string_lossy());
+        let mut subfolder = self.path.join("restored");
+        for number in 2.. {
+            if subfolder.symlink_metadata().is_err() {
+                break;
+            }
+            subfolder.set_file_name(format!("restored-{number}"));
+        }
+
+        Err(BackupError::Blocked(Message::with_hint(
+            format!(
+                "{} is open to users whom the saved directory (mode {:o}) kept out; nothing was \
+                 restored",
+                shown(&self.path),
+                saved.mode & 0o777
+            ),
+            format!("restore into a new subfolder, such as {}", shown(&subfolder)),
+        )))
+    }
+
+    /// Narrows the existing directory at a relative path to the permissions of the saved one.
+    pub fn narrow(&self, path: &[u8], saved: SavedAccess<'_>) -> io::Result<Narrowing> {
+        let directory = self.directory(path)?;
+        let Err(error) = saved.narrow(&*directory) else { return Ok(Narrowing::Done) };
+
+        let problem = format!("cannot narrow the mode to {:o}: {error}", saved.mode & 0o777);
+        Ok(if saved.is_exposed_by(&*directory)? {
+            Narrowing::StillExposed(format!("{problem}; other users could read its files"))
+        } else {
+            Narrowing::StillWritable(problem)
+        })
     }
 
     /// Opens the parent directory of a relative path, and returns a path to the name through it.

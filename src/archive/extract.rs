@@ -22,7 +22,7 @@ use super::backup::Progress;
 use super::backup::error::{BackupError, Result};
 use super::backup::manifest::Problems;
 use super::destination::{
-    Destination, close_written, create_empty, is_about_one_name, is_within, publish,
+    Destination, Narrowing, close_written, create_empty, is_about_one_name, is_within, publish,
     remove_if_present,
 };
 use super::error::ArchiveError;
@@ -30,23 +30,22 @@ use super::node::ImportNode;
 use super::origin::write_car_file;
 use super::tree::{Step, Tree};
 use crate::content::{ContentError, Link, Node, Run, parse_node, runs, zeros_for};
-use crate::runtime::{Refusal, SavedAttributes, Writeback, descriptor_path, if_exists};
+use crate::runtime::{
+    Refusal, SavedAccess, SavedAttributes, Writeback, descriptor_path, if_exists,
+};
 use crate::types::{Block, Cid, FileKind, Timestamp, acl, printable_path};
 
 /// The table `names` has one path for each node that a hard link may refer to. The table
-/// `directories` has the attributes that are set at the end.
+/// `directories` has the attributes that are set at the end, and `skipped` the directories whose
+/// entries are left out, because other users could read them there.
 const SCHEMA: &str = "
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
     CREATE TABLE names (node INTEGER PRIMARY KEY, path BLOB);
-    CREATE TABLE directories (path BLOB, attributes BLOB);";
+    CREATE TABLE directories (path BLOB, attributes BLOB);
+    CREATE TABLE skipped (path BLOB PRIMARY KEY) WITHOUT ROWID;";
 
-/// The bits of a mode without the file type.
-const PERMISSION_BITS: u32 = 0o7777;
-/// The bits of a mode that give access to the owner, and to everyone else.
+/// The bits of a mode that give access to the owner.
 const OWNER_BITS: u32 = 0o700;
-const GROUP_AND_OTHER_BITS: u32 = 0o077;
-/// The bits of a mode that let the group and others enter a directory.
-const SEARCHABLE_BY_OTHERS: u32 = 0o011;
 
 /// The settings of an extraction.
 pub(crate) struct Options {
@@ -148,6 +147,11 @@ fn initial_mode(node: &ImportNode) -> u32 {
     if node.mode.is_some() { default_mode & OWNER_BITS } else { default_mode }
 }
 
+/// Returns the permissions of a directory, if the archive records them.
+fn saved_access(node: &ImportNode) -> Option<SavedAccess<'_>> {
+    Some(SavedAccess { mode: node.mode?, gid: node.gid, xattrs: &node.xattrs })
+}
+
 /// Converts an archive error. Damage stays distinct, because it affects only some of the files.
 fn archive_failure(error: ArchiveError) -> BackupError {
     let text = error.to_string();
@@ -161,15 +165,6 @@ struct Entry {
     dag: Option<Cid>,
     /// The node's number, which its hard links share.
     id: u64,
-}
-
-/// The treatment of a directory's permissions and times.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DirectoryAttributes {
-    /// The directory gets the attributes that the archive records.
-    Restore,
-    /// The directory keeps the attributes that it has.
-    Keep,
 }
 
 /// Executes the steps of a [`Tree`] in the destination directory.
@@ -263,6 +258,9 @@ impl Extractor<'_, '_> {
         if !self.selects(path, node.kind) {
             return Ok(());
         }
+        if self.is_in_skipped_directory(path)? {
+            return if is_directory { self.skip_entries(path) } else { Ok(()) };
+        }
 
         self.destination.create(0o777)?;
         (self.progress)("bytes extracted", self.written_bytes, None)?;
@@ -282,61 +280,66 @@ impl Extractor<'_, '_> {
         let is_empty = fs::read_dir(top.itself())?.next().is_none();
         // Someone else's empty directory, such as a new disk's root, is not given away either.
         let is_own = top.itself().metadata()?.uid() == rustix::process::geteuid().as_raw();
-        let attributes = if is_empty && is_own {
-            DirectoryAttributes::Restore
-        } else {
-            DirectoryAttributes::Keep
-        };
-        self.prepare_directory(b"", node, attributes)
+        let may_change = is_empty && is_own;
+
+        if let Some(saved) = saved_access(node) {
+            if !may_change {
+                return self.destination.refuse_if_more_open(saved);
+            }
+            // A filesystem that refuses this also refuses the saved mode, which reports it.
+            if let Err(error) = saved.narrow(&*top) {
+                tracing::debug!(%error, "cannot narrow the destination");
+            }
+        }
+        if may_change { self.set_attributes_later(b"", node) } else { Ok(()) }
     }
 
     fn create_directory(&mut self, path: &[u8], node: &ImportNode) -> Result<()> {
         let final_path = self.destination.resolve(path)?;
         let existing = if_exists(final_path.symlink_metadata())?;
         if existing.as_ref().is_some_and(fs::Metadata::is_dir) {
-            let attributes = if self.options.overwrite {
-                DirectoryAttributes::Restore
-            } else {
-                DirectoryAttributes::Keep
-            };
-            return self.prepare_directory(path, node, attributes);
+            return self.reuse_directory(path, node);
         }
 
         if existing.is_some() && self.options.overwrite {
             fs::remove_file(&*final_path)?;
         }
         DirBuilder::new().mode(initial_mode(node)).create(&*final_path)?;
-        self.prepare_directory(path, node, DirectoryAttributes::Restore)
+        self.set_attributes_later(path, node)
     }
 
-    /// Restricts a directory to the users whom its saved mode admits, and records its attributes to
-    /// be set at the end. A directory that keeps its attributes only gets a warning if it is more
-    /// open than that.
-    fn prepare_directory(
-        &mut self,
-        path: &[u8],
-        node: &ImportNode,
-        attributes: DirectoryAttributes,
-    ) -> Result<()> {
-        let sets_attributes = attributes == DirectoryAttributes::Restore;
-        if let Some(mode) = node.mode {
-            let directory = self.destination.directory(path)?;
-            let current_mode = directory.itself().metadata()?.mode() & PERMISSION_BITS;
-            let private = Permissions::from_mode(current_mode & !GROUP_AND_OTHER_BITS);
-            let is_too_open = current_mode & !mode & SEARCHABLE_BY_OTHERS != 0;
-            if is_too_open
-                && (!sets_attributes || fs::set_permissions(directory.itself(), private).is_err())
-            {
-                let reason = format!(
-                    "this directory keeps its permissions, so it lets in users whom the mode \
-                     {:o} of a new one would keep out",
-                    mode & 0o777
-                );
-                self.report.warnings.add(path, reason);
+    /// Narrows an existing directory. If it would still expose its files, they are left out.
+    fn reuse_directory(&mut self, path: &[u8], node: &ImportNode) -> Result<()> {
+        if let Some(saved) = saved_access(node) {
+            match self.destination.narrow(path, saved)? {
+                Narrowing::Done => {}
+                Narrowing::StillWritable(reason) => {
+                    self.report.warnings.add(path, reason);
+                    self.report.unset_attributes += 1;
+                }
+                Narrowing::StillExposed(reason) => {
+                    self.report.failed.add(path, reason);
+                    return self.skip_entries(path);
+                }
             }
         }
+        if self.options.overwrite { self.set_attributes_later(path, node) } else { Ok(()) }
+    }
 
-        if sets_attributes && (node.mode.is_some() || node.mtime.is_some()) {
+    fn skip_entries(&self, directory: &[u8]) -> Result<()> {
+        self.db.prepare_cached("INSERT OR IGNORE INTO skipped VALUES (?)")?.execute([directory])?;
+        Ok(())
+    }
+
+    fn is_in_skipped_directory(&self, path: &[u8]) -> Result<bool> {
+        let Some(slash) = path.iter().rposition(|byte| *byte == b'/') else { return Ok(false) };
+        let mut select = self.db.prepare_cached("SELECT 1 FROM skipped WHERE path = ?")?;
+        Ok(select.exists([&path[..slash]])?)
+    }
+
+    /// Records a directory's attributes for [`Self::finish`].
+    fn set_attributes_later(&self, path: &[u8], node: &ImportNode) -> Result<()> {
+        if node.mode.is_some() || node.mtime.is_some() {
             let attributes = serde_json::to_vec(&Attributes::from_node(node))?;
             let mut insert = self.db.prepare_cached("INSERT INTO directories VALUES (?, ?)")?;
             insert.execute(params![path, attributes])?;

@@ -40,7 +40,7 @@ pub use self::clock::{Clock, ManualClock, SystemClock};
 pub(crate) use self::os::atomic_replace::rename_new;
 pub use self::os::atomic_replace::replace_file;
 pub(crate) use self::os::atomic_replace::replace_file_with;
-pub(crate) use self::os::attributes::{Refusal, SavedAttributes, remove_default_acl};
+pub(crate) use self::os::attributes::{Refusal, SavedAccess, SavedAttributes, remove_default_acl};
 pub(crate) use self::os::closed_directory::{Reopened, is_closed};
 pub use self::os::descriptors::{descriptor_share, raise_descriptor_limit};
 pub(crate) use self::os::direct_io::write_direct;

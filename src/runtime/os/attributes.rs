@@ -18,6 +18,8 @@ use crate::types::{Acl, Timestamp, acl, printable_path};
 
 const MAX_ACL_BYTES: usize = 64 << 10;
 const GROUP_AND_OTHERS: u32 = 0o077;
+/// The bits that let the group and others list or enter a directory.
+const LIST_AND_ENTER: u32 = 0o055;
 
 /// An attribute that could not be set.
 pub(crate) struct Refusal {
@@ -46,6 +48,51 @@ pub(crate) struct SavedAttributes {
     pub mtime: Timestamp,
     /// Names and values, including those of the ACLs.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// The part of a saved directory's attributes that decides who can reach its files.
+#[derive(Clone, Copy)]
+pub(crate) struct SavedAccess<'a> {
+    pub mode: u32,
+    /// `None` if only the mode was saved.
+    pub gid: Option<u32>,
+    pub xattrs: &'a [(Vec<u8>, Vec<u8>)],
+}
+
+impl SavedAccess<'_> {
+    /// Returns the bits of a directory's mode that grant more than the saved directory did.
+    pub fn excess(self, directory: impl AsFd) -> io::Result<u32> {
+        let path = &descriptor_path(&directory);
+        let metadata = fs::metadata(path)?;
+        let saved_acl = access_acl(self.xattrs);
+        let has_same_users = self.gid.is_none_or(|gid| gid == metadata.gid())
+            && read_acl(path, acl::ACCESS)?.as_deref() == saved_acl;
+
+        // With another group or ACL, the bits apply to other users.
+        let allowed =
+            if has_same_users { self.mode } else { acl::common_mode(self.mode, saved_acl) };
+        Ok(metadata.mode() & GROUP_AND_OTHERS & !allowed)
+    }
+
+    /// Returns whether a directory shows its files to a user whom the saved one kept out.
+    pub fn is_exposed_by(self, directory: impl AsFd) -> io::Result<bool> {
+        Ok(self.excess(directory)? & LIST_AND_ENTER != 0)
+    }
+
+    /// Removes the [excess](Self::excess) from a directory's mode, and changes nothing else.
+    pub fn narrow(self, directory: impl AsFd) -> io::Result<()> {
+        let excess = self.excess(&directory)?;
+        if excess == 0 {
+            return Ok(());
+        }
+
+        let path = &descriptor_path(&directory);
+        set_mode(path, fs::metadata(path)?.mode() & !excess)
+    }
+}
+
+fn access_acl(xattrs: &[(Vec<u8>, Vec<u8>)]) -> Option<&[u8]> {
+    xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, value)| &value[..])
 }
 
 fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
@@ -81,7 +128,11 @@ fn timespec(time: Timestamp) -> Timespec {
 
 impl SavedAttributes {
     fn access_acl(&self) -> Option<&[u8]> {
-        self.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, value)| &value[..])
+        access_acl(&self.xattrs)
+    }
+
+    pub fn access(&self) -> SavedAccess<'_> {
+        SavedAccess { mode: self.mode, gid: Some(self.gid), xattrs: &self.xattrs }
     }
 
     /// Removes from an existing file or directory the permissions that the saved attributes do not

@@ -196,15 +196,65 @@ fn mode_is_narrowed_where_the_acl_cannot_be_set() {
     assert_eq!(sh(&world, "stat -c %a ram/out/file; cat ram/out/file"), "600\nsecret\n");
 }
 
-#[test]
-fn restore_warns_of_a_destination_that_is_more_open() {
-    let world = shared_world();
+/// Runs `script` in a mount's directory `d`, and saves that as a backup and as an archive. Returns
+/// the commands that restore each, which lack only their destination.
+fn save_twice(world: &World, script: &str) -> [&'static [&'static str]; 2] {
     let volume = world.volume(&["b"], "");
     let _mount = volume.mount();
-    sh(&world, "mkdir -m 700 mnt/d; echo text >mnt/d/file; mkdir -m 755 open; touch open/other");
+    sh(world, &format!("mkdir -m 755 mnt/d; cd mnt/d; {script}"));
     world.cairn_ok(&["backup", "create", "mnt/d", "--to", "usb"]);
+    world.cairn_ok(&["export", "mnt/d", "-o", "d.car"]);
+    [&["backup", "restore", "--from", "usb", "--to"], &["car", "extract", "d.car", "--to"]]
+}
 
-    let restore = |to| world.cairn_ok(&["backup", "restore", "--from", "usb", "--to", to]);
-    assert!(restore("open").contains("mode 700 keeps out"));
-    assert!(!restore("new").contains("keeps out"));
+#[test]
+fn restore_refuses_a_destination_that_is_more_open() {
+    let world = shared_world();
+    for restore in save_twice(&world, "echo text >file; chmod 750 .") {
+        let to = |destination| world.cairn(&[restore, &[destination]].concat());
+        sh(&world, "rm -rf open group shut empty; mkdir -m 755 open empty; touch open/restored");
+        sh(&world, &format!("mkdir -m 750 group shut; touch group/a shut/a; chgrp {USER} group"));
+
+        to("open").fails(1, &["mode 750", "nothing was restored", "open/restored-2"]);
+        to("group").fails(1, &["mode 750"]);
+        assert_eq!(
+            sh(&world, "stat -c %a open; ls -A open group | xargs"),
+            "755\ngroup: a open: restored\n"
+        );
+
+        for destination in ["open/restored-2", "shut", "empty"] {
+            to(destination).ok();
+            let found = sh(&world, &format!("cd {destination}; stat -c %a .; cat file"));
+            assert_eq!(found, "750\ntext\n");
+        }
+    }
+}
+
+#[test]
+fn restore_narrows_existing_directories() {
+    let world = shared_world();
+    let script = "mkdir -m 700 home; mkdir -m 750 team; mkdir -m 755 site tight
+                  echo text | tee home/f team/f site/f tight/f";
+    for restore in save_twice(&world, script) {
+        sh(&world, "rm -rf out; mkdir -m 777 out; cd out; mkdir -m 775 home team site");
+        sh(&world, &format!("cd out; mkdir -m 700 tight; chgrp {USER} team site"));
+
+        world.cairn(&[restore, &["out"]].concat()).ok();
+        let modes = sh(&world, "cd out; stat -c %a . home team site tight | xargs");
+        assert_eq!(modes, "777 700 700 755 700\n");
+        assert_eq!(as_user(&world, "grep -rls text ../out").stdout, "../out/site/f\n");
+    }
+}
+
+#[test]
+fn restore_skips_an_open_directory_that_it_cannot_narrow() {
+    let world = shared_world();
+    let script = "mkdir -m 700 a a/below; mkdir b; echo text | tee a/f a/below/f b/f";
+    for restore in save_twice(&world, script) {
+        sh(&world, &format!("rm -rf out; mkdir -m 777 out out/a; chown -R {USER} usb d.car"));
+
+        let run = as_user(&world, &format!("cd ..; cairn {} out", restore.join(" ")));
+        run.fails(1, &[]);
+        assert_eq!(sh(&world, "find out -type f"), "out/b/f\n");
+    }
 }

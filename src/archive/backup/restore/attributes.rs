@@ -28,7 +28,7 @@ pub(super) fn is_privileged(entry: &Entry) -> bool {
 
 /// Returns the ordinary attributes of an entry. The chattr flags, which a backup stores as an
 /// extended attribute, are left to [`apply_flags`].
-fn saved_attributes(entry: &Entry) -> SavedAttributes {
+pub(super) fn saved_attributes(entry: &Entry) -> SavedAttributes {
     let decode = |(name, value): (&String, &String)| {
         // A damaged value becomes empty. The filesystem refuses a damaged ACL, after which the mode
         // is narrowed.

@@ -138,6 +138,8 @@ pub(super) enum StepKind {
     Name,
     /// Set the attributes of a name that is already right.
     Attributes,
+    /// Remove from an existing directory the permissions that the saved one did not grant.
+    Narrow,
 }
 
 /// The plan for one name in the destination, stored as a row of the table `steps`.

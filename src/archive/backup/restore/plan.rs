@@ -16,7 +16,7 @@ use std::path::Path;
 
 use rusqlite::{OptionalExtension, params};
 
-use super::attributes::is_privileged;
+use super::attributes::{is_privileged, saved_attributes};
 use super::compare::{has_content, has_leaf, has_only_zeros};
 use super::graft::{Grafter, keeps_its_cid};
 use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary_path};
@@ -35,9 +35,6 @@ use crate::types::{FileKind, Name, cid, counted, printable};
 
 /// Number of alternative names that are tried for one conflict.
 const MAX_RENAMES: u32 = 100;
-
-/// The mode bits that let the group and others enter a directory.
-const SEARCHABLE_BY_OTHERS: u32 = 0o011;
 
 /// A directory whose entries are being planned.
 struct OpenDirectory {
@@ -223,26 +220,34 @@ impl Planner<'_, '_> {
     ) -> Result<OpenDirectory> {
         let listing = self.reader.listing(entry)?;
         let exists = existing == PathState::Same;
+        let is_top = path.is_empty();
+        if exists && !is_top && self.needs_narrowing(&path, entry)? {
+            self.add_step(StepKind::Narrow, &path, entry, existing)?;
+        }
+
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
-        let may_update = if path.is_empty() { self.is_fresh } else { self.updates_existing() };
+        let may_update = if is_top { self.is_fresh } else { self.updates_existing() };
         if !exists || may_update {
             self.add_step(StepKind::Directory, &path, entry, existing)?;
-        } else if self.is_more_permissive(&path, entry) {
-            let reason = format!(
-                "this directory exists and keeps its permissions, so it lets in users whom the \
-                 backup's mode {:o} keeps out",
-                entry.mode & 0o777
-            );
-            self.report.warnings.add(&path, reason);
         }
 
         Ok(OpenDirectory { source, path, exists, listing })
     }
 
-    /// Returns whether more users can enter an existing directory than `entry` allows.
-    fn is_more_permissive(&self, path: &[u8], entry: &Entry) -> bool {
-        let metadata = self.destination.directory(path).and_then(|open| open.itself().metadata());
-        metadata.is_ok_and(|metadata| metadata.mode() & !entry.mode & SEARCHABLE_BY_OTHERS != 0)
+    /// Returns whether an existing directory grants more than `entry` did.
+    fn needs_narrowing(&self, path: &[u8], entry: &Entry) -> Result<bool> {
+        if !self.options.attributes {
+            return Ok(false);
+        }
+        let directory = self.destination.directory(path)?;
+        Ok(saved_attributes(entry).access().excess(&*directory)? != 0)
+    }
+
+    /// Returns whether the restore may and can set the mode of the existing destination.
+    fn may_change_top(&self) -> Result<bool> {
+        let owner = self.destination.directory(b"")?.itself().metadata()?.uid();
+        let user = rustix::process::geteuid();
+        Ok(self.is_fresh && (user.is_root() || user.as_raw() == owner))
     }
 
     /// Plans a file, a link or a special file. `has_priority` says that the user has asked for this
@@ -438,6 +443,10 @@ impl Planner<'_, '_> {
     /// Plans `root` and every selected entry below it, depth first.
     fn plan_tree(&mut self, root: &Entry) -> Result<()> {
         let existing = if self.destination.exists() { PathState::Same } else { PathState::Nothing };
+        if self.destination.exists() && self.options.attributes && !self.may_change_top()? {
+            self.destination.refuse_if_more_open(saved_attributes(root).access())?;
+        }
+
         let mut stack = Vec::new();
         match self.plan_directory(Vec::new(), Vec::new(), root, existing) {
             Ok(top) => stack.push(top),
@@ -481,8 +490,8 @@ impl Planner<'_, '_> {
     }
 }
 
-/// Fills the tables of the plan. Fails if a name conflicts under `OnConflict::Fail`, or an
-/// `include` path is not in the backup.
+/// Fills the tables of the plan. Fails if a name conflicts under `OnConflict::Fail`, an `include`
+/// path is not in the backup, or the destination is too open and must stay so.
 pub(super) fn plan(
     reader: &mut Reader<'_>,
     manifest: &Manifest,

@@ -26,7 +26,7 @@ use crate::archive::backup::Progress;
 use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::archive::destination::{
-    Destination, close_written, create_empty, is_about_one_name, kind_of, publish,
+    Destination, Narrowing, close_written, create_empty, is_about_one_name, kind_of, publish,
     remove_if_present, replaced,
 };
 use crate::content::{inline_block, unescape_name};
@@ -129,6 +129,26 @@ impl Writer<'_, '_> {
         }
     }
 
+    /// Narrows an existing directory. If it would still expose its files, they are not restored.
+    fn narrow_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
+        let saved = attributes::saved_attributes(&step.entry);
+        match self.destination.narrow(&step.path, saved.access()) {
+            Ok(Narrowing::Done) => {}
+            Ok(Narrowing::StillWritable(reason)) => {
+                self.report.add_unset_attribute(&step.path, reason);
+            }
+            Ok(Narrowing::StillExposed(reason)) => {
+                cancel_subtree(db, step)?;
+                self.report.failed.add(&step.path, reason);
+            }
+            Err(error) => {
+                cancel_subtree(db, step)?;
+                self.record_failure(&step.path, Err(error))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Creates a directory with a private mode. If that fails, the steps below it are cancelled.
     fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
         let created = self.destination.resolve(&step.path).and_then(|final_path| {
@@ -146,16 +166,8 @@ impl Writer<'_, '_> {
         });
 
         if created.is_err() {
-            // Cancel everything below the directory. Its name may be taken by a symbolic link,
-            // which later steps must not follow.
-            let subtree_steps =
-                "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
-            let arguments = params![step.id, [step.path.as_slice(), b"/"].concat()];
-            db.execute(&format!("DELETE FROM wants WHERE step IN ({subtree_steps})"), arguments)?;
-            db.execute(
-                &format!("UPDATE steps SET kind = NULL WHERE id IN ({subtree_steps})"),
-                arguments,
-            )?;
+            // The name may be taken by a symbolic link, which later steps must not follow.
+            cancel_subtree(db, step)?;
         }
         self.record_failure(&step.path, created)
     }
@@ -398,8 +410,13 @@ impl Writer<'_, '_> {
             .or_else(|error| remove_if_present(&path).and(Err(error)))
     }
 
-    /// Creates the directories, each before those below it.
+    /// Narrows the existing directories, and creates the others, each before those below it.
     fn make_directories(&mut self, db: &Connection) -> Result<()> {
+        let too_open = steps_of_kind(StepKind::Narrow, "ASC");
+        Step::each(db, &too_open, &mut |step| self.narrow_directory(db, &step))?;
+        // These directories get nothing else from the backup, so later phases must not see them.
+        db.execute("DELETE FROM steps WHERE kind = ?", [StepKind::Narrow as u8])?;
+
         let directories = steps_of_kind(StepKind::Directory, "ASC");
         Step::each(db, &directories, &mut |step| self.make_directory(db, &step))
     }
@@ -459,6 +476,15 @@ impl Writer<'_, '_> {
         attributes::apply(existing, step, self.options, self.report);
         Ok(())
     }
+}
+
+/// Cancels the steps for a directory and for everything below it.
+fn cancel_subtree(db: &Connection, directory: &Step) -> Result<()> {
+    let subtree_steps = "SELECT id FROM steps WHERE path = ?1 OR substr(path, 1, length(?2)) = ?2";
+    let arguments = params![directory.path, [directory.path.as_slice(), b"/"].concat()];
+    db.execute(&format!("DELETE FROM wants WHERE step IN ({subtree_steps})"), arguments)?;
+    db.execute(&format!("UPDATE steps SET kind = NULL WHERE id IN ({subtree_steps})"), arguments)?;
+    Ok(())
 }
 
 /// Opens a temporary file for writing, without following a symbolic link. With `create`, the file
