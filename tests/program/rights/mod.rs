@@ -1,5 +1,6 @@
 //! Nobody gains rights through Cairn: the table at the top of `src/docs/reference/security.md`.
 
+mod leaks;
 mod local_users;
 mod moved_files;
 mod routes;
