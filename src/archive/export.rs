@@ -150,7 +150,8 @@ pub fn export_telling(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<ExportReport, ArchiveError> {
     let roots: Vec<WideCid> = roots.iter().map(|root| (*root).into()).collect();
-    export_measured(out, version, &roots, load, prefetch, &mut |written| {
+    let preamble = None;
+    export_measured(out, version, preamble, &roots, load, prefetch, &mut |written| {
         progress(written.blocks, written.total_blocks);
     })
 }
@@ -166,10 +167,12 @@ pub(crate) struct ExportProgress {
     pub total_bytes: Option<u64>,
 }
 
-/// Like [`export_telling`], with progress in bytes as well as blocks.
+/// Like [`export_telling`], with progress in bytes as well as blocks. The DAG under `preamble` is
+/// written first, and the header does not name it.
 pub(crate) fn export_measured(
     out: &mut dyn Write,
     version: u8,
+    preamble: Option<Cid>,
     roots: &[WideCid],
     load: &mut Load<'_>,
     prefetch: &mut Soon<'_>,
@@ -181,7 +184,9 @@ pub(crate) fn export_measured(
         _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
 
-    let blocks = list_blocks(roots, has_index, load, prefetch)?;
+    let dags: Vec<WideCid> =
+        preamble.map(WideCid::from).into_iter().chain(roots.iter().copied()).collect();
+    let blocks = list_blocks(&dags, has_index, load, prefetch)?;
     let header = encode_wide_header(roots)?;
     let mut data_offset = 0;
     // The header of a `CARv2` declares the size of its payload, which needs every block's length.

@@ -15,6 +15,7 @@ use super::error::{ArchiveError, io_error};
 use super::limits::{Allowance, DagStats};
 use super::report::{IndexState, Report, Tolerance};
 use super::scan::input::Interruptible;
+use super::scan::preambles::LeadingMetadata;
 use super::scan::sections::{Roots, Scanned, Scanner};
 use super::scan::spool::Rereadable;
 use crate::content::car::CarHeader;
@@ -144,6 +145,15 @@ impl Archive {
         &self.scanned.roots
     }
 
+    pub(super) fn leading_metadata(&self) -> LeadingMetadata {
+        self.scanned.leading_metadata
+    }
+
+    /// Returns whether the tree's metadata precedes it, as in a default export.
+    pub(crate) fn has_leading_metadata(&self) -> bool {
+        matches!(self.leading_metadata(), LeadingMetadata::Tables(_))
+    }
+
     /// Returns the CID by which the archive links to a block. It differs from `id` only for an
     /// inline CID that is too long for a [`Cid`], which the scan has replaced by a hashed one.
     pub(super) fn original_cid(&self, id: &Cid) -> WideCid {
@@ -188,8 +198,8 @@ impl Archive {
         self.scanned.report.blocks
     }
 
-    /// Returns the blocks reachable from the roots, in archive order. Identity blocks are omitted,
-    /// because they need no storage.
+    /// Returns the blocks of the roots' DAGs and of the metadata, in archive order. Identity blocks
+    /// are omitted, because they need no storage.
     #[must_use]
     pub fn cids(&self) -> Vec<Cid> {
         let reachable = self.scanned.block_table.iter().filter(|entry| entry.reached);

@@ -1,12 +1,13 @@
 //! Writes and reads the POSIX metadata that accompanies an exported tree.
 //!
-//! `UnixFS` cannot express owners, extended attributes or hard links. `cairn export --metadata`
-//! therefore adds a second root to the archive: a `UnixFS` directory of Parquet tables that
-//! describe the exported subtree, in the schema of a volume's checkpoints. The subtree's root inode
-//! is its own parent.
+//! `UnixFS` cannot express owners, extended attributes or hard links. An export therefore adds a
+//! `UnixFS` directory of Parquet tables that describe the exported subtree, in the schema of a
+//! volume's checkpoints. The subtree's root inode is its own parent. The archive's preamble links
+//! to that directory, or with `cairn export --metadata` it is the second root.
 //!
 //! Parquet is encoded and decoded in files, so both directions use a temporary directory.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ use crate::content::{
 };
 use crate::metadata::Change;
 use crate::metadata::checkpoint::BaseWriter;
-use crate::types::{Block, ByteSize, Cid};
+use crate::types::{Block, ByteSize, Cid, Ino};
 
 /// Bytes by which a table may exceed the total size of the archive's blocks. A real Parquet file
 /// hardly repeats any block, so a much larger one can only be crafted to fill the disk.
@@ -36,41 +37,64 @@ const TABLE_SLACK: u64 = 64 << 20;
 /// Returns `Io` or `Metadata` if the tables cannot be written, and `Unusable` if a file has more
 /// extended attributes than an import accepts.
 pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>), ArchiveError> {
-    let dir = TableFiles::create(spool, "tables-out")?;
-    let mut writer = BaseWriter::create(&dir.path, 0)?;
-    // Refuse attributes that an import would refuse, counting their memory in the same way.
-    let mut xattr_bytes = std::collections::HashMap::new();
+    let mut encoder = MetadataEncoder::new(spool)?;
     for row in rows {
+        encoder.push(row)?;
+    }
+    encoder.finish()
+}
+
+/// Does the work of [`encode_metadata`] row by row, so that the rows need not be in memory.
+pub(crate) struct MetadataEncoder {
+    writer: BaseWriter,
+    /// The memory that an import needs for the extended attributes of each inode.
+    xattr_bytes: HashMap<Ino, u64>,
+    /// The directory that `writer` writes to. It is removed after `writer` is closed.
+    dir: TableFiles,
+}
+
+impl MetadataEncoder {
+    pub fn new(spool: &Path) -> Result<Self, ArchiveError> {
+        let dir = TableFiles::create(spool, "tables-out")?;
+        Ok(Self { writer: BaseWriter::create(&dir.path, 0)?, xattr_bytes: HashMap::new(), dir })
+    }
+
+    pub fn push(&mut self, row: &Change) -> Result<(), ArchiveError> {
+        // Refuse attributes that an import would refuse, counting their memory in the same way.
         if let Change::Xattr(ino, name, Some(value)) = row {
-            let bytes = xattr_bytes.entry(*ino).or_insert(0);
+            let bytes = self.xattr_bytes.entry(*ino).or_insert(0);
             *bytes += (XATTR_OVERHEAD_BYTES + name.len() + value.len()) as u64;
             if *bytes > MAX_INODE_XATTRS {
                 let limit = ByteSize(MAX_INODE_XATTRS);
                 return Err(too_large(&format!("over {limit} of xattrs on one file")));
             }
         }
-        writer.push(row)?;
+        Ok(self.writer.push(row)?)
     }
 
-    writer.finish()?;
-    let mut blocks = Vec::new();
-    let mut entries = Vec::new();
-    let profile = Profile::UNIXFS_V1_2025;
-    for table in TABLES {
-        let name = file_name(table);
-        let mut file = File::open(dir.path.join(&name))?;
-        let link = import_file(&profile, &mut file, &mut |cid, data| {
+    /// Returns the CID of the directory of tables, and all its blocks.
+    pub fn finish(self) -> Result<(Cid, Vec<Block>), ArchiveError> {
+        self.writer.finish()?;
+
+        let mut blocks = Vec::new();
+        let mut entries = Vec::new();
+        let profile = Profile::UNIXFS_V1_2025;
+        for table in TABLES {
+            let name = file_name(table);
+            let mut file = File::open(self.dir.path.join(&name))?;
+            let link = import_file(&profile, &mut file, &mut |cid, data| {
+                blocks.push(Block { cid, data });
+                Ok(())
+            })?;
+            entries.push(DirectoryEntry { name, link });
+        }
+
+        let root = build_directory(&profile, entries, &mut |cid, data: Bytes| {
             blocks.push(Block { cid, data });
             Ok(())
         })?;
-        entries.push(DirectoryEntry { name, link });
+        Ok((root.cid, blocks))
     }
-
-    let root = build_directory(&profile, entries, &mut |cid, data: Bytes| {
-        blocks.push(Block { cid, data });
-        Ok(())
-    })?;
-    Ok((root.cid, blocks))
 }
 
 /// A temporary directory of table files, removed on drop.

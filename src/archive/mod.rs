@@ -1,7 +1,7 @@
 //! Export and import of directory trees as CAR archives, and incremental backups (`backup`).
 //!
-//! An export is plain `UnixFS` that any IPFS tool can open. An optional second root holds Parquet
-//! tables that preserve modes, owners, times, xattrs and hard links.
+//! An export is plain `UnixFS` that any IPFS tool can open. Parquet tables preserve modes, owners,
+//! times, xattrs and hard links. They precede the tree (`preamble`), or are under a second root.
 //!
 //! An import treats the archive as untrusted: lengths, varints and hashes are validated, and the
 //! DAG is checked against the `limits`, before anything is stored. This module does not write to a
@@ -23,6 +23,7 @@ mod origin;
 mod parquet_limits;
 pub(crate) mod pieces;
 mod plan;
+mod preamble;
 mod report;
 mod scan;
 mod tree;
@@ -37,9 +38,11 @@ pub use self::export::{ExportReport, Soon, export, export_telling};
 pub use self::folder::CarFolder;
 pub use self::import::{Archive, verify};
 pub(crate) use self::limits::{Allowance, import_warning};
+pub(crate) use self::metadata::MetadataEncoder;
 pub use self::metadata::encode_metadata;
 pub use self::node::{ImportContent, ImportNode};
 pub use self::plan::{ImportEntry, ImportPlan};
+pub(crate) use self::preamble::Preamble;
 pub(crate) use self::report::Tolerance;
 pub use self::report::{Finding, Findings, IndexState, Report};
 pub(crate) use self::scan::input::{Decompressed, Interruptible};

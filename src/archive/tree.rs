@@ -28,6 +28,7 @@ use super::metadata::{self, Metadata};
 use super::metadata_db::{CreatedNode, Lookup, MetadataDb};
 use super::node::{ImportContent, ImportNode};
 use super::origin::{self, DirectoryOrigin, FinishedDirectory};
+use super::scan::preambles::LeadingMetadata;
 use super::tree_path::TreePath;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, Sink, ipld, measure_file, parse_node,
@@ -42,6 +43,10 @@ const MAX_TARGET_BYTES: usize = 4095;
 const MAX_CACHED_NODES: usize = 4096;
 /// The hint for a DAG that cannot become a directory tree.
 const AS_CAR_HINT: &str = "`--as-car` stores the DAG as one file, with its CID";
+/// The note for an archive whose metadata does not describe the tree that is created.
+const UNAPPLIED_METADATA_NOTE: &str = "an archive's modes, owners and times are not applied beside \
+    other trees, to a subtree or to a CAR file, so the top is private; read that archive alone and \
+    without options to keep them";
 /// Maximum notes collected.
 const MAX_NOTES: usize = 100;
 /// A directory may remember one name hash for this many blocks of the archive's block limit.
@@ -90,8 +95,8 @@ pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
 pub(crate) struct Tree<'a> {
     archive: &'a Archive,
     metadata: Option<Metadata>,
-    /// Why the second root of a damaged archive is unreadable. That root is then assumed to have
-    /// been the metadata.
+    /// Why the metadata of a damaged archive is unreadable. An unreadable second root is assumed to
+    /// have been the metadata.
     metadata_damage: Option<String>,
     /// Each root becomes one file, a CAR of its DAG.
     as_car: bool,
@@ -103,12 +108,17 @@ impl<'a> Tree<'a> {
     /// Checks the limits and reads the metadata, if the archive has any.
     pub fn of(archive: &'a Archive) -> Result<Self, ArchiveError> {
         archive.check_limits()?;
-        let metadata = match archive.roots() {
-            [_, second] => metadata::find(archive, second),
+        let tree = Self { as_car: false, ..Self::as_car(archive) };
+        let metadata = match (archive.leading_metadata(), archive.roots()) {
+            (LeadingMetadata::Tables(root), _) => metadata::find(archive, &root),
+            (LeadingMetadata::Lost, _) => {
+                let damage = "the first block, which would link to them, is damaged";
+                return Ok(Self { metadata_damage: Some(damage.into()), ..tree });
+            }
+            (_, [_, second]) => metadata::find(archive, second),
             _ => Ok(None),
         };
 
-        let tree = Self { as_car: false, ..Self::as_car(archive) };
         match metadata {
             Err(error) if archive.salvages() && error.is_damage() => {
                 Ok(Self { metadata_damage: Some(error.to_string()), ..tree })
@@ -180,11 +190,17 @@ impl<'a> Tree<'a> {
         };
 
         let top = match (self.archive.roots(), tables) {
-            ([root], _) => walk.create_top(root, TopAttributes::UnixFs),
-            ([root, _], Some(tables)) => walk.create_top(root, TopAttributes::Inode(tables.top)),
-            ([root, _], None) if self.metadata_damage.is_some() => {
-                walk.create_top(root, TopAttributes::Lost)
+            ([root] | [root, _], Some(tables)) => {
+                walk.create_top(root, TopAttributes::Inode(tables.top))
             }
+            ([root] | [root, _], None) if self.metadata_damage.is_some() => {
+                walk.create_top(root, TopAttributes::Unknown)
+            }
+            ([root], None) if self.archive.leading_metadata() != LeadingMetadata::Absent => {
+                walk.add_note(|| UNAPPLIED_METADATA_NOTE.to_owned());
+                walk.create_top(root, TopAttributes::Unknown)
+            }
+            ([root], None) => walk.create_top(root, TopAttributes::UnixFs),
             (roots, _) => walk.create_top_with_roots(roots).map(Some),
         }?;
 
@@ -248,8 +264,8 @@ enum TopAttributes {
     UnixFs,
     /// The metadata tables describe the top as this inode.
     Inode(Ino),
-    /// The metadata tables are damaged, so the top is made private.
-    Lost,
+    /// The metadata tables are damaged or do not apply, so the top is made private.
+    Unknown,
 }
 
 /// Returns a directory that only its owner can enter, for files whose permissions are unknown.
@@ -323,13 +339,11 @@ impl Walk<'_, '_, '_> {
         // An error is ignored here, because the walk of that root will report it.
         let is_metadata = |root| matches!(metadata::table_files(self.archive, root), Ok(Some(_)));
         let mut node = ImportNode::of(FileKind::Directory);
-        if roots.iter().any(is_metadata) {
+        if self.archive.leading_metadata() != LeadingMetadata::Absent
+            || roots.iter().any(is_metadata)
+        {
             node = private_directory();
-            self.add_note(|| {
-                "beside other trees, an archive's modes, owners and times are not applied, so the \
-                 top is private; read that archive alone to keep them"
-                    .to_owned()
-            });
+            self.add_note(|| UNAPPLIED_METADATA_NOTE.to_owned());
         }
 
         let path = TreePath::default();
@@ -380,7 +394,7 @@ impl Walk<'_, '_, '_> {
 
         let ino = match attributes {
             TopAttributes::Inode(ino) => Some(ino),
-            TopAttributes::UnixFs | TopAttributes::Lost => None,
+            TopAttributes::UnixFs | TopAttributes::Unknown => None,
         };
         if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(ino) = ino
@@ -390,7 +404,7 @@ impl Walk<'_, '_, '_> {
         }
 
         let is_directory = decoded.node.kind == FileKind::Directory;
-        if attributes == TopAttributes::Lost {
+        if attributes == TopAttributes::Unknown {
             decoded.node.mode =
                 Some(if is_directory { PRIVATE_DIRECTORY_MODE } else { PRIVATE_FILE_MODE });
         }

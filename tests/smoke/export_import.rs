@@ -111,7 +111,7 @@ fn look_at_hidden(dir: &Path, seen: &mut BTreeSet<PathBuf>) {
 }
 
 #[test]
-fn plain_export_has_directory_cid_as_only_root() {
+fn default_export_has_directory_cid_as_only_root() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();

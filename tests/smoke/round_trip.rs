@@ -14,7 +14,7 @@ fn exports_round_trip_with_and_without_metadata() {
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
     let plain = world.text("plain.car");
     let full = world.text("full.car");
-    world.cairn_ok(&["export", &mount.text("copy"), "-o", &plain, "--car-version", "1"]);
+    world.cairn_ok(&["export", &mount.text("copy"), "-o", &plain, "--plain"]);
     world.cairn_ok(&["export", &mount.text("copy"), "-o", &full, "--metadata"]);
     assert!(world.cairn_ok(&["car", "verify", &plain, "--json"]).contains("\"version\":1"));
     assert!(world.cairn_ok(&["car", "verify", &full, "--json"]).contains("\"indexed\":true"));

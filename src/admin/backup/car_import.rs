@@ -23,6 +23,7 @@ use crate::archive::{
     self, Allowance, Archive, ArchiveError, ImportContent, ImportNode, Interruptible, Rereadable,
     Roots, Scanner, Step, Tolerance, Tree,
 };
+use crate::config::FileOwner;
 use crate::metadata::{NewNode, SetAttributes};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{Import, ImportedTree};
@@ -71,6 +72,15 @@ fn strip_privileges(node: &mut ImportNode) {
             node.xattrs.clear();
         }
         _ => {}
+    }
+}
+
+/// Gives what `former` owns to the user who imports it. A program must not gain that user's rights.
+fn take_over(node: &mut ImportNode, former: FileOwner) {
+    let uid = node.uid.take_if(|uid| *uid == former.uid);
+    let gid = node.gid.take_if(|gid| *gid == former.gid);
+    if node.kind == FileKind::File && (uid.is_some() || gid.is_some()) {
+        node.mode = node.mode.map(|mode| mode & !acl::SETUID_AND_SETGID);
     }
 }
 
@@ -258,6 +268,7 @@ impl ImportJob<'_> {
                         bytes: 0,
                         archive,
                     },
+                    former_owner: None,
                     nodes: 0,
                     damaged: Problems::default(),
                 };
@@ -309,6 +320,8 @@ struct TreeBuilder<'b, 'i, 'p> {
     /// The name of the tree until it is complete.
     hidden_name: &'b Name,
     meter: ProgressMeter<'b, 'p>,
+    /// The owner of the archive's top, if the importing user takes over that owner's files.
+    former_owner: Option<FileOwner>,
     /// The number of inodes created so far.
     nodes: u64,
     /// The paths that were left out, because the archive is damaged there.
@@ -373,6 +386,13 @@ impl TreeBuilder<'_, '_, '_> {
                 return self.create_inode(Ino(parent), &name, node);
             }
             Step::Make { place: None, node, .. } => {
+                // A user other than root could neither read nor delete the private files of another
+                // account. Only `--metadata` asks for exact owners.
+                if self.job.archive.has_leading_metadata() {
+                    let owner = node.uid.zip(node.gid).map(|(uid, gid)| FileOwner { uid, gid });
+                    self.former_owner = owner.filter(|owner| owner.is_foreign());
+                }
+
                 let ino = self.create_inode(self.top_parent, self.hidden_name, node)?;
                 // This is the top of the tree. The kernel has not seen its creation, so its cached
                 // listing of the parent is out of date.
@@ -406,6 +426,9 @@ impl TreeBuilder<'_, '_, '_> {
     fn create_inode(&mut self, parent: Ino, name: &Name, mut node: ImportNode) -> Result<u64> {
         if self.job.sender == Sender::Remote {
             strip_privileges(&mut node);
+        }
+        if let Some(former) = self.former_owner {
+            take_over(&mut node, former);
         }
 
         let default_mode = match node.kind {

@@ -7,22 +7,25 @@
 //! An export of a backend has no tree to read. It contains the backend's *pins*, which are the
 //! distinct file contents, each named by its CID.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
 
 use super::interruption::Interruption;
 use super::unreadable::{Unreadable, find_unreadable, locate_block};
 use crate::admin::files::names::{EntryPath, NameEditor};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::pieces::write::{check_piece_size, write_pieces};
-use crate::archive::{self, ArchiveError, ExportReport};
+use crate::archive::{self, ArchiveError, ExportReport, MetadataEncoder, Preamble};
 use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 use crate::metadata::{Change, DIRECTORY_PROFILE, DentryRecord, MetadataError, TreeView};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::archive::{
     Export, ExportBackend, ExportPieces, ExportedBackend, ExportedPieces, ExportedTree, Import,
+    MetadataLayout,
 };
 use crate::runtime::{Streamed, failpoint};
 use crate::types::error::{Error, ErrorCode, Result, damaged, failed, not_found, usage};
@@ -57,7 +60,7 @@ pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
 }
 
 /// Takes a cut of the tree at `ino`. All blocks of the cut stay readable while it exists.
-fn take_cut<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
+pub(super) fn take_cut<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
     volume.vfs.cut_to_save(ino).map_err(|error| vfs_failure(error, display_path))
 }
 
@@ -66,9 +69,45 @@ pub(super) fn archive_error(error: ArchiveError) -> Error {
     Error::from_source(code, error)
 }
 
+/// The DAGs that go into an archive.
+pub(super) struct Contents {
+    roots: Vec<WideCid>,
+    /// The block that precedes the roots' DAGs, and links to the metadata.
+    preamble: Option<Cid>,
+    /// The preamble and the tables. They stay out of the store, from which blocks are served.
+    metadata_blocks: HashMap<Cid, Bytes>,
+}
+
+impl Contents {
+    /// Returns the tree under `root` alone.
+    pub fn plain(root: WideCid) -> Self {
+        Self { roots: vec![root], preamble: None, metadata_blocks: HashMap::new() }
+    }
+
+    /// Returns the tree under `root` with its `metadata`.
+    fn with_metadata(root: WideCid, metadata: Metadata, layout: MetadataLayout) -> Result<Self> {
+        debug_assert_ne!(layout, MetadataLayout::Omitted, "a plain archive has no metadata");
+        let mut contents = Self::plain(root);
+        let mut blocks = metadata.blocks;
+        if layout == MetadataLayout::SecondRoot {
+            contents.roots.push(metadata.root.into());
+        } else {
+            let preamble = Preamble { tree: root.narrow(), metadata: metadata.root };
+            let block = preamble.encode().map_err(archive_error)?;
+            contents.preamble = Some(block.cid);
+            blocks.push(block);
+        }
+
+        contents.metadata_blocks =
+            blocks.into_iter().map(|block| (block.cid, block.data)).collect();
+        Ok(contents)
+    }
+}
+
 impl Operation for Export {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<ExportedTree> {
-        let Self { path, fd, version, metadata, salvage } = self;
+        let layout = self.layout();
+        let Self { path, fd, version, salvage, .. } = self;
         let out = client_output(client, fd)?;
         let (ino, display_path) = resolve(volume, &path)?;
         let fail = |error| vfs_failure(error, &display_path);
@@ -85,22 +124,21 @@ impl Operation for Export {
         }
 
         let top = volume.vfs.cid_without(&cut, ino, &unreadable.inodes).map_err(fail)?;
-        let mut roots = vec![top];
+        let mut contents = Contents::plain(top);
         let mut unrestored_rules = 0;
-        if metadata {
-            // The metadata rows become a second root of the archive.
-            let rows = subtree_rows(&cut.view, ino, &unreadable.inodes).map_err(failed)?;
-            unrestored_rules = count_rules(&cut.view, &rows)?;
-            let spool = Spool::new(&volume.dir).map_err(failed)?;
-            let (root, blocks) =
-                archive::encode_metadata(&rows, spool.path()).map_err(archive_error)?;
-            volume.store.append(&blocks).map_err(failed)?;
-            roots.push(root.into());
+        if layout != MetadataLayout::Omitted {
+            let metadata = encode_metadata(volume, &cut.view, ino, &unreadable.inodes);
+            let metadata = metadata.map_err(|error| {
+                let error = error.after("cannot export the modes, owners and times");
+                error.with_hint("--plain exports only names and data")
+            })?;
+            unrestored_rules = metadata.rules;
+            contents = Contents::with_metadata(top, metadata, layout)?;
         }
 
         let _hold = cut.into_hold();
         let mut failed_block = None;
-        let result = write_archive(volume, &roots, out, version, &mut failed_block, progress);
+        let result = write_archive(volume, &contents, out, version, &mut failed_block, progress);
         let report = result.map_err(|error| match failed_block {
             Some(id) => add_file_to_error(volume, ino, &id, error),
             None => error,
@@ -109,7 +147,7 @@ impl Operation for Export {
         Ok(ExportedTree {
             path: display_path,
             cid: top.to_string(),
-            roots: roots.iter().map(ToString::to_string).collect(),
+            roots: contents.roots.iter().map(ToString::to_string).collect(),
             blocks: report.blocks,
             bytes: report.bytes,
             car_version: version,
@@ -121,7 +159,7 @@ impl Operation for Export {
 
 /// Extends `error`, a failure to read the block `id`, with the path of the affected file below
 /// `top` and a hint. It stays unchanged if the block belongs to `top` itself.
-fn add_file_to_error(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Error {
+pub(super) fn add_file_to_error(volume: &Volume, top: Ino, id: &Cid, error: Error) -> Error {
     let error = match locate_and_recheck(volume, top, id) {
         Ok(Some(path)) if path.is_empty() => return error,
         Ok(Some(path)) => error.after(&format!("cannot read {}", printable_path(&path))),
@@ -211,9 +249,9 @@ impl Operation for ExportBackend {
 
         let top = directory.finish(volume)?;
 
+        let plain = Contents::plain(top.cid.into());
         let mut failed_block = None;
-        let report =
-            write_archive(volume, &[top.cid.into()], out, version, &mut failed_block, progress)?;
+        let report = write_archive(volume, &plain, out, version, &mut failed_block, progress)?;
         Ok(ExportedBackend {
             id: id.to_string(),
             cid: top.cid.to_string(),
@@ -280,17 +318,24 @@ fn cannot_write(error: std::io::Error) -> Error {
 }
 
 /// Writes an archive. If a block cannot be read, `failed_block` is set to it.
-fn write_archive(
+pub(super) fn write_archive(
     volume: &Volume,
-    roots: &[WideCid],
+    contents: &Contents,
     file: File,
     version: u8,
     failed_block: &mut Option<Cid>,
     progress: Progress<'_>,
 ) -> Result<ExportReport> {
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, Streamed::new(&file));
-    let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
+    let mut prefetch = |id: &Cid, len| {
+        if !contents.metadata_blocks.contains_key(id) {
+            blocks::prefetch(volume, id, len);
+        }
+    };
     let mut load = |id: &Cid| {
+        if let Some(data) = contents.metadata_blocks.get(id) {
+            return Ok(data.clone());
+        }
         blocks::fetch(volume, id).map_err(|error| {
             *failed_block = Some(*id);
             archive::io_error(&error)
@@ -300,7 +345,8 @@ fn write_archive(
     let report = archive::export_measured(
         &mut out,
         version,
-        roots,
+        contents.preamble,
+        &contents.roots,
         &mut load,
         &mut prefetch,
         &mut |written| {
@@ -333,19 +379,6 @@ fn write_archive(
     }
 }
 
-/// Counts the policies and quotas of the inodes among `rows`.
-fn count_rules(view: &TreeView<'_>, rows: &[Change]) -> Result<u64> {
-    let mut count = 0;
-    for row in rows {
-        if let Change::Inode(ino, Some(inode)) = row {
-            let is_directory = inode.kind == FileKind::Directory;
-            let has_quota = is_directory && view.quota(*ino).map_err(failed)?.is_some();
-            count += u64::from(!inode.policy.is_empty()) + u64::from(has_quota);
-        }
-    }
-    Ok(count)
-}
-
 /// Reads all entries of a directory, in name order.
 fn all_entries(
     view: &TreeView<'_>,
@@ -362,13 +395,26 @@ fn all_entries(
     Ok(entries)
 }
 
-/// Returns the metadata rows of the subtree rooted at `top`, without the files among `unreadable`.
-fn subtree_rows(
+/// The metadata tables of an exported tree.
+struct Metadata {
+    /// The CID of the directory of tables.
+    root: Cid,
+    blocks: Vec<Block>,
+    /// The number of policies and quotas in the tree.
+    rules: u64,
+}
+
+/// Encodes the metadata of the subtree rooted at `top`, without the files among `unreadable`.
+fn encode_metadata(
+    volume: &Volume,
     view: &TreeView<'_>,
     top: Ino,
     unreadable: &HashSet<Ino>,
-) -> Result<Vec<Change>, MetadataError> {
-    let mut rows = Vec::new();
+) -> Result<Metadata> {
+    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let mut encoder = MetadataEncoder::new(spool.path()).map_err(archive_error)?;
+    let mut push = |row| encoder.push(&row).map_err(archive_error);
+    let mut rules = 0;
     let mut visited = HashSet::new();
     let mut stack = vec![top];
     while let Some(ino) = stack.pop() {
@@ -376,14 +422,17 @@ fn subtree_rows(
             continue;
         }
 
-        let mut inode = view.inode(ino)?;
+        let mut inode = view.inode(ino).map_err(failed)?;
+        rules += u64::from(!inode.policy.is_empty());
         if inode.has_xattrs {
-            let xattrs = view.xattrs(ino)?.into_iter();
-            rows.extend(xattrs.map(|(name, value)| Change::Xattr(ino, name, Some(value))));
+            for (name, value) in view.xattrs(ino).map_err(failed)? {
+                push(Change::Xattr(ino, name, Some(value)))?;
+            }
         }
 
         if inode.kind == FileKind::Directory {
-            let mut entries = all_entries(view, ino)?;
+            rules += u64::from(view.quota(ino).map_err(failed)?.is_some());
+            let mut entries = all_entries(view, ino).map_err(failed)?;
             entries.retain(|(_, dentry)| {
                 dentry.kind == FileKind::Directory || !unreadable.contains(&dentry.ino)
             });
@@ -391,7 +440,7 @@ fn subtree_rows(
             entries.sort_by_key(|(_, dentry)| dentry.cookie);
             for (name, dentry) in entries {
                 stack.push(dentry.ino);
-                rows.push(Change::Dentry(ino, name, Some(dentry)));
+                push(Change::Dentry(ino, name, Some(dentry)))?;
             }
         }
 
@@ -399,10 +448,11 @@ fn subtree_rows(
             // The top of the exported tree is marked by being its own parent.
             inode.parent = ino;
         }
-        rows.push(Change::Inode(ino, Some(inode)));
+        push(Change::Inode(ino, Some(inode)))?;
     }
 
-    Ok(rows)
+    let (root, blocks) = encoder.finish().map_err(archive_error)?;
+    Ok(Metadata { root, blocks, rules })
 }
 
 /// Resolves a path that must not exist yet.

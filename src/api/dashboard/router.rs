@@ -36,6 +36,7 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/files/rename", get(file_edits::rename_form).post(file_edits::rename))
         .route("/files/delete", get(file_edits::delete_form).post(file_edits::delete))
         .route("/file", get(file::file).post(file::change))
+        .route("/file/export", get(file::export))
         .route("/pins", get(pins::pins).post(pin::change))
         .route("/pins/{cid}", get(pin::pin))
         .route("/snapshots", get(snapshots::snapshots).post(snapshots::change))

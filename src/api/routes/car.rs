@@ -14,10 +14,10 @@ use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::receive::{receive, write_all};
-use crate::protocol::operations::archive::Export;
+use crate::protocol::operations::archive::{Export, MetadataLayout};
 use crate::protocol::operations::info::Info;
 
-/// Returns the newest CAR version, which is the default.
+/// Returns the newest CAR version, which is the default of a backend's export.
 pub(super) fn newest_version() -> u8 {
     2
 }
@@ -38,13 +38,27 @@ pub(super) struct ExportRequest {
     /// File or directory, relative to the volume root.
     #[serde(default)]
     path: String,
-    /// CAR format version: 1, or 2 (includes an index).
-    #[serde(default = "newest_version")]
+    /// CAR format version: 1, or 2 (includes an index). The default is 1, or 2 with `metadata`.
     #[schema(minimum = 1, maximum = 2)]
-    version: u8,
-    /// Include modes, owners, times, attributes and hard links under a second root.
+    version: Option<u8>,
+    /// Write only names and data, without modes, owners, times, attributes and hard links.
     #[serde(default)]
-    metadata: bool,
+    plain: bool,
+    /// `true` puts that metadata under a second root, and `false` is the same as `plain`.
+    metadata: Option<bool>,
+}
+
+impl ExportRequest {
+    fn layout(&self) -> Result<MetadataLayout, Problem> {
+        match (self.plain, self.metadata) {
+            (false, None) => Ok(MetadataLayout::Leading),
+            (false, Some(true)) => Ok(MetadataLayout::SecondRoot),
+            (true, None) | (_, Some(false)) => Ok(MetadataLayout::Omitted),
+            (true, Some(true)) => {
+                Err(Problem::new(ProblemCode::Usage, "give either plain or metadata, not both"))
+            }
+        }
+    }
 }
 
 /// Export a file or directory as a CAR archive, like `cairn export` (admin).
@@ -52,12 +66,15 @@ pub(super) struct ExportRequest {
 pub(super) async fn export(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,
-    JsonBody(ExportRequest { path, version, metadata }): JsonBody<ExportRequest>,
+    JsonBody(request): JsonBody<ExportRequest>,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
-    check_version(version)?;
-    let path = path.into_bytes();
-    archive(&provider, "export", |fd| Export { path, fd, version, metadata, salvage: false }).await
+    let layout = request.layout()?;
+    let ExportRequest { path, version, .. } = request;
+    if let Some(version) = version {
+        check_version(version)?;
+    }
+    archive(&provider, "export", |fd| Export::new(path.into_bytes(), fd, layout, version)).await
 }
 
 /// The destination of an import.

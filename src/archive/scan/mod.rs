@@ -3,5 +3,6 @@
 pub(super) mod dag;
 pub(super) mod input;
 mod orphans;
+pub(super) mod preambles;
 pub(super) mod sections;
 pub(super) mod spool;

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use super::dag::DagScan;
 use super::input::{Decompressed, ZeroFillingReader, is_bad_sector};
 use super::orphans::find_orphans;
+use super::preambles::{LeadingMetadata, Preambles};
 use super::spool::{Rereadable, Spool};
 use crate::archive::block_index::BlockTable;
 use crate::archive::error::ArchiveError;
@@ -50,6 +51,7 @@ pub(in crate::archive) struct Scanned {
     /// The first archive's header, with the roots of all.
     pub header: CarHeader,
     pub roots: Vec<WideCid>,
+    pub leading_metadata: LeadingMetadata,
     pub spool: Spool,
     pub block_table: BlockTable,
     pub report: Report,
@@ -66,6 +68,7 @@ pub(crate) struct Scanner {
     archive_count: usize,
     /// The roots that the headers declare.
     roots: Vec<WideCid>,
+    preambles: Preambles,
     spool: Spool,
     /// The offset in the spool of the next section, or of the next archive after the last one.
     next_offset: u64,
@@ -81,6 +84,7 @@ impl Scanner {
             first_header: None,
             archive_count: 0,
             roots: Vec::new(),
+            preambles: Preambles::default(),
             spool: Spool::new(spool_dir),
             next_offset: 0,
             block_table: BlockTable::default(),
@@ -212,8 +216,11 @@ impl Scanner {
 
         // Offsets of duplicate sections, which an index may refer to.
         let mut duplicate_offsets = HashSet::new();
+        let earlier_sections = self.report.sections;
         let sections_result =
             self.read_until_damage(&mut reader, &header, &mut duplicate_offsets, progress)?;
+        self.preambles.has_damaged_start |=
+            sections_result.is_err() && self.report.sections == earlier_sections;
 
         // Checking the index rereads sections, so the spool must be flushed first.
         self.spool.flush()?;
@@ -250,6 +257,7 @@ impl Scanner {
         progress: &mut dyn FnMut(u64),
     ) -> Result<Result<(), CarError>, ArchiveError> {
         let is_salvaging = self.tolerance == Tolerance::Damage;
+        let earlier_sections = self.report.sections;
         loop {
             let read = match reader.next_unchecked() {
                 Ok(Some(read)) => read,
@@ -266,6 +274,10 @@ impl Scanner {
             if is_salvaging && read.verdict == cid::Verdict::UnknownHash {
                 let reason = format!("block {} uses an unknown hash function", section.cid);
                 return Ok(Err(CarError::Malformed { offset: section.offset, reason }));
+            }
+
+            if self.report.sections == earlier_sections && read.verdict == cid::Verdict::Match {
+                self.preambles.inspect(section)?;
             }
 
             let offset = self.next_offset;
@@ -420,15 +432,17 @@ impl Scanner {
 
         // Tools that split or stream archives use the CID of the empty file as a placeholder for a
         // root that they do not know. A real archive of the empty file is recognised by having no
-        // block, or a second root with its metadata.
+        // block, or by its metadata.
         let may_have_placeholder =
             self.archive_count > 1 || (self.roots.len() == 1 && self.block_table.len() > 0);
         for declared_root in &self.roots {
+            let has_metadata = self.preambles.describe(&declared_root.narrow());
             let root = match Descriptor::find(&declared_root.narrow(), &load)? {
-                Some(descriptor) => descriptor.root,
-                None => *declared_root,
+                Some(descriptor) if !has_metadata => descriptor.root,
+                _ => *declared_root,
             };
-            let is_placeholder = may_have_placeholder && root.narrow() == cid::of_nothing();
+            let is_placeholder =
+                may_have_placeholder && !has_metadata && root.narrow() == cid::of_nothing();
             if is_placeholder {
                 continue;
             }
@@ -461,6 +475,7 @@ impl Scanner {
             first_header,
             archive_count,
             roots: declared_roots,
+            preambles,
             spool,
             mut block_table,
             mut report,
@@ -472,15 +487,16 @@ impl Scanner {
         let header =
             first_header.ok_or_else(|| ArchiveError::Unusable("there is no archive".into()))?;
         report.blocks = block_table.len();
-        let mut dag_stats = DagScan::new(&mut block_table, &mut report, &spool, &allowance)
-            .run(roots.iter().copied())?;
+        let dags = || roots.iter().copied().chain(preambles.dags());
+        let mut dag_stats =
+            DagScan::new(&mut block_table, &mut report, &spool, &allowance).run(dags())?;
 
         let mut orphans = Vec::new();
         if tolerance == Tolerance::Damage && dag_stats.may_lack_directory {
             orphans = find_orphans(&block_table, &spool, &allowance, &declared_roots, MAX_ROOTS)?;
             // The limits apply to the orphans too, so everything is added up again.
             block_table.forget_reached();
-            let all_roots = roots.iter().copied().chain(orphans.iter().map(|id| (*id).into()));
+            let all_roots = dags().chain(orphans.iter().map(|id| (*id).into()));
             dag_stats = DagScan::new(&mut block_table, &mut Report::default(), &spool, &allowance)
                 .run(all_roots)?;
         }
@@ -501,6 +517,7 @@ impl Scanner {
 
         let header = CarHeader { roots: roots.iter().map(WideCid::narrow).collect(), ..header };
         Ok(Scanned {
+            leading_metadata: preambles.resolve(&header.roots, &block_table),
             header,
             roots,
             spool,

@@ -14,14 +14,14 @@ use url::Url;
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
 use super::table::{detail_lines, print_table};
 use super::text;
-use crate::backends::{BackendSpec, Removable, is_plaintext_warning};
+use crate::backends::{BackendSpec, Removable};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, warn_of_import_limit};
 use crate::cli::client::{Target, TargetPath};
-use crate::cli::key::plaintext::confirm_plaintext;
+use crate::cli::key::plaintext::choose_encryption_of;
 use crate::cli::key::setup::ensure_keys_of;
+use crate::cli::output::Output;
 use crate::cli::output::file::OutputFile;
-use crate::cli::output::{Output, is_interactive};
 use crate::config::Settings;
 use crate::protocol::operations::archive::ExportBackend;
 use crate::protocol::operations::backend::membership::{
@@ -40,7 +40,7 @@ use crate::volume::lookup::unknown_backend;
 pub(crate) enum BackendVerb {
     /// Add a backend.
     #[command(
-        after_help = "Examples:\n  cairn backend add /mnt/b/cairn ~/data --id disk-b\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' ~/data\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add ipfs://127.0.0.1:5001\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist.\nAll settings are in the manual: reference/backends."
+        after_help = "Examples:\n  cairn backend add /mnt/b/cairn ~/data --id disk-b\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' ~/data\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add 'ipfs://127.0.0.1:5001?encrypt=1'\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist.\nA backend that publishes (IPFS, Filecoin) needs encrypt=1 or public=1. In a volume with an encrypted backend, every new one needs encrypt=1 or encrypt=0.\nAll settings are in the manual: reference/backends."
     )]
     Add {
         #[arg(help = format!("Backend path or URL: {}", crate::backends::url_forms()))]
@@ -125,7 +125,7 @@ pub(crate) enum BackendVerb {
     Export {
         /// Backend ID, as in `cairn backend list`.
         id: String,
-        /// Archive to write; `-` for standard output.
+        /// Archive to write, compressed if the name ends in .zst or .gz; `-` for standard output.
         #[arg(short, long)]
         output: PathBuf,
         /// CAR format version: 1, or 2 (includes an index).
@@ -139,7 +139,10 @@ pub(crate) enum BackendVerb {
             Examples:\n  \
             cairn backend replace disk-b /mnt/new/cairn --wait ~/data\n  \
             cairn backend replace disk-b --wait     (resumes the replacement)\n  \
-            cairn backend replace disk-b --stop     (returns disk-b to service)")]
+            cairn backend replace disk-b --stop     (returns disk-b to service)\n\n\
+            The new backend takes the old one's place in every rule, and its tier, priority and \
+            bandwidth. State the old one's host=, site= and provider= again in the URL, or drop \
+            one with an empty value, as in ?site=.")]
     Replace {
         /// ID of the backend to replace.
         old: String,
@@ -295,7 +298,8 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
             export(id, &file, car_version, volume, output)?;
         }
         BackendVerb::Replace { old, url, id, target, wait, stop } => {
-            replace(ReplaceBackend { old, url, wait, stop }, id.as_ref(), target, output)?;
+            let request = ReplaceBackend { old, url, dropped: Vec::new(), wait, stop };
+            replace(request.with_empty_settings_dropped(), id.as_ref(), target, output)?;
         }
         BackendVerb::Rebalance { options: MoveOptions { wait, dry_run, stop }, volume } => {
             let request = Rebalance { wait, dry_run, stop };
@@ -375,7 +379,7 @@ fn export(
     output: &Output,
 ) -> Result<()> {
     let target = Target::of_volume(volume)?;
-    let archive = OutputFile::open(file)?;
+    let archive = OutputFile::open_archive(file)?;
     // A summary on standard output would corrupt an archive that is written there.
     let prints_summary = !archive.is_stdout();
     let exported = archive.write(|fd| {
@@ -409,7 +413,8 @@ fn replace(
         mount = request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from);
     }
     let target = Target::of_volume_or_path(mount, selection.volume)?;
-    request.url = request.url.map(|url| resolve_url(&url, id)).transpose()?;
+    let choose = |url: String| choose_encryption_of(target.volume(), resolve_url(&url, id)?);
+    request.url = request.url.map(choose).transpose()?;
     ensure_keys_of(&target, &request.url, output)?;
 
     let report = target.call(&request, output)?;
@@ -503,8 +508,8 @@ fn resolve_url(address: &str, id: Option<&BackendId>) -> Result<String> {
 }
 
 fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) -> Result<()> {
-    let request = AddBackend { url: resolve_url(address, id)? };
-    confirm_plaintext(target.volume(), [&request.url])?;
+    let url = choose_encryption_of(target.volume(), resolve_url(address, id)?)?;
+    let request = AddBackend { url };
     ensure_keys_of(target, [&request.url], output)?;
     let added = target.call(&request, output)?;
     print_added(&added, output);
@@ -537,11 +542,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
     }
 
     for note in &added.notes {
-        // At a terminal, the user has just confirmed that warning.
-        let is_confirmed = is_interactive() && is_plaintext_warning(note);
-        if !is_confirmed {
-            output.note(note);
-        }
+        output.note(note);
     }
     if let Some(warning) = &added.warning {
         output.note(&format!("warning: {warning}"));

@@ -20,7 +20,7 @@ use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::file::{OutputFile, failure, open_parent};
 use crate::cli::output::{Output, shown};
 use crate::config::MountConfig;
-use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend};
+use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend, MetadataLayout};
 use crate::runtime::Directory;
 use crate::types::error::{Result, usage};
 use crate::types::{ByteSize, counted};
@@ -31,20 +31,24 @@ const DEFAULT_PIECE_SIZE: ByteSize = ByteSize(32 << 30);
 #[command(after_help = "\
         Examples:\n  \
         cairn export ~/data/set -o set.car\n  \
-        cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  \
-        cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs \
-        and hard links)\n  \
-        cairn export ~/data/set --pieces pieces --piece-size 32GiB")]
+        cairn export ~/data/set -o set.car.zst\n  \
+        cairn export ~/data/set --plain -o - | ssh host 'ipfs dag import'\n  \
+        cairn export ~/data/set --pieces pieces --piece-size 32GiB\n\n\
+        An archive keeps modes, owners, times, ACLs, xattrs and hard links, unless it is --plain.")]
 pub(in crate::cli) struct ExportArguments {
     /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,
-    /// Archive to write, which may be a link, a pipe or a device; `-` for standard output.
+    /// Archive to write, which may be a link, a pipe or a device; `-` for standard output. It is
+    /// compressed if the name ends in .zst or .gz.
     #[arg(short, long, required_unless_present = "pieces")]
     output: Option<PathBuf>,
-    /// CAR format version: 1, or 2 (includes an index).
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..=2))]
-    car_version: u8,
-    /// Include file metadata as Parquet tables under a second root.
+    /// CAR format version: 1, or 2 (includes an index), which --metadata selects too [default: 1].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
+    car_version: Option<u8>,
+    /// Write only names and data, for an archive that goes to IPFS.
+    #[arg(long, conflicts_with = "metadata")]
+    plain: bool,
+    /// Make the file metadata, a directory of Parquet tables, a second root of the archive.
     #[arg(long)]
     metadata: bool,
     /// Leave out the files that cannot be read, name them, and exit with 6. Reads everything twice.
@@ -119,17 +123,25 @@ fn export_pieces(
 
 /// Writes a tree as one archive, and then warns of anything that an import would not restore.
 fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
-    let ExportArguments { path, car_version: version, metadata, salvage, volume, .. } = arguments;
+    let ExportArguments { path, car_version, plain, metadata, salvage, volume, .. } = arguments;
+    let layout = match (plain, metadata) {
+        (true, _) => MetadataLayout::Omitted,
+        (_, true) => MetadataLayout::SecondRoot,
+        _ => MetadataLayout::Leading,
+    };
+
     let file = arguments.output.unwrap_or_default();
     let TargetPath { target, path: path_in_volume } = Target::of_path_in(&path, volume)?;
-    let destination = OutputFile::open(&file)?;
+    let destination = OutputFile::open_archive(&file)?;
     let prints_summary = !destination.is_stdout();
+    let size_remark = if destination.is_compressed() { " before compression" } else { "" };
     let exported = destination.write(|fd| {
-        target.call(&Export { path: path_in_volume, fd, version, metadata, salvage }, output)
+        let request = Export::new(path_in_volume, fd, layout, car_version);
+        target.call(&Export { salvage, ..request }, output)
     })?;
 
     if prints_summary {
-        let size = ByteSize(exported.bytes);
+        let size = format!("{}{size_remark}", ByteSize(exported.bytes));
         let blocks = counted(exported.blocks, "block", "blocks");
         let lines = [
             format!("Exported {} to {} ({size}, {blocks}).", shown(&path), shown(&file)),
@@ -139,13 +151,6 @@ fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
     }
 
     warn_of_import_limit(exported.blocks, output);
-    if !metadata {
-        output.note(
-            "the archive has no modes, owners or ACLs, so an import makes private files readable \
-             by all; --metadata keeps them, with times, xattrs, hard links and special files",
-        );
-    }
-
     if exported.unrestored_rules > 0 {
         output.note(&format!(
             "an import does not restore the tree's {}; `cairn backup` keeps them",

@@ -162,7 +162,7 @@ pub(in crate::cli) enum CarVerb {
     },
     /// Write the files of archives to a directory, without a volume.
     ///
-    /// Restores the attributes of `cairn export --metadata`. From a damaged archive it extracts every
+    /// Restores the attributes that `cairn export` has saved. From a damaged archive it extracts every
     /// intact file, names the others, and exits with 6.
     Extract(ExtractArguments),
     /// Verify block hashes and the index, and check that no block is missing.

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::TempDir;
 
+use super::compression::Compression;
 use super::shown;
 use crate::cli::args::path::expand_home;
-use crate::runtime::own_mount::copy_through_memory;
 use crate::runtime::{Directory, Mount, Worker, descriptor_path, if_exists, open_entry};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 
@@ -64,6 +64,7 @@ enum Destination {
 pub(in crate::cli) struct OutputFile {
     path: PathBuf,
     destination: Destination,
+    compression: Compression,
 }
 
 impl OutputFile {
@@ -78,7 +79,16 @@ impl OutputFile {
         if matches!(&destination, Destination::Stream(file) if file.is_terminal()) {
             return Err(usage("cannot write this to a terminal; use -o FILE or a pipe"));
         }
-        Ok(Self { path, destination })
+        Ok(Self { path, destination, compression: Compression::None })
+    }
+
+    /// Like [`Self::open`], but compresses the data if the name ends in `.zst` or `.gz`.
+    pub fn open_archive(path: &Path) -> Result<Self> {
+        Ok(Self { compression: Compression::of_name(path), ..Self::open(path)? })
+    }
+
+    pub fn is_compressed(&self) -> bool {
+        self.compression != Compression::None
     }
 
     /// Returns whether standard output carries the data, so that nothing else may be printed there.
@@ -92,9 +102,9 @@ impl OutputFile {
     pub fn write<T>(self, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
         match self.destination {
             Destination::Regular { directory, name } => {
-                replace_atomically(&self.path, &directory, name, write)
+                replace_atomically(&self.path, &directory, name, self.compression, write)
             }
-            Destination::Stream(file) => write_through(&self.path, file, write),
+            Destination::Stream(file) => write_through(&self.path, file, self.compression, write),
         }
     }
 }
@@ -216,6 +226,7 @@ fn replace_atomically<T>(
     path: &Path,
     directory: &Directory,
     name: OsString,
+    compression: Compression,
     write: impl FnOnce(i32) -> Result<T>,
 ) -> Result<T> {
     let target = directory.entry(name);
@@ -237,8 +248,10 @@ fn replace_atomically<T>(
 
     // A daemon must not hold a file in its own mount (`runtime::own_mount`).
     let mount = Mount::of_device(out.metadata().map_err(cannot_write)?.dev());
-    let written = if mount.is_some_and(|mount| mount.is_cairn()) {
-        out.try_clone().map_err(cannot_write).and_then(|copy| write_through(path, copy, write))
+    let is_in_mount = mount.is_some_and(|mount| mount.is_cairn());
+    let written = if is_in_mount || compression != Compression::None {
+        let copy = out.try_clone().map_err(cannot_write);
+        copy.and_then(|copy| write_through(path, copy, compression, write))
     } else {
         write(out.as_raw_fd())
     };
@@ -280,10 +293,15 @@ fn sync_if_possible(file: &File) -> io::Result<()> {
 
 /// Copies through a pipe. The daemon reopens the descriptor that it is given, which would lose the
 /// offset of a redirected stream (`>> all.car`), and fail for a tape that is open.
-fn write_through<T>(path: &Path, mut out: File, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
+fn write_through<T>(
+    path: &Path,
+    mut out: File,
+    compression: Compression,
+    write: impl FnOnce(i32) -> Result<T>,
+) -> Result<T> {
     let (mut reader, writer) = io::pipe().map_err(failed)?;
     let copy = Worker::new("cairn-output").spawn(move || {
-        copy_through_memory(&mut reader, &mut out).and_then(|_| sync_if_possible(&out))
+        compression.copy(&mut reader, &mut out).and_then(|()| sync_if_possible(&out))
     });
     let copy = copy.map_err(failed)?;
 

@@ -3,6 +3,7 @@
 //! Results go to standard output, and hints, warnings and progress to standard error. With
 //! `--json`, each result is printed as JSON, and hints are omitted.
 
+mod compression;
 pub(super) mod file;
 mod progress;
 

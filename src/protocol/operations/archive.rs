@@ -38,12 +38,46 @@ pub(crate) struct Export {
     pub version: u8,
     /// Adds a second root that holds the metadata as Parquet.
     pub metadata: bool,
+    /// Puts that metadata ahead of the tree instead, under no root. A daemon that cannot do so
+    /// refuses the field, and never writes a plain archive in its place.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leading_metadata: bool,
     /// Leaves out the files that cannot be read, instead of failing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub salvage: bool,
 }
 
 request!(Export, "export", ExportedTree, read_only);
+
+/// Where an export puts modes, owners, times, extended attributes and hard links.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum MetadataLayout {
+    /// Ahead of the tree, whose CID stays the only root.
+    #[default]
+    Leading,
+    SecondRoot,
+    /// Nowhere: the archive is plain.
+    Omitted,
+}
+
+impl Export {
+    /// Returns a request without salvage. `version` defaults to 1, which every IPFS tool reads. An
+    /// archive with a second root is meant for Cairn alone, and defaults to 2.
+    pub fn new(path: Vec<u8>, fd: i32, layout: MetadataLayout, version: Option<u8>) -> Self {
+        let metadata = layout == MetadataLayout::SecondRoot;
+        let leading_metadata = layout == MetadataLayout::Leading;
+        let version = version.unwrap_or(if metadata { 2 } else { 1 });
+        Self { path, fd, version, metadata, leading_metadata, salvage: false }
+    }
+
+    pub fn layout(&self) -> MetadataLayout {
+        match (self.metadata, self.leading_metadata) {
+            (true, _) => MetadataLayout::SecondRoot,
+            (false, true) => MetadataLayout::Leading,
+            (false, false) => MetadataLayout::Omitted,
+        }
+    }
+}
 
 /// Exports a file or directory as Filecoin pieces with a manifest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -117,14 +151,14 @@ pub(crate) struct ExportedTree {
     pub path: String,
     /// CID of the file or directory.
     pub cid: String,
-    /// `cid`, followed by the root of the metadata if it was requested.
+    /// The roots in the header: `cid`, and with [`MetadataLayout::SecondRoot`] the metadata.
     pub roots: Vec<String>,
     /// Number of blocks written.
     pub blocks: u64,
     /// Bytes written.
     pub bytes: u64,
     pub car_version: u8,
-    /// With `metadata`, the number of policies and quotas in the tree. An import restores none.
+    /// The number of policies and quotas in the tree, unless it is plain. An import restores none.
     #[serde(default)]
     pub unrestored_rules: u64,
     /// The files that a salvage has left out.

@@ -26,8 +26,9 @@ const PLAIN_ARCHIVE: Keeps = Keeps { attributes: false, ..ARCHIVE };
 const FILES: Keeps = Keeps { attributes: true, imported_cids: false, quota: false };
 
 /// Each script creates the tree at `$to`, which is in a mount if it has a directory.
-const WAYS: [(&str, &str, Keeps); 18] = [
+const WAYS: [(&str, &str, Keeps); 23] = [
     ("mnt/import", "cairn import full.car $to", ARCHIVE),
+    ("mnt/import-default", "cairn export mnt/tree -o - | cairn import - $to", ARCHIVE),
     ("mnt/import-plain", "zstd <plain.car | cairn import - $to", PLAIN_ARCHIVE),
     ("mnt/import-pieces", "cairn import pieces $to", PLAIN_ARCHIVE),
     (
@@ -44,11 +45,30 @@ const WAYS: [(&str, &str, Keeps); 18] = [
     ("mnt/snapshot", "cairn restore mnt/tree --at saved --to $to", ARCHIVE),
     ("mnt/copy", "cp -a mnt/tree $to", FILES),
     ("extract", "cairn car extract full.car --to $to", ARCHIVE),
+    ("extract-default", "cairn export mnt/tree -o - | cairn car extract - --to $to", ARCHIVE),
     ("extract-plain", "cairn car extract plain.car --to $to", PLAIN_ARCHIVE),
     ("extract-pieces", "cairn car extract pieces --to $to", PLAIN_ARCHIVE),
     (
         "extract-http",
         "post car/export '{\"path\":\"/tree\",\"metadata\":true}' | cairn car extract - --to $to",
+        ARCHIVE,
+    ),
+    (
+        "extract-http-default",
+        "post car/export '{\"path\":\"/tree\"}' | cairn car extract - --to $to",
+        ARCHIVE,
+    ),
+    (
+        "extract-http-plain",
+        "for option in '\"plain\":true' '\"metadata\":false'; do
+             post car/export '{\"path\":\"/tree\",'$option'}' | cmp - plain.car
+         done
+         cairn car extract plain.car --to $to",
+        PLAIN_ARCHIVE,
+    ),
+    (
+        "extract-dashboard",
+        "api \"$url/file/export?path=tree\" | cairn car extract - --to $to",
         ARCHIVE,
     ),
     ("backup", "cairn backup restore --from backups/usb --to $to", EVERYTHING),
@@ -128,7 +148,7 @@ fn awkward_tree_takes_every_way_in_and_out() {
     plant(&world);
 
     world.cairn_ok(&["export", "mnt/tree", "--metadata", "-o", "full.car"]);
-    world.cairn_ok(&["export", "mnt/tree", "-o", "plain.car"]);
+    world.cairn_ok(&["export", "mnt/tree", "--plain", "-o", "plain.car"]);
     world.cairn_ok(&["export", "mnt/tree", "--pieces", "pieces", "--piece-size", "4MiB"]);
     world.cairn_ok(&["backup", "create", "mnt/tree", "--to", "backups/usb"]);
     volume.cairn(&["snapshot", "create", "saved"]).ok();
@@ -158,7 +178,7 @@ fn awkward_tree_takes_every_way_in_and_out() {
         if to.contains('/') {
             if keeps.imported_cids {
                 assert_eq!(cids(to), expected_cids, "{to}");
-                world.cairn_ok(&["export", to, "-o", "again.car"]);
+                world.cairn_ok(&["export", to, "--plain", "-o", "again.car"]);
                 assert!(
                     fs::read(world.path("again.car")).unwrap()
                         == fs::read(world.path("plain.car")).unwrap()

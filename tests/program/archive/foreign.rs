@@ -15,7 +15,7 @@ fn export_set(world: &World, mount: &Mount<'_>) -> String {
     for (name, len) in [("a", 2_500_000), ("sub/b", 1_500_000), ("sub/c", 10)] {
         fs::write(mount.path("set").join(name), Random::new(len as u64).bytes(len)).unwrap();
     }
-    world.cairn_ok(&["export", &mount.text("set"), "-o", "whole.car", "--car-version", "1"]);
+    world.cairn_ok(&["export", &mount.text("set"), "-o", "whole.car", "--plain"]);
     first_word(world.cairn(&["cid", &mount.text("set")]))
 }
 
@@ -69,7 +69,7 @@ fn compressed_and_padded_archives_import() {
     let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
     let root = export_set(&world, &mount);
-    world.cairn_ok(&["export", &mount.text("set"), "-o", "indexed.car"]);
+    world.cairn_ok(&["export", &mount.text("set"), "-o", "indexed.car", "--car-version", "2"]);
 
     let resize = |name: &str, len| {
         fs::File::options().write(true).open(world.path(name)).unwrap().set_len(len).unwrap();

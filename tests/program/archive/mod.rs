@@ -2,6 +2,7 @@
 
 mod backup;
 mod cuts;
+mod default_export;
 mod every_way;
 mod extract;
 mod foreign;

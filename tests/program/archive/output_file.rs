@@ -11,7 +11,7 @@ fn export_follows_links_and_writes_through_pipes_and_devices() {
     let world = World::mountable();
     let mount = world.volume(&[], "min=1,target=1,max=1").mount();
     fs::write(mount.path("file"), "data").unwrap();
-    world.cairn_ok(&["export", "mnt", "-o", "plain.car"]);
+    world.cairn_ok(&["export", "mnt", "--plain", "-o", "plain.car"]);
     let archive = fs::read(world.path("plain.car")).unwrap();
 
     world.make_dir("usb");
@@ -19,10 +19,10 @@ fn export_follows_links_and_writes_through_pipes_and_devices() {
     symlink("usb/latest", world.path("link")).unwrap();
     let script = r#"
         mkfifo pipe; mknod device c 1 3; mknod full c 1 7
-        cat pipe >piped & "$0" export mnt -o pipe; wait
-        "$0" export mnt -o link; "$0" export mnt -o device
-        "$0" export mnt -o /dev/stdout | cat >through-stdout
-        printf x >appended; "$0" export mnt -o /dev/stdout >>appended"#;
+        cat pipe >piped & "$0" export mnt --plain -o pipe; wait
+        "$0" export mnt --plain -o link; "$0" export mnt -o device
+        "$0" export mnt --plain -o /dev/stdout | cat >through-stdout
+        printf x >appended; "$0" export mnt --plain -o /dev/stdout >>appended"#;
     world.run_ok("sh", &["-ec", script, env!("CARGO_BIN_EXE_cairn")]);
 
     for name in ["usb/backup.car", "piped", "through-stdout"] {

@@ -170,7 +170,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
 
     let out = world.path("ours.car");
     let out = out.to_str().unwrap();
-    world.cairn(&["export", &mount.text("in"), "-o", out]).ok();
+    world.cairn(&["export", &mount.text("in"), "-o", out, "--plain"]).ok();
     world.cairn(&["import", out, &mount.text("again")]).ok();
     let again = fs::metadata(mount.path("again/inline")).unwrap();
     assert_eq!((again.mode() & 0o7777, again.mtime(), again.mtime_nsec()), (0o4711, -5, 7));

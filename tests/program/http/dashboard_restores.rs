@@ -33,6 +33,23 @@ fn bound<'s>(site: &'s HttpMount<'s>, volume: &Volume<'_>) -> Browser<'s> {
     }
 }
 
+#[test]
+fn only_an_unrestricted_admin_exports_with_metadata() {
+    let world = World::mountable();
+    let volume = world.volume(&[], "min=1,target=1,max=1");
+    let site = HttpMount::new(&volume);
+    fs::write(site.mount.path("file"), "text").unwrap();
+
+    let export = "/file/export?path=file";
+    let admin = client(&site, &volume, "admin");
+    assert_has(&admin.page("/file?path=file"), export);
+    assert_has(&admin.get(export).body, "cairn-export");
+    for other in [client(&site, &volume, "operator"), bound(&site, &volume)] {
+        assert!(!other.get("/file?path=file").body.contains(export));
+        assert_eq!(other.get(export).status, 403);
+    }
+}
+
 /// Creates a restore point through a new schedule, and returns its name.
 pub fn restore_point(volume: &Volume<'_>, schedule: &str) -> String {
     volume.cairn(&["schedule", "add", schedule, "snapshot", "--every", "30d"]).ok();

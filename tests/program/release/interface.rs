@@ -66,7 +66,12 @@ fn verbs_flags_and_defaults_remain() {
     for (verb, defaults) in released(&RELEASES, "default") {
         let help = cairn(&world, &format!("{verb} -h")).ok().stdout;
         let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
-        defaults.iter().for_each(|default| assert!(help.contains(default), "{verb} {default}"));
+        for default in &defaults {
+            // Since 0.4.0, an export is a CARv1, which every IPFS tool reads.
+            let is_car_version = verb == "export" && default == "[default: 2]";
+            let default = if is_car_version { "[default: 1]" } else { default.as_str() };
+            assert!(help.contains(default), "{verb} {default}");
+        }
     }
 }
 

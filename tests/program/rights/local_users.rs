@@ -89,6 +89,29 @@ fn root_refuses_a_volume_that_a_user_can_change() {
 }
 
 #[test]
+fn user_takes_over_the_files_of_another_accounts_export() {
+    let world = shared_world();
+    let _mount = world.volume(&[], "min=1,target=1,max=1").mount();
+    sh(
+        &world,
+        "mkdir -m 700 mnt/d; cd mnt/d; echo secret >key; echo true >run; echo x >guest
+         chown -R 1234:1234 .; chown 77:77 guest; chmod 600 key; chmod 4755 run",
+    );
+    sh(&world, &format!("bin/cairn export mnt/d -o home/d.car; chown {USER} home/d.car"));
+
+    // The second archive shows what the user's volume has stored.
+    as_user(
+        &world,
+        "cairn init --volume own; cairn import d.car d --volume own
+         cairn export d --volume own -o back.car",
+    )
+    .ok();
+    world.cairn_ok(&["car", "extract", "home/back.car", "--to", "back"]);
+    let stored = sh(&world, "cd back; stat -c '%a %u %g' . key run; stat -c '%u %g' guest");
+    assert_eq!(stored, format!("700 {USER} {USER}\n600 {USER} {USER}\n755 {USER} {USER}\n77 77\n"));
+}
+
+#[test]
 fn user_cannot_use_roots_volume() {
     let world = shared_world();
     let volume = world.volume(&["b"], "");
@@ -208,8 +231,7 @@ fn root_follows_no_planted_link_inside_a_mount() {
     sh(&world, "mkdir -p mnt/roots mnt/hers/own; echo old >mnt/roots/file");
     sh(&world, &format!("chown -R {USER} mnt/hers"));
     volume.cairn(&["snapshot", "create", "s"]).ok();
-    let export = world.cairn(&["export", "mnt/roots", "-o", "a.car"]).ok();
-    assert!(export.stderr.contains("--metadata"), "{export:?}");
+    world.cairn_ok(&["export", "mnt/roots", "-o", "a.car"]);
     let cid = world.cairn_ok(&["cid", "mnt/roots/file"]);
 
     sh(&world, "echo new >mnt/roots/file");

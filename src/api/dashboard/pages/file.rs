@@ -8,6 +8,7 @@ use maud::{Markup, html};
 
 use super::files::{breadcrumbs, is_in_snapshots};
 use super::past::versions;
+use crate::api::archive_body::archive;
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
@@ -21,6 +22,7 @@ use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
 use crate::backends::kind_named;
+use crate::protocol::operations::archive::{Export, MetadataLayout};
 use crate::protocol::operations::info::GetInfo;
 use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
 use crate::protocol::operations::policy::{
@@ -42,6 +44,24 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
     page(&view, path.unwrap_or_default(), None).await
 }
 
+/// Serves `GET /file/export?path=`: the archive that `cairn export` writes without options.
+pub(crate) async fn export(view: View, VolumePath(path): VolumePath) -> FormResult {
+    view.caller.need_all_files()?;
+    let path = path.unwrap_or_default();
+    let name = archive_stem(&file_name(&path)).to_owned();
+    let request = |fd| Export::new(path, fd, MetadataLayout::default(), None);
+    Ok(archive(&view.provider, &name, request).await?)
+}
+
+/// Returns the last name in `path`, which is empty for the root directory.
+fn file_name(path: &[u8]) -> String {
+    String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default()).into_owned()
+}
+
+fn archive_stem(name: &str) -> &str {
+    if name.is_empty() { "volume" } else { name }
+}
+
 /// Renders the page. `submitted` holds a policy form that was rejected.
 async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
     let outages = view.outages().await?;
@@ -55,7 +75,7 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
         None
     };
 
-    let name = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
+    let name = file_name(&path);
     let url_path = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
     let body = html! {
         (breadcrumbs(&path))
@@ -124,8 +144,7 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
 
 /// Renders the buttons that the caller's role allows. `name` is empty for the root directory.
 fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Markup {
-    let archive_name =
-        if name.is_empty() { "volume.car".to_owned() } else { format!("{name}.car") };
+    let archive_name = format!("{}.car", archive_stem(name));
     html! {
         form.actions method="post" action="/file" {
             input type="hidden" name="path" value=(url_path);
@@ -136,8 +155,13 @@ fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Marku
                 @if !is_directory {
                     a.button href={ "/api/files/" (url_path) } download=(name) { "Download" }
                 }
+                @if view.caller.need_all_files().is_ok() {
+                    a.button href={ "/file/export?path=" (url_path) } download=(archive_name) {
+                        "Export as CAR"
+                    }
+                }
                 a.button href={ "/api/files/" (url_path) "?format=car" } download=(archive_name) {
-                    "Export as CAR"
+                    "Plain CAR for IPFS"
                 }
                 (button("replicate", "Replicate"))
                 (button("verify", "Verify copies"))
