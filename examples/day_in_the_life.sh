@@ -40,7 +40,7 @@ same() { diff -r "$tree" "$day/data/$1" && echo "$1: every byte is the same"; }
 hour '08:00 an S3 store, Kubo, and a volume that keeps three copies'
 "$services" up s3 kubo
 url() { "$services" status "$1" | cut -f3; }
-s3="$(url s3)&id=s3&domain=s3" ipfs="$(url kubo)?id=kubo&domain=kubo"
+s3="$(url s3)&id=s3&domain=s3" ipfs="$(url kubo)&id=kubo&domain=kubo"
 cairn init --volume "$day/volume" --backend "$s3" --backend "$ipfs" \
     --policy min=2,target=3,max=3,level=QUORUM
 mkdir "$day/data"

@@ -38,7 +38,7 @@ def copy_to_mount(cairn: Path, tree: Path, home: Path, port: int) -> Sample:
         run("cp", "-a", tree, root)
         run(cairn, "sync", root)
 
-    backend = f"ipfs://127.0.0.1:{port}?durable=1&domain=kubo"
+    backend = f"ipfs://127.0.0.1:{port}?durable=1&domain=kubo&public=1"
     run(cairn, "mount", root, "--volume", home / "volume", "--backend", backend, "-o", "wait_on=fsync")
     try:
         pid = int((home / "volume/lock").read_text().split()[0])

@@ -15,14 +15,16 @@ use super::args::target::MountOrVolume;
 use super::backup::args::{
     CompressionArgument, ExcludeArguments, KeepArguments, PASSPHRASE_VARIABLE,
 };
+use super::backup::plaintext::{wants_encryption, warn_of_unused_passphrase};
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
 use crate::admin::schedule::daily;
 use crate::archive::backup::Location;
+use crate::archive::backup::plaintext::PlannedTarget;
 use crate::archive::backup::retention::Retention;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::backends::{BackendSpec, Removable, public_warning};
+use crate::backends::{BackendSpec, Removable, UrlOptions};
 use crate::config::Settings;
 use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
@@ -88,7 +90,8 @@ pub(super) struct Add {
     #[arg(long)]
     replace: bool,
     /// Directory or backend URL of the backups. For a disk that is not always plugged in, append
-    /// `?removable=1`, and optionally `&max_away=14d`.
+    /// `?removable=1`, and optionally `&max_away=14d`. `encrypt=0` and `public=1` accept plaintext,
+    /// as for `cairn backup create`.
     #[arg(long, visible_alias = "from", value_name = "TARGET")]
     to: Option<String>,
     /// Directory to back up, relative to the volume root [default: MOUNT, else the root].
@@ -165,27 +168,24 @@ fn check_location(
 
     ScheduleSpec::check_max_away(text)?;
     if task == ScheduleTask::Backup {
-        Location::refuse_encrypt_setting(text, has_keys)?;
-        if !has_keys {
-            let remedy = "pass --passphrase-file or --encrypt-to";
-            super::key::plaintext::warn_of_plaintext_backup(volume.volume(), remedy, output);
+        let target = PlannedTarget::parse(text, has_keys)?;
+        if wants_encryption(&target, volume)? {
+            return Err(usage("a schedule needs its key in advance; no schedule was saved")
+                .with_hint("repeat the command with --passphrase-file FILE or --encrypt-to KEY"));
         }
-        super::backup::command::warn_of_shared_disk(&Location::parse(text)?, volume, output);
+        warn_of_unused_passphrase(&target, "pass --passphrase-file or --encrypt-to", output);
+        super::backup::command::warn_of_shared_disk(&target.location, volume, output);
     }
 
     match Location::parse(text)? {
         Location::Directory(path) => {
-            // Only a URL can carry the settings of a removable disk.
+            // Only a URL can carry settings.
             let url = BackendSpec::absolute_url(text).map_err(usage)?;
-            if Removable::of(&url).is_some() { Ok(url) } else { absolute_text(&path) }
+            let has_settings =
+                Removable::of(&url).is_some() || UrlOptions::of(&url).encrypt == Some(false);
+            if has_settings { Ok(url) } else { absolute_text(&path) }
         }
-        Location::Backend(url) => {
-            let spec = BackendSpec::parse(&url, &[]).map_err(usage)?;
-            if !has_keys && let Some(warning) = public_warning(&spec) {
-                output.note(&warning);
-            }
-            Ok(url)
-        }
+        Location::Backend(url) => Ok(url),
     }
 }
 

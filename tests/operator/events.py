@@ -290,7 +290,7 @@ class Site:
     def backup(self):
         floors = self.writers.floors()
         has_fault = bool(self.faults)
-        done = self.command("--json", "backup", "create", "data", "--to", self.work / "backups")
+        done = self.command("--json", "backup", "create", "data", "--to", f"{self.work}/backups?encrypt=0")
         require(done.returncode == 0 or has_fault, f"a backup fails without a fault: {done.stderr}")
         if done.returncode == 0:
             self.backups[json.loads(done.stdout)["id"]] = self.writers.promises(floors)
@@ -362,7 +362,10 @@ class Site:
     def replace(self):
         if not self.machine.status()["moves"]:
             self.forget_claims_of_shares()
-            self.command("backend", "replace", self.random.choice(self.members()).name, self.new_store().url())
+            old = self.random.choice(self.members())
+            new = self.new_store()
+            # The successor has neither the host nor the upload limit of the old store.
+            self.command("backend", "replace", old.name, new.url() + "&host=" * (not new.is_elsewhere) + "&bandwidth=")
 
     def drain(self):
         if not self.machine.status()["moves"]:

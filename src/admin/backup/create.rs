@@ -9,14 +9,16 @@ use std::path::PathBuf;
 use super::damage::Evidence;
 use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
-use super::target::Job;
+use super::target::{Job, check_plaintext};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::Location;
 use crate::archive::backup::create::{Created, Source, create};
 use crate::archive::backup::error::BackupError;
 use crate::archive::backup::patterns::Patterns;
+use crate::archive::backup::plaintext::PlannedTarget;
 use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::io_error;
+use crate::backends::EncryptionChoice;
 use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
 use crate::replication::Wanted;
 use crate::types::error::{Result, failed, usage};
@@ -43,6 +45,17 @@ pub(super) fn known_location(volume: &Volume, id: &str) -> Result<BackendId> {
     Ok(if id == "local" { BackendId::local() } else { known_backend(volume, id)? })
 }
 
+fn planned_target(request: &CreateBackup) -> Result<PlannedTarget> {
+    let encryption = if !request.credentials.is_empty() {
+        EncryptionChoice::Encrypted
+    } else if request.accepts_plaintext {
+        EncryptionChoice::Plaintext
+    } else {
+        EncryptionChoice::Unstated
+    };
+    PlannedTarget::new(request.target.clone(), encryption)
+}
+
 /// Backs up the requested directory of the volume to its target.
 pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result<Created> {
     let volume = job.volume;
@@ -64,6 +77,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         log.refuse_missing_disk(&request.target)?;
     }
 
+    check_plaintext(volume, &planned_target(request)?)?;
     test_lock(&request.target)?;
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
     log.note_target(&request.target);

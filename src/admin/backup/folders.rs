@@ -101,7 +101,7 @@ fn device_of(path: &Path) -> Option<u64> {
 impl Operation for DescribeTarget {
     fn run(self, context: Context<'_>) -> Result<TargetDescription> {
         let job = Job::of(context);
-        let LocatedTarget { location, credentials } = locate(job.volume, &self.target)?;
+        let LocatedTarget { location, credentials, .. } = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
         let encryption = Repository::encryption_at(&location)?;
         let mut description = TargetDescription {

@@ -45,8 +45,10 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 impl Operation for ExportBackup {
     fn run(self, context: Context<'_>) -> Result<Created> {
         let Self { path, target, backend, options } = self;
-        let LocatedTarget { location: target, credentials } = locate(context.volume, &target)?;
-        let request = CreateBackup { path, target, backend, options, credentials };
+        let LocatedTarget { location: target, credentials, accepts_plaintext } =
+            locate(context.volume, &target)?;
+        let request =
+            CreateBackup { path, target, backend, options, credentials, accepts_plaintext };
         create_backup(&mut Job::of(context), &request)
     }
 }
@@ -54,7 +56,7 @@ impl Operation for ExportBackup {
 impl Operation for ListBackups {
     fn run(self, context: Context<'_>) -> Result<ListedBackups> {
         let job = Job::of(context);
-        let LocatedTarget { location, credentials } = locate(job.volume, &self.target)?;
+        let LocatedTarget { location, credentials, .. } = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
 
         let mut listing = ListedBackups { backups: Vec::new() };

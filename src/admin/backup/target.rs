@@ -13,10 +13,11 @@ use super::interruption::Interruption;
 use crate::admin::operation::Context;
 use crate::archive::backup::error::BackupError;
 use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::plaintext::PlannedTarget;
 use crate::archive::backup::repository::{Access, Repository};
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::archive::backup::{self, Location};
-use crate::backends::overlaps;
+use crate::backends::{EncryptionChoice, overlaps};
 use crate::config::Settings;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backup::TargetName;
@@ -48,6 +49,11 @@ pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials> {
     let identity = spec.identity.as_ref().map(Path::new);
     let passphrase = spec.passphrase_file.as_ref().map(Path::new);
     Ok(Credentials::read(&spec.encrypt_to, identity, passphrase)?)
+}
+
+/// Fails unless `target` may get a backup of `volume` with the encryption that is planned.
+pub(crate) fn check_plaintext(volume: &Volume, target: &PlannedTarget) -> Result<()> {
+    target.check(&volume.identity.id.to_string(), &volume.registry.specs())
 }
 
 /// Resolves the links in a path whose last component need not exist.
@@ -100,28 +106,41 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
 pub(super) struct LocatedTarget {
     pub location: Location,
     pub credentials: Credentials,
+    /// Whether its name, or a schedule that uses it, has `encrypt=0`.
+    pub accepts_plaintext: bool,
 }
 
 /// Resolves the name of a target. A path gets the keys of the schedules that use it.
 pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<LocatedTarget> {
     let settings = settings(volume)?;
+    let mut choice = EncryptionChoice::Unstated;
     let location = match name {
         TargetName::WithKey(name, key) => {
-            let location = locate(volume, name)?.location;
-            return Ok(LocatedTarget { location, credentials: key.credentials() });
+            return Ok(LocatedTarget { credentials: key.credentials(), ..locate(volume, name)? });
         }
         TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
-        TargetName::Path(text) => Location::Directory(confine(&settings.backup.folders, text)?),
+        TargetName::Path(text) => {
+            let (address, options) = ScheduleSpec::split_settings(text);
+            let path = confine(&settings.backup.folders, address)?;
+            if !options.is_empty() {
+                let has_keys = false;
+                let text = format!("{}{options}", path.display());
+                choice = Location::encryption_choice(&text, has_keys)?;
+            }
+            Location::Directory(path)
+        }
     };
 
     // Several schedules may share the target. Prefer one that has a private key, and then the one
     // with the most recipients.
     let schedules_of_target =
         settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
+    let accepts_plaintext = choice == EncryptionChoice::Plaintext
+        || schedules_of_target.clone().any(ScheduleSpec::accepts_plaintext);
     let best_schedule =
         schedules_of_target.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
     let credentials = best_schedule.map(credentials_of).transpose()?.unwrap_or_default();
-    Ok(LocatedTarget { location, credentials })
+    Ok(LocatedTarget { location, credentials, accepts_plaintext })
 }
 
 /// Work on backups for one client.
@@ -175,7 +194,7 @@ impl<'j> Job<'j> {
 
     /// Opens the existing target that a client has named.
     pub(super) fn open_named(&self, name: &TargetName) -> Result<Repository> {
-        let LocatedTarget { location, credentials } = locate(self.volume, name)?;
+        let LocatedTarget { location, credentials, .. } = locate(self.volume, name)?;
         self.open(&location, &credentials)
     }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::removable;
 use crate::admin::backup::damage::DamageRecord;
+use crate::archive::backup::Location;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::protocol::operations::schedule::RunResult;
 use crate::replication::AlarmKind;
@@ -27,6 +28,8 @@ pub(crate) enum Cause {
     Overdue,
     /// The removable target has been away for longer than it may.
     Away,
+    /// The target would publish plaintext, and the owner has not accepted that.
+    WouldPublish,
 }
 
 /// The reason why a schedule needs attention.
@@ -55,8 +58,31 @@ fn forget_repaired_damage(volume: &Volume, spec: &ScheduleSpec, now: Timestamp) 
     }
 }
 
+/// Returns the fault of a backup schedule whose every run is refused, because it would publish.
+fn publishing_fault(spec: &ScheduleSpec) -> Option<Fault> {
+    // No directory publishes, and looking at one could wake its disk.
+    if spec.task != ScheduleTask::Backup || !matches!(spec.location(), Ok(Location::Backend(_))) {
+        return None;
+    }
+
+    let target = spec.planned_target().ok()?;
+    target.destination.unaccepted_exposure()?;
+    let text = format!(
+        "the backup schedule \"{}\" is stopped, because {} would publish every file and name. \
+         Repeat its `cairn schedule add` with --replace, and either with public=1 in the URL, \
+         which also suits a private node, or with a new target and --passphrase-file or \
+         --encrypt-to",
+        spec.name, target.location
+    );
+    Some(Fault { cause: Cause::WouldPublish, text })
+}
+
 /// Returns the most serious fault of a schedule.
 pub(crate) fn find_fault(volume: &Volume, spec: &ScheduleSpec) -> Result<Option<Fault>> {
+    if let Some(fault) = publishing_fault(spec) {
+        return Ok(Some(fault));
+    }
+
     let log = &volume.schedule_log;
     let now = volume.clock.now();
     let absence = removable::observe(volume, spec)?;

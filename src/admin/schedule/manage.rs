@@ -11,7 +11,9 @@ use super::removable::is_away;
 use super::run::{Permit, status};
 use crate::admin::backup::locks::test_lock;
 use crate::admin::backup::log::BackupLog;
-use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, settings};
+use crate::admin::backup::target::{
+    Job, check_plaintext, confine, credentials_of, find_schedule, settings,
+};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::Location;
 use crate::archive::backup::patterns::Patterns;
@@ -54,7 +56,7 @@ fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()>
         let confine_target = |text: &str| {
             confine(&settings.backup.folders, text).map_err(|error| error.after("target"))
         };
-        let (address, options) = ScheduleSpec::split_removable(&target);
+        let (address, options) = ScheduleSpec::split_settings(&target);
         spec.target = Some(format!("{}{options}", confine_target(address)?.to_string_lossy()));
         // Other settings may follow the path too, and are no part of the directory that is used.
         if let Ok(Location::Directory(path)) = spec.location() {
@@ -95,6 +97,23 @@ fn inherit_keys(spec: &mut ScheduleSpec, same_target: &[&ScheduleSpec]) {
     {
         spec.encrypt_to.clone_from(&peer.encrypt_to);
     }
+}
+
+/// Checks that the target of a backup schedule may get plaintext, unless the schedule has keys.
+fn check_encryption(job: &Job<'_>, spec: &ScheduleSpec, stored: &[ScheduleSpec]) -> Result<()> {
+    let target = spec.planned_target()?;
+    job.refuse_own_directory(&target.location).map_err(|error| error.after("target"))?;
+
+    // The disk of a target that is in use may be away now. Each run checks again.
+    let is_in_use = stored.iter().any(|other| {
+        other.task == ScheduleTask::Backup
+            && !other.has_keys()
+            && other.location().as_ref() == Ok(&target.location)
+            && is_away(job.volume, other)
+    });
+    let checked =
+        if is_in_use { target.refuse_publishing() } else { check_plaintext(job.volume, &target) };
+    checked.map_err(|error| error.after("target"))
 }
 
 /// Checks the location, the Object Lock and the keys of a schedule's target, if it has one.
@@ -164,7 +183,6 @@ impl Operation for SetSchedule {
         }
 
         spec.check()?;
-        spec.check_encryption()?;
         if let Some(target) = &spec.target {
             ScheduleSpec::check_max_away(target)?;
         }
@@ -181,6 +199,9 @@ impl Operation for SetSchedule {
             return Err(usage(format!("a volume can have at most {MAX_SCHEDULES} schedules")));
         }
 
+        if spec.task == ScheduleTask::Backup {
+            check_encryption(&job, &spec, &settings.schedules)?;
+        }
         check_target(&job, &spec)?;
         if spec.task == ScheduleTask::Backup {
             prepare_backup(volume, &spec)?;

@@ -12,7 +12,7 @@ use jiff::tz::TimeZone;
 use crate::admin::backup::create::create_backup;
 use crate::admin::backup::damage::Evidence;
 use crate::admin::backup::log::BackupLog;
-use crate::admin::backup::target::{Job, credentials_of, settings};
+use crate::admin::backup::target::{Job, check_plaintext, credentials_of, settings};
 use crate::archive::backup::create::Options;
 use crate::archive::backup::manifest::Problems;
 use crate::archive::backup::patterns::{Patterns, SourcePaths};
@@ -144,7 +144,9 @@ fn require_current_tree(volume: &Volume) -> Result<()> {
 
 /// Backs up the schedule's path unless it is unchanged, and prunes the schedule's older backups.
 fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
-    let target = spec.location()?;
+    let planned = spec.planned_target()?;
+    planned.refuse_publishing()?;
+    let target = planned.location.clone();
     let path = spec.source_path();
     job.refuse_own_directory(&target)?;
 
@@ -155,7 +157,8 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
         ));
     }
 
-    spec.check_encryption()?;
+    // Checked before the backup, whose failure is followed by a prune.
+    check_plaintext(job.volume, &planned)?;
     require_current_tree(job.volume)?;
     let exclude_lines = match spec.exclude_file.as_deref() {
         Some(file) => Patterns::read_file(file.as_ref())?,
@@ -172,8 +175,14 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
         ..Options::default()
     };
 
-    let credentials = credentials_of(spec)?;
-    let request = CreateBackup { path: path.into(), target, backend: None, options, credentials };
+    let request = CreateBackup {
+        path: path.into(),
+        target,
+        backend: None,
+        options,
+        credentials: credentials_of(spec)?,
+        accepts_plaintext: spec.accepts_plaintext(),
+    };
     let created = create_backup(job, &request).or_else(|error| {
         // A full target would otherwise never get the space of its expired backups.
         let has_freed_space = prune_own_backups(job, spec, &request).is_ok_and(|removed| removed);

@@ -75,6 +75,14 @@ fn explain_fault(volume: &Volume, spec: &ScheduleSpec, fault: &Fault) -> Finding
     match fault.cause {
         Cause::Failed => failed("failed"),
         Cause::Damaged => failed("found damage"),
+        Cause::WouldPublish => Finding {
+            kind: ConditionKind::ScheduleFailed,
+            problem: format!("{schedule} is stopped, because its target would publish the files."),
+            remedy: format!(
+                "Replace it with one that has public=1 or encrypts, as {} explains.",
+                Suggestion::cairn("schedule ls").on(&volume.dir)
+            ),
+        },
         Cause::Away => overdue("Plug in that disk while the volume is mounted.".to_owned()),
         Cause::Overdue if volume.is_served() => overdue(format!(
             "See whether it is running with {}, and otherwise run {run}.",

@@ -176,6 +176,17 @@ impl Repository {
         Ok(heads)
     }
 
+    /// Returns whether an intact head belongs to the volume with the ID `volume`.
+    pub(super) fn has_backup_of(&self, volume: &str) -> Result<bool> {
+        for object in self.head_objects()? {
+            let manifest = catch_damage(self.read_head(&object))?;
+            if manifest.is_ok_and(|manifest| manifest.volume == volume) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns whether a backup exists and, if the keys can tell, has an intact head.
     pub(super) fn has_head(&self, id: &str) -> Result<bool> {
         let Some(object) = self.head_objects()?.into_iter().find(|name| stem(name) == id) else {

@@ -22,6 +22,7 @@ mod lock;
 pub(crate) mod manifest;
 mod part_writer;
 pub(crate) mod patterns;
+pub(crate) mod plaintext;
 pub(crate) mod prune;
 mod reader;
 pub(crate) mod repository;

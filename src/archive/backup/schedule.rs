@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 use super::check::parse_sample;
 use super::codec::Compression;
 use super::patterns::Patterns;
+use super::plaintext::PlannedTarget;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
 use crate::backends::{BackendSpec, Removable, UrlOptions};
@@ -73,7 +74,7 @@ pub(crate) struct ScheduleSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     /// Directory or backend URL of the backups. A directory may end in `?removable=1`, and then
-    /// `&max_away=14d`.
+    /// `&max_away=14d`. `encrypt=0` accepts plaintext there, and `public=1` its publication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// `zstd` (default), `gzip` or `none`.
@@ -287,11 +288,27 @@ impl ScheduleSpec {
         Ok(())
     }
 
-    /// Splits the text of a target before the `?` of `removable=` or `max_away=`. The second half is
-    /// empty if it has neither.
-    pub fn split_removable(target: &str) -> (&str, &str) {
-        let start = target.find("?removable=").or_else(|| target.find("?max_away="));
-        target.split_at(start.unwrap_or(target.len()))
+    /// Splits the text of a directory target before the `?` of its settings. The second half is
+    /// empty if it has none.
+    pub fn split_settings(target: &str) -> (&str, &str) {
+        let starts = ["?removable=", "?max_away=", "?encrypt="].map(|key| target.find(key));
+        target.split_at(starts.into_iter().flatten().min().unwrap_or(target.len()))
+    }
+
+    /// Returns the `encrypt=` setting of the target.
+    fn encrypt_setting(&self) -> Option<bool> {
+        let url = BackendSpec::absolute_url(self.target.as_deref()?.trim()).ok()?;
+        UrlOptions::of(&url).encrypt
+    }
+
+    /// Returns whether the target has `encrypt=0`.
+    pub fn accepts_plaintext(&self) -> bool {
+        self.encrypt_setting() == Some(false)
+    }
+
+    /// Returns whether the schedule names a key or a passphrase.
+    pub fn has_keys(&self) -> bool {
+        !self.encrypt_to.is_empty() || self.identity.is_some() || self.passphrase_file.is_some()
     }
 
     /// Makes a target removable for all of `schedules` that use it, if it is so for one of them.
@@ -300,22 +317,21 @@ impl ScheduleSpec {
             schedules.iter().filter(|spec| spec.removable().is_some()).cloned().collect();
         for spec in schedules.iter_mut().filter(|spec| spec.removable().is_none()) {
             if let Some(source) = sources.iter().find(|other| other.location() == spec.location()) {
-                spec.target.clone_from(&source.target);
+                let keeps_choice = spec.accepts_plaintext() && source.encrypt_setting().is_none();
+                let choice = if keeps_choice { "&encrypt=0" } else { "" };
+                spec.target = source.target.as_ref().map(|text| format!("{}{choice}", text.trim()));
             }
         }
     }
 
-    /// Refuses a target whose URL asks for an encryption that would not be applied.
-    pub fn check_encryption(&self) -> Result<(), InvalidKey> {
-        let has_keys = !self.encrypt_to.is_empty()
-            || self.identity.is_some()
-            || self.passphrase_file.is_some();
-        if self.task != ScheduleTask::Backup {
-            return Ok(());
-        }
-        let Some(target) = &self.target else { return Ok(()) };
-        Location::refuse_encrypt_setting(target.trim(), has_keys)
-            .map_err(|error| InvalidKey::new("target", Error::from(error)))
+    /// Returns the target of a backup schedule. Refuses one whose URL asks for an encryption that
+    /// would not be applied.
+    pub fn planned_target(&self) -> Result<PlannedTarget, InvalidKey> {
+        debug_assert!(self.task == ScheduleTask::Backup, "only a backup sends files");
+        self.location()?;
+        let text = self.target.as_deref().unwrap_or_default().trim();
+        PlannedTarget::parse(text, self.has_keys())
+            .map_err(|error| InvalidKey::new("target", error))
     }
 
     /// Returns the share of the data that a verification reads.
@@ -481,6 +497,16 @@ mod tests {
         assert_eq!(next("1d", "02:30", "2026-03-28T01:30:00Z", &zone), "2026-03-29T01:30:00Z");
         assert_eq!(next("1d", "02:30", "2026-03-29T01:30:00Z", &zone), "2026-03-30T00:30:00Z");
         assert_eq!(next("1d", "02:30", "2026-10-25T00:30:00Z", &zone), "2026-10-26T01:30:00Z");
+    }
+
+    #[test]
+    fn shared_removable_target_keeps_the_choice_of_plaintext() {
+        let mut schedules = [
+            spec("task = 'backup'; every = '1d'; target = '/b?encrypt=0'"),
+            spec("task = 'verify'; every = '1d'; target = '/b?removable=1'"),
+        ];
+        ScheduleSpec::share_removable_targets(&mut schedules);
+        assert!(schedules[0].removable().is_some() && schedules[0].accepts_plaintext());
     }
 
     #[test]

@@ -170,7 +170,9 @@ impl From<ConflictArgument> for OnConflict {
 pub(crate) struct Create {
     /// Directory in a mount (with --volume, relative to the volume root).
     pub(super) path: PathBuf,
-    /// Directory or backend URL to keep the backups in; not a backend of a volume.
+    /// Directory or backend URL to keep the backups in; not a backend of a volume. Without a key
+    /// or passphrase, IPFS and Filecoin need `public=1`, and a new target of a volume with an
+    /// encrypted backend needs `encrypt=0`, as in `/mnt/usb/backups?encrypt=0`.
     #[arg(long, value_name = "TARGET")]
     pub(super) to: String,
     /// Write every block again instead of reusing those in the target.

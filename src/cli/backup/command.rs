@@ -16,21 +16,22 @@ use serde::Serialize;
 
 use super::args::{BackupVerb, Create, OneBackup, Prune, Restore, path_in_backup};
 use super::mount::Mount;
+use super::plaintext::{prompt_for_credentials, wants_encryption, warn_of_unused_passphrase};
 use super::text;
 use crate::admin::backup::damage::{self, DamageRecord, Evidence};
 use crate::admin::backup::locks::{self, LockedTargets};
 use crate::admin::backup::log::BackupLog;
 use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
 use crate::archive::backup::error::BackupError;
+use crate::archive::backup::plaintext::PlannedTarget;
 use crate::archive::backup::repository::Repository;
 use crate::archive::backup::restore::graft::Grafter;
 use crate::archive::backup::restore::{Restored, drill};
 use crate::archive::backup::{Location, Progress, check, create, prune, restore};
-use crate::backends::{BackendSpec, public_warning};
+use crate::backends::EncryptionChoice;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::{Target, TargetPath, mount_containing, mounts};
 use crate::cli::exit::{require_attributes, termination_flag};
-use crate::cli::key::plaintext::warn_of_plaintext_backup;
 use crate::cli::output::{Output, shown};
 use crate::metadata::QuotaLimits;
 use crate::protocol::handler::ProgressReport;
@@ -256,19 +257,13 @@ fn drill_backups(
 fn create(arguments: Create, output: &Output) -> Result<()> {
     let TargetPath { target: volume, path } =
         Target::of_path_in(&arguments.path, arguments.volume)?;
-    let target = Location::parse(&arguments.to)?;
-    let credentials = arguments.keys.read()?;
-    Location::refuse_encrypt_setting(&arguments.to, !credentials.is_empty())?;
-    if credentials.is_empty() {
+    let mut credentials = arguments.keys.read()?;
+    let planned = PlannedTarget::parse(&arguments.to, !credentials.is_empty())?;
+    if wants_encryption(&planned, &volume)? {
+        credentials = prompt_for_credentials()?;
+    } else {
         let remedy = "set CAIRN_BACKUP_PASSPHRASE, or pass --passphrase-file or --encrypt-to";
-        warn_of_plaintext_backup(volume.volume(), remedy, output);
-    }
-
-    if let Location::Backend(url) = &target
-        && credentials.is_empty()
-        && let Some(warning) = public_warning(&BackendSpec::parse(url, &[]).map_err(usage)?)
-    {
-        output.note(&warning);
+        warn_of_unused_passphrase(&planned, remedy, output);
     }
 
     let option_patterns = arguments.exclusions.patterns(Some(&arguments.path));
@@ -282,8 +277,14 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
         ..create::Options::default()
     };
 
-    let backend = arguments.backend;
-    let request = CreateBackup { path, target, backend, options, credentials };
+    let request = CreateBackup {
+        path,
+        target: planned.location,
+        backend: arguments.backend,
+        options,
+        credentials,
+        accepts_plaintext: planned.destination.encryption == EncryptionChoice::Plaintext,
+    };
     let created = volume.call(&request, output)?;
     output.lines(&created, &text::describe_creation(&created, &request.target));
     warn_of_shared_disk(&request.target, &volume, output);

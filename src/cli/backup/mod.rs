@@ -3,4 +3,5 @@
 pub(super) mod args;
 pub(super) mod command;
 mod mount;
+pub(super) mod plaintext;
 mod text;

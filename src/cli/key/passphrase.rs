@@ -45,6 +45,22 @@ fn prompt(text: &str) -> Result<Option<Passphrase>> {
     Ok(Passphrase::first_line(answer.trim_end()).ok())
 }
 
+/// Asks twice for a new passphrase. Returns `None` without a terminal, or if the answer is empty.
+pub(in crate::cli) fn prompt_for_new(text: &str) -> Result<Option<Secret>> {
+    let Some(first) = prompt(text)? else { return Ok(None) };
+    if first.given().chars().count() < SHORT_PASSPHRASE_CHARS {
+        print_stderr(
+            "cairn: warning: anyone who can read the storage can guess a passphrase this short; \
+             press Ctrl-C to choose a longer one",
+        );
+    }
+
+    if prompt("Repeat it: ")?.is_none_or(|second| second.given() != first.given()) {
+        return Err(usage("the passphrases differ; nothing was changed"));
+    }
+    first.for_new_key().map(Some).map_err(usage)
+}
+
 impl PassphraseOptions {
     /// Returns the passphrase that an option or the environment supplies, without prompting.
     fn configured(&self) -> Result<Option<Passphrase>> {
@@ -62,23 +78,12 @@ impl PassphraseOptions {
             return passphrase.for_new_key().map_err(usage);
         }
 
-        let Some(first) = prompt("New passphrase for the encrypted backends: ")? else {
-            return Err(usage("encryption needs a passphrase").with_hint(
+        prompt_for_new("New passphrase for the encrypted backends: ")?.ok_or_else(|| {
+            usage("encryption needs a passphrase").with_hint(
                 "set CAIRN_PASSPHRASE, CAIRN_PASSPHRASE_FILE or CAIRN_PASSPHRASE_COMMAND, or use \
                  an age key: `cairn key add --recipient age1...`",
-            ));
-        };
-        if first.given().chars().count() < SHORT_PASSPHRASE_CHARS {
-            print_stderr(
-                "cairn: warning: anyone who can read a backend can guess a passphrase this short; \
-                 press Ctrl-C to choose a longer one",
-            );
-        }
-
-        if prompt("Repeat it: ")?.is_none_or(|second| second.given() != first.given()) {
-            return Err(usage("the passphrases differ; nothing was changed"));
-        }
-        first.for_new_key().map_err(usage)
+            )
+        })
     }
 }
 

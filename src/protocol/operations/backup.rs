@@ -38,6 +38,9 @@ pub(crate) struct CreateBackup {
     pub backend: Option<String>,
     pub options: Options,
     pub credentials: Credentials,
+    /// Whether the target was named with `encrypt=0`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_plaintext: bool,
 }
 
 impl Request for CreateBackup {
@@ -62,7 +65,8 @@ impl Request for CreateBackup {
 pub(crate) enum TargetName {
     /// The target of this schedule.
     Schedule(String),
-    /// A directory in `backup.folders`. A relative path starts at the first of them.
+    /// A directory in `backup.folders`. A relative path starts at the first of them. It may end in
+    /// `?encrypt=0`.
     Path(String),
     /// Another target name, with a key to use in place of the keys of the target's schedules.
     WithKey(Box<TargetName>, TypedKey),

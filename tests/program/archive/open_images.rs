@@ -108,7 +108,7 @@ fn points_cost_what_was_written(settings: &str, policy: &str, mount_options: &[&
     let backup = world.text("backup");
     let copy = world.text("copy");
     let source = mount.text(&format!(".restore-points/{}", points[1].0));
-    world.cairn_ok(&["backup", "create", &source, "--to", &backup]);
+    world.cairn_ok(&["backup", "create", &source, "--to", &format!("{backup}?encrypt=0")]);
     world.cairn_ok(&["backup", "restore", "--from", &backup, "--to", &copy]);
     assert!(fs::read(world.path("copy/image")).unwrap() == points[1].1);
     assert_browsable(&mount, &points);

@@ -96,7 +96,7 @@ fn cluster_bit_flips_cause_no_bad_reads_or_loss() {
     let rest = Proxy::counting(peers[0].port);
     let kubo = Proxy::counting(peers[0].proxy);
     let url = format!(
-        "ipfs-cluster://127.0.0.1:{}/bits?kubo=ipfs://127.0.0.1:{}&durable=1",
+        "ipfs-cluster://127.0.0.1:{}/bits?kubo=ipfs://127.0.0.1:{}&durable=1&public=1",
         rest.port(),
         kubo.port()
     );

@@ -365,7 +365,8 @@ fn cluster_peers_count_as_separate_copies() {
     let url = |peer: usize| {
         // Both peers are accessed through the first peer's API.
         format!(
-            "ipfs-cluster://127.0.0.1:{}/f{peer}?peer={}&kubo=ipfs://127.0.0.1:{}&durable=1",
+            "ipfs-cluster://127.0.0.1:{}/f{peer}?peer={}&kubo=ipfs://127.0.0.1:{}&durable=1\
+             &public=1",
             peers[0].port,
             ids[peer],
             peers[peer].kubo.port()

@@ -375,7 +375,7 @@ fn kubo_token_comes_from_file_and_stays_secret() {
 
     let path = world.path("token");
     fs::write(&path, "bearer:hidden-token\n").unwrap();
-    let url = format!("{bare}?auth=file:{}", path.display());
+    let url = format!("{bare}?public=1&auth=file:{}", path.display());
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     world.cairn(&["backend", "test", &url]).fails(1, &["chmod 600"]);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -463,7 +463,7 @@ fn kubo_gets_names_soon_beside_a_backend_with_a_journal() {
 fn kubo_on_the_disk_of_the_volume_is_no_second_copy() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
-    let volume = world.volume_on(&[kubo.url("")], "min=2,target=2");
+    let volume = world.volume_on(&[kubo.url("") + "?public=1"], "min=2,target=2");
     let mount = volume.mount();
     write(&mount, "photo", 30_000, 1);
 

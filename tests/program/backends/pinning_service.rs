@@ -36,7 +36,7 @@ impl<'w> Service<'w> {
     fn url_by(&self, port: u16, folder: &str) -> String {
         format!(
             "pinning+http://127.0.0.1:{port}?folder={folder}&gateway={}\
-             &kubo=ipfs://127.0.0.1:{}",
+             &kubo=ipfs://127.0.0.1:{}&public=1",
             self.peer.kubo.gateway(),
             self.ours.port()
         )

@@ -21,7 +21,7 @@ fn kubo_pins_and_unpins_through_volume() {
     // Fetching the data requires a Kubo backend.
     let refused = ask(Method::POST, "/psa/pins", &wanted);
     refused.is(400, "usage");
-    assert!(refused.json()["error"]["details"].as_str().unwrap().contains("backend add ipfs://"));
+    assert!(refused.json()["error"]["details"].as_str().unwrap().contains("backend add 'ipfs://"));
     volume.cairn(&["backend", "add", &ours.separate_url("volume")]).ok();
 
     let tree = world.path("tree");

@@ -122,6 +122,7 @@ pub(crate) struct BackupOperation {
     #[serde(alias = "action")]
     operation: BackupOperationKind,
     /// The target: a directory in `backup.folders`. A relative path starts at the first of them.
+    /// Append `?encrypt=0` to accept plaintext although a backend is encrypted.
     backup_path: Option<String>,
     /// The target of this schedule, instead of `backup_path`.
     schedule: Option<String>,
@@ -292,6 +293,7 @@ pub(crate) async fn operate(
 #[serde(deny_unknown_fields)]
 pub(crate) struct ExportBackupRequest {
     /// A directory in `backup.folders` (default: the backend's ID in the first of them).
+    /// Append `?encrypt=0` to accept plaintext although a backend is encrypted.
     backup_path: Option<String>,
     /// The target of this schedule, instead of `backup_path`.
     schedule: Option<String>,

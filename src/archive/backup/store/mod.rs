@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use self::object::Store;
 use super::error::{BackupError, Message, Result};
-use crate::backends::{BackendSpec, UrlOptions};
+use crate::backends::{BackendSpec, EncryptionChoice, UrlOptions};
 use crate::types::printable;
 
 /// The address of a backup target.
@@ -49,20 +49,26 @@ impl Location {
         Ok(spec.path().map_or(Self::Backend(url), Self::Directory))
     }
 
-    /// Refuses a URL with `encrypt=1`, a backend setting that does not encrypt backups. It is
-    /// tolerated for a directory if the backups have keys of their own, since they are then
-    /// encrypted anyway.
-    pub fn refuse_encrypt_setting(text: &str, has_keys: bool) -> Result<()> {
+    /// Returns the owner's choice for the target `text`, whose backups may have keys.
+    ///
+    /// Refuses `encrypt=1`, a backend setting that does not encrypt backups. It is tolerated for a
+    /// directory if the backups have keys, since they are then encrypted anyway.
+    pub fn encryption_choice(text: &str, has_keys: bool) -> Result<EncryptionChoice> {
         let is_directory = matches!(Self::parse(text)?, Self::Directory(_));
-        let requests_encryption = text.contains("://") && UrlOptions::of(text).is_encrypted();
-        if !requests_encryption || (has_keys && is_directory) {
-            return Ok(());
-        }
+        let url = BackendSpec::absolute_url(text)
+            .map_err(|error| BackupError::Usage(error.to_string().into()))?;
 
-        Err(BackupError::Usage(Message::with_hint(
-            "encrypt=1 does not encrypt backups",
-            "remove it from the URL, and pass --encrypt-to KEY or --passphrase-file FILE",
-        )))
+        match UrlOptions::of(&url).encrypt {
+            Some(true) if !(has_keys && is_directory) => {
+                Err(BackupError::Usage(Message::with_hint(
+                    "encrypt=1 does not encrypt backups",
+                    "remove it from the URL, and pass --encrypt-to KEY or --passphrase-file FILE",
+                )))
+            }
+            _ if has_keys => Ok(EncryptionChoice::Encrypted),
+            Some(false) => Ok(EncryptionChoice::Plaintext),
+            _ => Ok(EncryptionChoice::Unstated),
+        }
     }
 
     /// Opens the target's storage.

@@ -4,6 +4,7 @@ mod bit_rot;
 mod damage;
 mod intent;
 mod model;
+mod plaintext;
 mod restore;
 mod retention;
 mod targets;

@@ -52,7 +52,7 @@ impl<'w> FakeProvider<'w> {
     }
 
     fn url_with(&self, port: u16, folder: &str, key: &str) -> String {
-        format!("{}&auth=file:{}", Self::read_url(port, folder), self.world.text(key))
+        format!("{}&public=1&auth=file:{}", Self::read_url(port, folder), self.world.text(key))
     }
 
     fn url(&self, folder: &str) -> String {
@@ -86,7 +86,7 @@ fn public_volume_recovers_without_a_key() {
     let url = provider.url("photos");
     let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
     let mount = assert_recovery(&volume, &[&url]);
-    assert_eq!(volume.status()["safety"]["public_backends"], json!(["photos"]));
+    assert_eq!(volume.status()["safety"]["public_backends"], json!([]), "it is not withheld");
 
     mount.umount().ok();
     provider.fake.set(json!({ "nextProvingPeriod": true }));

@@ -203,7 +203,8 @@ impl<'w> ClusterPeer<'w> {
     pub fn url(&self, folder: &str, more: &str) -> String {
         let port = self.port;
         let proxy = self.proxy;
-        format!("ipfs-cluster://127.0.0.1:{port}/{folder}?kubo=ipfs://127.0.0.1:{proxy}{more}")
+        let settings = format!("kubo=ipfs://127.0.0.1:{proxy}&public=1{more}");
+        format!("ipfs-cluster://127.0.0.1:{port}/{folder}?{settings}")
     }
 
     /// Sends a GET request to the REST API and returns the JSON body.

@@ -132,9 +132,10 @@ impl<'w> KuboDaemon<'w> {
         found[0].clone()
     }
 
-    /// Like [`Self::url`], for a backend that stands for a node with a disk of its own.
+    /// Like [`Self::url`], for a backend that stands for a node with a disk of its own, and
+    /// may get plaintext.
     pub fn separate_url(&self, folder: &str) -> String {
-        format!("{}?domain=kubo", self.url(folder))
+        format!("{}?domain=kubo&public=1", self.url(folder))
     }
 
     /// Returns a backend URL for `folder`. The backend shares its disk with the test's volumes.

@@ -118,7 +118,7 @@ impl<'w> FakePinata<'w> {
     /// Returns a backend URL without `auth=`.
     pub fn bare(port: u16, folder: &str) -> String {
         let at = format!("http://127.0.0.1:{port}");
-        format!("pinata://{folder}?api={at}/v3&uploads={at}/v3&gateway={at}")
+        format!("pinata://{folder}?api={at}/v3&uploads={at}/v3&gateway={at}&public=1")
     }
 
     /// Returns a backend URL with valid credentials.

@@ -240,9 +240,14 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
 /// Handles `POST /backups/new`.
 pub(crate) async fn create(view: View, mut fields: Fields) -> FormResult {
     view.caller.need(Action::CreateBackup.role())?;
-    let Some(request) = parse_form(&view, &mut fields).await else {
+    let Some(mut request) = parse_form(&view, &mut fields).await else {
         return Ok(rejected(page(&view, &fields).await?));
     };
     let back = format!("/backups?{}", target_query(&request.target));
+
+    // A target without a key means that the user has chosen "None".
+    if let TargetName::Path(path) = &mut request.target {
+        path.push_str("?encrypt=0");
+    }
     view.change(Action::CreateBackup, request, &back).await
 }

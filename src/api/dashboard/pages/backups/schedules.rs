@@ -46,7 +46,8 @@ const TARGET: Input = Input::new(
     "target",
     "Target",
     "A path in a backup folder, or the target of another schedule. Not for snapshots. Add \
-     ?removable=1 for a disk that is not always plugged in.",
+     ?removable=1 for a disk that is not always plugged in, and ?encrypt=0 to accept \
+     plaintext although a backend is encrypted.",
 );
 const PATH: Input = Input::new("path", "Folder to back up", "Leave empty for the whole volume.");
 const SAMPLE: Input =
@@ -157,10 +158,6 @@ fn result_badge(run: &ScheduleRun) -> Markup {
     badge(class, run.result.as_str())
 }
 
-fn has_encryption_keys(spec: &ScheduleSpec) -> bool {
-    !spec.encrypt_to.is_empty() || spec.identity.is_some() || spec.passphrase_file.is_some()
-}
-
 fn schedule_table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
     let columns = ["Name", "Task", "Target", "Last run", "Next run", "#Actions"];
     let can_run = view.may(Role::Operator);
@@ -193,7 +190,7 @@ fn target_link(spec: &ScheduleSpec) -> Markup {
     html! {
         @if let Ok(target) = spec.location() {
             a.whole href=(target_url(&TargetName::Schedule(spec.name.clone()))) { (target) }
-            " " (encryption_badge(has_encryption_keys(spec)))
+            " " (encryption_badge(spec.has_keys()))
         } @else {
             a href="/snapshots" { "Snapshots" }
         }
@@ -341,7 +338,7 @@ async fn admit_target(
         && spec.task == ScheduleTask::Backup
         && existing.iter().all(|other| other.schedule.location() != spec.location())
         && let Err(problem) =
-            admit_folder(view, ScheduleSpec::split_removable(target).0, Admit::AnyFolder).await
+            admit_folder(view, ScheduleSpec::split_settings(target).0, Admit::AnyFolder).await
     {
         fields.reject("target", problem.detail);
     }
