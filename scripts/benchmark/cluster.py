@@ -46,6 +46,7 @@ class Node(System):
         super().__init__(home, link, program, "")
         self.backend = f"--backend=s3://bench/cairn?endpoint={link.url}"
         self.options = [f"--cluster={cluster}?node={home.name}", *["-owrites=forward"] * forwards]
+        self.options.append("--trust-network")
 
     def prepare(self, again: bool) -> list[str | Path]:
         return [self.program, "mount", self.root, "--foreground", "--volume", self.cache, self.backend, *self.options]

@@ -25,6 +25,7 @@ const GROUPS: &[&[Registered]] = &[
     backup::folders::OPERATIONS,
     backup::graft::OPERATIONS,
     backup::import::OPERATIONS,
+    backup::publication::OPERATIONS,
     backup::remote::OPERATIONS,
     backup::transfer::OPERATIONS,
     cache::OPERATIONS,

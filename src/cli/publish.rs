@@ -1,6 +1,8 @@
 //! `cairn publish`: makes a path in a mount publicly available through a Kubo node.
 //!
-//! The volume exports the tree as a CAR archive, which is streamed to the node and pinned there.
+//! The volume checks the tree for hidden and private files, and exports it as a CAR archive, which
+//! is streamed to the node and pinned there.
+//!
 //! The optional names in MFS (Kubo's own file tree) and IPNS (mutable IPFS names) are then moved to
 //! the new root, and only after that is the previous publication unpinned.
 
@@ -15,8 +17,11 @@ use serde::Serialize;
 
 use super::client::{Target, TargetPath};
 use super::output::{Output, shown};
+use crate::archive::backup::manifest::Problems;
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
-use crate::protocol::operations::archive::Export;
+use crate::protocol::operations::publication::{
+    ExportPublication, SensitiveFiles, sensitive_lines,
+};
 use crate::protocol::operations::status::report::ListBackends;
 use crate::runtime::{Bridge, Worker};
 use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
@@ -34,9 +39,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
         Examples:\n  \
         cairn publish ~/data/site --to kubo --ipns site\n  \
         cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  \
+        cairn publish ~/data/project --to kubo --public-only\n  \
         cairn publish ~/data/site --to kubo --mfs /site --stop\n\n\
         To publish later changes, run the command again; it replaces the previous publication.\n\
-        Everything below PATH becomes public, whatever its permissions.")]
+        A publication cannot be taken back. If PATH has hidden files (whose names start with a dot)\n\
+        or private ones (which not every user may read), the command lists them and sends nothing.")]
 pub(super) struct Publish {
     /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,
@@ -49,11 +56,34 @@ pub(super) struct Publish {
     /// Also publish under the IPNS name of this key, which is created if necessary.
     #[arg(long, value_name = "KEY")]
     ipns: Option<String>,
+    /// Also publish hidden and private files.
+    #[arg(long, conflicts_with_all = ["public_only", "stop"])]
+    all: bool,
+    /// Leave out hidden and private files. The CID then differs from that of `cairn cid`.
+    #[arg(long, conflicts_with = "stop")]
+    public_only: bool,
     /// Stop publishing: remove the pin and the --mfs entry.
     #[arg(long, conflicts_with = "ipns")]
     stop: bool,
     #[arg(from_global)]
     volume: Option<PathBuf>,
+}
+
+impl Publish {
+    fn sensitive_files(&self) -> SensitiveFiles {
+        match (self.all, self.public_only) {
+            (true, _) => SensitiveFiles::Include,
+            (false, true) => SensitiveFiles::LeaveOut,
+            (false, false) => SensitiveFiles::Refuse,
+        }
+    }
+}
+
+/// A tree that Kubo has pinned.
+struct Uploaded {
+    root: Cid,
+    /// The hidden and private paths that were left out or included.
+    sensitive: Problems,
 }
 
 /// The output of `cairn publish`.
@@ -64,6 +94,10 @@ struct Published {
     ipfs: String,
     mfs: Option<String>,
     ipns: Option<String>,
+    /// The hidden and private paths that `--public-only` has left out.
+    left_out: Problems,
+    /// The hidden and private paths that `--all` has published.
+    included: Problems,
 }
 
 /// The output of `cairn publish --stop`.
@@ -114,7 +148,8 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
         return unpublish(request, &kubo, &bridge, output);
     }
 
-    let root = upload(&target, path_in_volume, &kubo, &bridge, output)?;
+    let Uploaded { root, sensitive } =
+        upload(&target, path_in_volume, request.sensitive_files(), &kubo, &bridge, output)?;
     if let Some(path) = &request.mfs {
         call_kubo(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
     }
@@ -131,12 +166,24 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
     lines.extend(request.mfs.as_ref().map(|path| format!("MFS path: {}", printable(path))));
     lines.extend(ipns.as_ref().map(|name| format!("IPNS name: {}", printable(name))));
 
+    if sensitive.count > 0 {
+        lines.push(if request.all { "Including:" } else { "Left out:" }.to_owned());
+        lines.extend(sensitive_lines(&sensitive));
+    }
+
+    let (included, left_out) = if request.all {
+        (sensitive, Problems::default())
+    } else {
+        (Problems::default(), sensitive)
+    };
     let published = Published {
         path: request.path.display().to_string(),
         cid: root.to_string(),
         ipfs: format!("/ipfs/{root}"),
         mfs: request.mfs.clone(),
         ipns,
+        left_out,
+        included,
     };
     output.lines(&published, &lines);
     Ok(())
@@ -157,15 +204,15 @@ fn unpublish(request: &Publish, kubo: &Publisher, bridge: &Bridge, output: &Outp
     Ok(())
 }
 
-/// Streams the tree to Kubo as a CAR archive that the daemon writes into a pipe. Returns the root
-/// CID.
+/// Streams the tree to Kubo as a CAR archive that the daemon writes into a pipe.
 fn upload(
     target: &Target,
     path_in_volume: Vec<u8>,
+    sensitive: SensitiveFiles,
     kubo: &Arc<Publisher>,
     bridge: &Bridge,
     output: &Output,
-) -> Result<Cid> {
+) -> Result<Uploaded> {
     let (reader, writer) = std::io::pipe().map_err(failed)?;
     // The uploader cannot tell a failed export from the end of the archive, so success is signalled
     // separately.
@@ -177,13 +224,7 @@ fn upload(
     };
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
 
-    let export = Export {
-        path: path_in_volume,
-        fd: writer.as_raw_fd(),
-        version: 1,
-        metadata: false,
-        salvage: false,
-    };
+    let export = ExportPublication { path: path_in_volume, fd: writer.as_raw_fd(), sensitive };
     let export_result = target.call(&export, output);
     let is_reader_closed = has_no_reader(&writer);
     drop(writer);
@@ -199,7 +240,7 @@ fn upload(
 
     let upload_result = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
     match (upload_result, export_result) {
-        (Ok(root), Ok(_)) => Ok(root),
+        (Ok(root), Ok(exported)) => Ok(Uploaded { root, sensitive: exported.sensitive }),
         (Err(upload_error), Ok(_)) => Err(upload_error),
         // Kubo stopped reading, which broke the pipe.
         (Err(upload_error), Err(_)) if is_reader_closed => Err(upload_error),

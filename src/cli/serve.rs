@@ -18,7 +18,7 @@ use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
 use crate::backends::peer::PORT;
-use crate::backends::{BackendError, BackendSpec, ErrorKind, open_in, wrap};
+use crate::backends::{BackendError, BackendSpec, Destination, ErrorKind, open_in, wrap};
 use crate::daemon::cluster::join::refuse_outside_cluster;
 use crate::daemon::run_serve;
 use crate::node::{Serve, serve};
@@ -27,6 +27,7 @@ use crate::types::error::{Error, ErrorCode, Result, failed};
 use crate::types::input::address::parse_listen_address;
 use crate::types::{printable, readable_url};
 
+const OWNER_ONLY_NOTE: &str = "only you and root have access; use --tokens FILE to allow others";
 /// Timeout for one call to the store.
 const STORE_CALL_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -56,8 +57,7 @@ pub(super) struct ServeArguments {
 /// Authentication and TLS options.
 #[derive(Debug, Args)]
 struct AccessOptions {
-    /// File of `ROLE TOKEN` lines. Without it, a gateway is open to everyone and a store only to
-    /// you and root.
+    /// File of `ROLE TOKEN` lines. Without it, only you and root have access.
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
     /// TLS certificate chain, in PEM format.
@@ -66,7 +66,7 @@ struct AccessOptions {
     /// Private key of the TLS certificate.
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-    /// Allow a non-loopback address without TLS or tokens, and open a store to all users.
+    /// Without --tokens, serve all users. Also allow a non-loopback address without TLS or tokens.
     #[arg(long)]
     insecure: bool,
 }
@@ -74,7 +74,7 @@ struct AccessOptions {
 /// Arguments of `cairn gateway`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\n/files/PATH serves the world-readable files of the live tree. /ipfs/CID[/PATH] serves blocks, CARs\nor plain files: you and root can fetch anything in the volume, others only what they can read at /files.\nThe gateway runs until it is interrupted or the volume is unmounted."
+    after_help = "Examples:\n  cairn gateway ~/data\n  curl -r 0-99 http://127.0.0.1:7181/files/notes/today.txt\n  ipfs dag import <(curl 'http://127.0.0.1:7181/ipfs/CID?format=car')\n\nOnly you and root have access, unless --tokens or --insecure lets others in.\n/files/PATH serves the world-readable files of the live tree. /ipfs/CID[/PATH] serves blocks, CARs\nor plain files: you and root can fetch anything in the volume, others only what they can read at /files.\nThe gateway runs until it is interrupted or the volume is unmounted."
 )]
 pub(super) struct GatewayArguments {
     #[command(flatten)]
@@ -132,6 +132,12 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
     let url = store_url(store)?;
 
     let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(error.to_string()))?;
+    // A node stores the plaintext that its clients send, and they cannot see what it is put in.
+    if !spec.has_read_only_url() {
+        let name = "the store".to_owned();
+        Destination { name, how_to_encrypt: None, ..Destination::of_backend(&spec) }.check(&[])?;
+    }
+
     let create = true;
     let store = open_in(&spec, create, None).map_err(store_error)?;
     let store = wrap::standard(store, STORE_CALL_TIMEOUT, &spec.settings());
@@ -144,7 +150,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
         (None, true) => {
             Some("any client can read, write and delete; restrict access with --tokens FILE")
         }
-        (None, false) => Some("only you and root have access; use --tokens FILE to allow others"),
+        (None, false) => Some(OWNER_ONLY_NOTE),
     };
 
     serve(store, &options, |address| {
@@ -205,7 +211,8 @@ fn report_shutdown(
 /// Serves a volume's contents until it is interrupted.
 pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()> {
     let AccessOptions { tokens, cert, key, insecure } = arguments.access;
-    if arguments.all && tokens.is_none() {
+    let is_owner_only = tokens.is_none() && !insecure;
+    if arguments.all && tokens.is_none() && insecure {
         output.note(
             "warning: with --all, anyone who reaches the gateway can read every file, whatever \
              its permissions; restrict access with --tokens FILE",
@@ -235,6 +242,9 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
             format!("Content by CID: {}", listening.blocks),
         ];
         output.lines(&listening, &lines);
+        if is_owner_only {
+            output.note(OWNER_ONLY_NOTE);
+        }
         has_listened = true;
         true
     });

@@ -133,6 +133,14 @@ impl Config {
         })
     }
 
+    /// Sets `access.trust_network` in the file.
+    pub(crate) fn trust_network(volume: &Path) -> Result<(), ConfigError> {
+        Self::edit(volume, |document| {
+            let access = document.entry(super::access::SECTION).or_insert_with(toml_edit::table);
+            access["trust_network"] = toml_edit::value(true);
+        })
+    }
+
     /// Writes the local store's role and cache size into the file.
     ///
     /// # Errors

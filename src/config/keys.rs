@@ -363,9 +363,8 @@ pub(super) const KEYS: &[Key] = &[
     )
     .owner_only(),
     Key::new("http", "cert", Path, "PEM certificate chain for TLS, which remote access requires.")
-    .owner_only(),
-    Key::new("http", "key", Path, "PEM private key of the certificate.")
-    .owner_only(),
+        .owner_only(),
+    Key::new("http", "key", Path, "PEM private key of the certificate.").owner_only(),
     Key::new(
         "http",
         "hosts",
@@ -426,8 +425,9 @@ pub(super) const KEYS: &[Key] = &[
         "access",
         "trust_network",
         Boolean,
-        "Whether this node takes hooks, tokens, schedules and sources of credentials from other \
-         nodes without confirmation, and allows setuid programs and devices, although etcd is open.",
+        "Whether you trust everyone who reaches an open etcd. This node can then create a cluster \
+         there and be `ok`. It also takes hooks, tokens, schedules and sources of credentials from \
+         other nodes without confirmation, and allows setuid programs and devices.",
     )
     .owner_only(),
     Key::new(

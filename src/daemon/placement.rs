@@ -100,7 +100,12 @@ pub(super) fn runs_local_schedule(volume: &Volume, message: &Message) -> Result<
 pub(super) fn exports_files(message: &Message) -> bool {
     matches!(
         message.name(),
-        "export" | "export_pieces" | "backup_create" | "backup_export" | "inventory"
+        "export"
+            | "export_pieces"
+            | "export_publication"
+            | "backup_create"
+            | "backup_export"
+            | "inventory"
     )
 }
 

@@ -51,10 +51,11 @@ pub struct Serve {
     pub listen: SocketAddr,
     /// Paths of the certificate chain and its private key, in PEM format.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// File of `ROLE TOKEN` lines, with mode 0600. Without it, a gateway serves everyone, and a
-    /// store serves its own user and root, or everyone if `insecure` is set.
+    /// File of `ROLE TOKEN` lines, with mode 0600. Without it, a store or a gateway serves its own
+    /// user and root, or everyone if `insecure` is set.
     pub tokens: Option<PathBuf>,
-    /// Allows a non-loopback address without TLS or tokens.
+    /// Allows a non-loopback address without TLS or tokens, and admits everyone if there are no
+    /// tokens.
     pub insecure: bool,
 }
 
@@ -151,7 +152,7 @@ pub(crate) fn serve_gateway_with(
     keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
     options.check_exposure("read all data")?;
-    let app = Authenticator::for_gateway(options.read_tokens()?, policy)
+    let app = Authenticator::for_gateway(options.read_tokens()?, policy, options.insecure)
         .protect(gateway::routes::router(gateway));
     serve_routes(app, options, ready, keep_running)
 }

@@ -120,6 +120,16 @@ impl Vfs {
         self.cids.cid_without(cut, ino, unreadable)
     }
 
+    /// Like [`Self::cid_at`], but leaves out `entries`, each given as its directory and its name.
+    pub(crate) fn cid_without_entries(
+        &self,
+        cut: &Cut<'_>,
+        ino: Ino,
+        entries: &HashSet<(Ino, Name)>,
+    ) -> Result<WideCid> {
+        self.cids.cid_without_entries(cut, ino, entries)
+    }
+
     /// Returns the CID to show for an inode's current `link`.
     pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
         self.cids.public_cid(ino, link)

@@ -13,6 +13,7 @@ mod intake;
 pub(crate) mod interruption;
 pub(crate) mod locks;
 pub(crate) mod log;
+pub(crate) mod publication;
 pub(crate) mod remote;
 pub(crate) mod target;
 pub(crate) mod transfer;

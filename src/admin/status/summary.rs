@@ -12,15 +12,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::healthy::HealthySummary;
 use crate::admin::backend::migration::replacement_advice;
 use crate::admin::policy::preview::is_limited_by_exclusion;
-use crate::backends::Removable;
+use crate::backends::{Removable, Withheld};
 use crate::metadata::{MetadataError, Stats};
 use crate::protocol::operations::status::report::{ADD_BACKEND, VolumeState};
 use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
 use crate::replication::machine::{BackendAccess, DomainSet, Locations};
 use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
-use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted, grouped};
+use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted};
 use crate::volume::Volume;
 use crate::volume::backend::unplugged;
 use crate::volume::mountpoint::hidden::HiddenFiles;
@@ -252,7 +253,8 @@ impl<'a> Diagnosis<'a> {
     /// Explains why files have fewer than `needed` copies under `policy`.
     fn shortage_cause(&self, policy: &Policy, needed: usize) -> Finding {
         let known_cause = self
-            .outage()
+            .withheld_backend()
+            .or_else(|| self.outage())
             .or_else(|| self.too_few_domains(policy, needed))
             .or_else(|| self.paused_queue())
             .or_else(|| self.backend_problem())
@@ -332,12 +334,16 @@ impl<'a> Diagnosis<'a> {
                 self.command("heal"),
                 self.command("backend replace ID URL")
             )),
+            ConditionKind::PublicBackend => {
+                self.withheld_backend().unwrap_or_else(|| with_remedy(self.wait_advice()))
+            }
             ConditionKind::BackupDamaged
             | ConditionKind::ScheduleFailed
             | ConditionKind::ScheduleOverdue
             | ConditionKind::ScheduleDisabled => {
                 with_remedy(format!("See {}.", self.command("schedule ls")))
             }
+            ConditionKind::OpenCluster => with_remedy(format!("See {}.", self.command("doctor"))),
             ConditionKind::RecoveryUnverified => with_remedy(
                 "Keep the volume mounted for writing until the check has finished.".to_owned(),
             ),
@@ -366,7 +372,8 @@ impl<'a> Diagnosis<'a> {
             | ConditionKind::LocalSyncs
             | ConditionKind::OpenFilesOverdue => {
                 let known_cause = self
-                    .outage()
+                    .withheld_backend()
+                    .or_else(|| self.outage())
                     .or_else(|| self.paused_queue())
                     .or_else(|| self.backend_problem())
                     .or_else(|| self.unplugged_disk())
@@ -410,6 +417,13 @@ impl<'a> Diagnosis<'a> {
         let disks = unplugged::disks(&self.volume.registry, &self.volume.namespace);
         let disk = disks.into_iter().next()?;
         Some(Finding { awaits_disk: true, ..Finding::new(disk.detail, disk.remedy) })
+    }
+
+    /// Describes a backend that gets nothing new, because it would publish it.
+    fn withheld_backend(&self) -> Option<Finding> {
+        let backend = self.volume.registry.specs().iter().find_map(Withheld::of)?;
+        let remedy = Withheld::remedy(backend.id.as_str(), Some(&self.volume.dir));
+        Some(Finding::new(backend.problem(), super::report::as_sentence(&remedy)))
     }
 
     /// Describes an unreachable backend, unless it is only a removable disk that is unplugged.
@@ -701,86 +715,4 @@ pub(crate) fn unsynced_message(
          {remedy}",
         policy.level.as_str()
     )
-}
-
-/// The counts behind the summary of a volume whose state is `ok`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct HealthySummary {
-    files: u64,
-    /// Pins with a replica that its backend acknowledged but that has not been read back.
-    unverified: u64,
-    /// Target replica count of the volume's policy.
-    target: usize,
-    /// Failure domains that hold a verified replica of every pin.
-    complete_domains: usize,
-    /// Bytes written but not yet committed.
-    uncommitted_bytes: u64,
-}
-
-impl HealthySummary {
-    fn sentence(self) -> String {
-        if self.files == 0 {
-            return "There are no files yet.".to_owned();
-        }
-
-        let subject = match self.files {
-            1 => "The only file has".to_owned(),
-            files => format!("All {} files have", grouped(files)),
-        };
-        let sentence = if self.complete_domains >= self.target.max(1) {
-            format!(
-                "{subject} {}",
-                counted(self.complete_domains as u64, "verified copy", "verified copies")
-            )
-        } else if self.unverified > 0 {
-            let unverified = counted(self.unverified, "has", "have");
-            format!("{subject} the copies that the policy requires; {unverified} unverified copies")
-        } else {
-            format!("{subject} the copies that the policy requires, and all are verified")
-        };
-        if self.uncommitted_bytes == 0 {
-            return sentence + ".";
-        }
-        format!(
-            "{sentence}. {} were just written and are not counted yet.",
-            ByteSize(self.uncommitted_bytes)
-        )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn healthy_summary_counts_verified_copies() {
-        let healthy = HealthySummary {
-            files: 41_203,
-            target: 3,
-            complete_domains: 3,
-            ..HealthySummary::default()
-        };
-        let sentence = |change: &dyn Fn(&mut HealthySummary)| {
-            let mut facts = healthy;
-            change(&mut facts);
-            facts.sentence()
-        };
-        assert_eq!(sentence(&|_| ()), "All 41,203 files have 3 verified copies.");
-        assert_eq!(sentence(&|f| f.files = 0), "There are no files yet.");
-
-        let single = |f: &mut HealthySummary| (f.files, f.complete_domains, f.target) = (1, 1, 1);
-        assert_eq!(sentence(&single), "The only file has 1 verified copy.");
-        assert_eq!(
-            sentence(&|f| f.complete_domains = 1),
-            "All 41,203 files have the copies that the policy requires, and all are verified."
-        );
-        assert_eq!(
-            sentence(&|f| (f.complete_domains, f.unverified) = (2, 7)),
-            "All 41,203 files have the copies that the policy requires; 7 have unverified copies."
-        );
-        assert!(
-            sentence(&|f| f.uncommitted_bytes = 4096)
-                .ends_with("copies. 4.0 KiB were just written and are not counted yet.")
-        );
-    }
 }

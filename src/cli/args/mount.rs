@@ -19,8 +19,9 @@ const SHARING: &str = "Several machines";
         cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  \
         cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  \
         cairn mount ~/data --volume ~/follower --follow s3://bucket/cairn\n  \
-        cairn mount /srv/data --volume /srv/volume --cluster etcd://a,b,c/lab --store \
-        /mnt/disk/lab\n  \
+        cairn mount /srv/data --volume /srv/volume --store /mnt/disk/lab --cluster \
+        'etcd+https://a,b,c/lab?ca=/etc/cairn/ca.pem&cert=/etc/cairn/node.pem&\
+        key=/etc/cairn/node.key'\n  \
         mount -t cairn /srv/volume /srv/data -o noatime\n  \
         /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\n\
         Options for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), \
@@ -69,7 +70,8 @@ pub(crate) struct Mount {
     /// The volume to follow, if the backend holds several.
     #[arg(long, value_name = "ID", help_heading = SHARING, requires = "follow")]
     pub volume_id: Option<String>,
-    /// Join a cluster, in which one elected node writes: etcd://HOST:2379,HOST2:2379/NAME. The volume
+    /// Join a cluster, in which one elected node writes: etcd+https://HOST,HOST2/NAME, with the
+    /// certificates of `cairn cluster certs`, or etcd:// with --trust-network. The volume
     /// remembers it with the role, the store and writes=forward, so a mount without it rejoins.
     #[arg(long, value_name = "URL", help_heading = SHARING, conflicts_with = "read_only")]
     pub cluster: Option<String>,
@@ -85,6 +87,10 @@ pub(crate) struct Mount {
     /// such nodes, any one may fail.
     #[arg(long, value_name = "DIR", help_heading = SHARING)]
     pub store: Option<PathBuf>,
+    /// Accept an etcd that anyone can use, and set `access.trust_network`. Every machine and account
+    /// that reaches it can then read and change all files, and run programs here.
+    #[arg(long, help_heading = SHARING)]
+    pub trust_network: bool,
     /// Fail if the volume does not exist, unless -o create is given (used by mount.cairn).
     #[arg(long, hide = true)]
     pub must_exist: bool,

@@ -17,13 +17,13 @@ use crate::cli::args::mount::Mount;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::mounts;
 use crate::cli::key::passphrase::UnlockOptions;
-use crate::config::{LocalChange, LocalRole};
+use crate::config::{Config, LocalChange, LocalRole};
 use crate::daemon::Sharing;
 use crate::daemon::cluster::join::{
     ALONE_HINT, ClusterOptions, Joining, has_joined, needs_cluster,
 };
 use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::error::{Error, ErrorCode, Result, usage};
+use crate::types::error::{Error, ErrorCode, Result, failed, usage};
 use crate::volume::RecoverOptions;
 use crate::volume::follow::cluster::RememberedCluster;
 use crate::volume::follow::create::{create_follower, set_credentials};
@@ -122,6 +122,7 @@ pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> 
         (Some(_), Some(_)) => Err(usage("a mount either follows a backend or joins a cluster")),
         (_, None) if role.is_some() => Err(usage("role= needs cluster=")),
         (_, None) if store.is_some() => Err(usage("--store needs --cluster")),
+        (_, None) if request.trust_network => Err(usage("--trust-network needs --cluster")),
         (_, None) if options.forwards_writes => Err(usage("writes=forward needs --cluster")),
         _ if options.forwards_writes && role == Some(ClusterRole::Leecher) => {
             Err(usage("a leecher may not write; writes=forward needs the role master or worker"))
@@ -173,6 +174,7 @@ pub(super) fn prepare_shared(
             local,
             ask: &get_credential,
             start,
+            trusts_network: request.trust_network,
         };
         let prepared =
             joining.prepare(|backends| prepare_volume(backends, LocalChange { role, ..local }));
@@ -180,9 +182,14 @@ pub(super) fn prepare_shared(
         // Suggest mounting alone only to a node that has joined before. A usage error keeps its
         // own hint.
         let is_unreachable = |error: &Error| error.code != ErrorCode::Usage && has_joined(dir);
-        return prepared.map_err(|error| {
+        prepared.map_err(|error| {
             if is_unreachable(&error) { error.with_hint(ALONE_HINT) } else { error }
-        });
+        })?;
+
+        if request.trust_network {
+            Config::trust_network(dir).map_err(failed)?;
+        }
+        return Ok(());
     }
 
     let backend_url = followed_url(request, options);

@@ -36,6 +36,7 @@ use super::stores;
 use super::workers::Workers;
 use crate::admin::conflict::keep_mine;
 use crate::admin::status::backups::add_faults;
+use crate::admin::status::open_cluster::add_open_cluster;
 use crate::admin::status::summary::Diagnosis;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
@@ -596,6 +597,7 @@ impl Elector {
         let backends = volume.registry.statuses();
         let mut safety = Assessor::new(&volume).assess();
         let mut verdict = Diagnosis::new(&volume, &stats, &backends).verdict(&safety, None);
+        add_open_cluster(&volume, &mut verdict, &mut safety);
         add_faults(&volume, &mut verdict, &mut safety);
 
         let state = node.state(&volume);

@@ -3,6 +3,9 @@
 //! etcd is *open* if it accepts clients without credentials or encryption. Any machine that reaches
 //! it, a *stranger*, can then become a member. The cluster's URL shows only which credentials this
 //! node offers, not which ones etcd demands, so the node also probes each port without any.
+//!
+//! Unless the owner has declared the network trusted, an open etcd gets no new cluster, and a
+//! cluster that already runs on one is not `ok`.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,7 +22,7 @@ use crate::backends::http_client;
 use crate::config::Settings;
 use crate::protocol::operations::status::cluster::ClusterStatus;
 use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Result, failed};
+use crate::types::error::{Result, failed, usage};
 use crate::types::input::time::rfc3339;
 use crate::types::{Timestamp, printable};
 
@@ -106,13 +109,28 @@ impl Exposure {
     }
 
     /// Returns whether the user has set `access.trust_network`.
-    fn is_network_trusted(&self) -> bool {
+    pub fn is_network_trusted(&self) -> bool {
         Settings::load(&self.volume_dir).is_ok_and(|settings| settings.access.trust_network)
     }
 
-    /// Returns whether strangers may be among the members.
-    pub fn admits_strangers(&self) -> bool {
-        self.open_reason().is_some() && !self.is_network_trusted()
+    /// Returns why etcd is open, if it is and the network is not trusted. Strangers may then be
+    /// among the members.
+    pub fn untrusted_open_reason(&self) -> Option<String> {
+        self.open_reason().filter(|_| !self.is_network_trusted())
+    }
+
+    /// Fails if etcd is known to admit strangers.
+    pub fn refuse_new_cluster(&self) -> Result<()> {
+        let Some(open_reason) = self.untrusted_open_reason() else { return Ok(()) };
+        let problem = format!(
+            "cannot create cluster \"{}\": {}",
+            self.url.name,
+            ClusterStatus::open_etcd_problem(&open_reason)
+        );
+        Err(usage(problem).with_hint(
+            "secure etcd with `cairn cluster certs HOST...`, or pass --trust-network on each node \
+             if you trust every machine and account that reaches it",
+        ))
     }
 
     /// Returns whether the other members may send hooks, tokens and sources of credentials.
@@ -166,30 +184,14 @@ impl Exposure {
         Ok(open_url.map(|url| format!("its port {} accepts anyone", printable(url.authority()))))
     }
 
-    /// Returns the warnings that `cairn mount`, `cairn doctor` and the status show.
+    /// Returns the warnings about certificates that expire.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::from_iter(self.open_warning());
+        let mut warnings = Vec::new();
         let now = SystemClock.now();
         let own_certificate = self.url.identity.iter().map(|identity| &identity.certificate);
         for path in own_certificate.chain(&self.url.ca) {
             warnings.extend(expiry_warning(path, now));
         }
         warnings
-    }
-
-    /// Returns the warning that etcd is open, if it is.
-    fn open_warning(&self) -> Option<String> {
-        let open_reason = self.open_reason()?;
-        let rights = if self.is_network_trusted() {
-            "read and change every file and, with access.trust_network, run programs here"
-        } else {
-            "read and change every file"
-        };
-        let problem = format!(
-            "the cluster's etcd is open ({open_reason}), so any machine or account that reaches it \
-             can {rights}"
-        );
-        let remedy = "secure it with `cairn cluster certs HOST...`";
-        Some(ClusterStatus::warning(&problem, remedy))
     }
 }

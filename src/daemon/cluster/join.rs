@@ -13,10 +13,12 @@ use std::time::{Duration, Instant};
 
 use super::directory::{Directory, FOUNDER_LEASE, View, VolumeRecord};
 use super::etcd_members::EtcdError;
+use super::exposure::Exposure;
 use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use super::store_access::as_guest;
 pub(crate) use super::store_access::reach_stores;
+use super::url::ClusterUrl;
 use crate::backends::journal::vote::InSyncSet;
 use crate::backends::peer::members::{Route, node_of, set_route, url_of};
 use crate::backends::{Backend, BackendSpec, open};
@@ -104,6 +106,8 @@ pub(crate) struct Joining<'j> {
     /// Prompts the user for the credential of an encrypted backend.
     pub ask: CredentialPrompt<'j>,
     pub start: &'j StartOptions,
+    /// Whether `--trust-network` was given. A new volume has no settings yet that could say so.
+    pub trusts_network: bool,
 }
 
 impl Joining<'_> {
@@ -120,6 +124,10 @@ impl Joining<'_> {
             let view = match bridge.block_on(directory.read()) {
                 // A former member has the volume already, so it can proceed without etcd.
                 Err(EtcdError::Unreachable(_)) if was_member => {
+                    // The cluster may turn out to be new, and only its URL can be judged.
+                    if !self.trusts_network && self.is_remembered_cluster() == Some(false) {
+                        Exposure::new(&self.options.url, dir).refuse_new_cluster()?;
+                    }
                     return set_credentials(dir, self.backends);
                 }
                 view => view?,
@@ -130,7 +138,10 @@ impl Joining<'_> {
             }
 
             if was_member {
-                // etcd has lost its data. The next leader registers the volume again.
+                // etcd has lost its data, or is another one. The next leader registers the volume.
+                if self.is_remembered_cluster() != Some(true) {
+                    self.refuse_open_etcd(&directory, &bridge)?;
+                }
                 self.convert_store()?;
                 return set_credentials(dir, self.backends);
             }
@@ -144,6 +155,7 @@ impl Joining<'_> {
             }
 
             self.check_can_found(&view)?;
+            self.refuse_open_etcd(&directory, &bridge)?;
 
             if let Some(lease) = bridge.block_on(directory.reserve_founding(&view))? {
                 break (view, lease);
@@ -194,6 +206,29 @@ impl Joining<'_> {
             return Err(busy(problem).with_hint(hint));
         }
         Ok(())
+    }
+
+    /// Fails if anyone could join a cluster on this etcd, unless the owner trusts the network.
+    fn refuse_open_etcd(&self, directory: &Directory, bridge: &Bridge) -> Result<()> {
+        let exposure = Exposure::new(&self.options.url, self.dir);
+        if self.trusts_network || exposure.is_network_trusted() {
+            return Ok(());
+        }
+
+        let probed = bridge.block_on(exposure.refresh(directory));
+        probed.map_err(|error| error.after("cannot find out whether etcd is open"))?;
+        exposure.refuse_new_cluster()
+    }
+
+    /// Returns whether the volume remembers a cluster of this name on one of these etcd members, or
+    /// `None` if it remembers none. A record that cannot be read counts as none, because this mount
+    /// replaces it.
+    fn is_remembered_cluster(&self) -> Option<bool> {
+        let remembered: ClusterUrl = RememberedCluster::load(self.dir).ok()??.url.parse().ok()?;
+        let url = &self.options.url;
+        let shares_member =
+            url.endpoints.iter().any(|member| remembered.endpoints.contains(member));
+        Some(remembered.name == url.name && shares_member)
     }
 
     /// Prepares the volume of the cluster's first node, and registers it.

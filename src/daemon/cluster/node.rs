@@ -296,7 +296,7 @@ impl Node {
         self.view().leader.is_none().then(|| problem.to_owned())
     }
 
-    /// Returns the warnings about an open etcd and about certificates that expire.
+    /// Returns the warnings about certificates that expire.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.exposure.warnings()
     }

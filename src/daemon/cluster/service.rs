@@ -29,7 +29,7 @@ use crate::backends::peer::members::SERVER_NAME;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
 use crate::node::{Serve, serve_routes};
-use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
+use crate::protocol::operations::status::cluster::{ClusterRole, ClusterStatus, NodeState};
 use crate::runtime::{Worker, replace_file};
 use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::vfs::ActiveVfs;
@@ -261,11 +261,19 @@ impl ClusterService {
 
     /// Returns whether strangers can create files here, because etcd is open.
     pub fn admits_strangers(&self) -> bool {
-        self.elector.node.exposure.admits_strangers()
+        self.elector.node.exposure.untrusted_open_reason().is_some()
     }
 
+    /// Returns what `cairn mount` says about an open etcd, and about certificates that expire.
     pub fn warnings(&self) -> Vec<String> {
-        self.elector.node.warnings()
+        let node = &self.elector.node;
+        let open_etcd = node.exposure.untrusted_open_reason().map(|reason| {
+            let problem = format!("the cluster's {}", ClusterStatus::open_etcd_problem(&reason));
+            let remedy = "the state is not ok until you secure it with `cairn cluster certs \
+                          HOST...`, or set access.trust_network";
+            ClusterStatus::warning(&problem, remedy)
+        });
+        open_etcd.into_iter().chain(node.warnings()).collect()
     }
 
     /// Returns the filesystem that forwards calls to the leader, if the mount has `writes=forward`.

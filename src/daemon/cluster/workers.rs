@@ -115,6 +115,10 @@ impl Peers for Workers {
         self.node.successor_problem.lock().clone()
     }
 
+    fn open_reason(&self) -> Option<String> {
+        self.node.exposure.untrusted_open_reason().filter(|_| !self.node.has_left())
+    }
+
     fn in_sync_set(&self) -> Option<InSyncSet> {
         self.node.view().in_sync.clone()
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::directory::Tree;
 use super::limits::MAX_DEPTH;
+use super::view::TreeView;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
@@ -143,6 +144,16 @@ fn apply_mode_to_acl(mode: u32, xattrs: &mut [(Vec<u8>, Vec<u8>)]) {
     {
         list.set_mode(mode);
         *value = list.to_bytes();
+    }
+}
+
+impl TreeView<'_> {
+    /// Like [`Principal::may`] for [`Principal::Anyone`], at the moment of this view.
+    pub fn allows_anyone(&self, ino: Ino, record: &InodeRecord, access: u32) -> Result<bool> {
+        let xattrs = if record.has_xattrs { self.xattrs(ino)? } else { Vec::new() };
+        let stored = xattrs.iter().find(|(name, _)| name == acl::ACCESS);
+        let list = stored.and_then(|(_, value)| Acl::parse(value)).filter(|list| !list.is_empty());
+        Ok(list.unwrap_or_else(|| Acl::of_mode(record.mode)).allows_anyone(access))
     }
 }
 

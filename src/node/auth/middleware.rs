@@ -2,7 +2,7 @@
 //!
 //! It maps the bearer token of a request to a [`Role`], and attaches that role to the request for
 //! the handler to check. The *owner* is a local client that runs as the server's own user or as
-//! root. By default, a storage node without tokens serves only the owner.
+//! root. By default, a server without tokens serves only the owner.
 
 use std::sync::Arc;
 
@@ -53,13 +53,18 @@ impl Authenticator {
         })
     }
 
-    /// Creates the rules for a read-only gateway.
-    pub fn for_gateway(tokens: Option<Tokens>, policy: Option<Arc<dyn CidPolicy>>) -> Arc<Self> {
+    /// Creates the rules for a read-only gateway. It does not see the directories above the
+    /// mountpoint, which may keep other users out, so they need a token unless `insecure` is set.
+    pub fn for_gateway(
+        tokens: Option<Tokens>,
+        policy: Option<Arc<dyn CidPolicy>>,
+        insecure: bool,
+    ) -> Arc<Self> {
         let tokens = RwLock::new(tokens);
         Arc::new(Self {
             tokens,
             anonymous_role: Role::Read,
-            owner_only: false,
+            owner_only: !insecure,
             policy,
             store: None,
         })
@@ -90,8 +95,8 @@ async fn authenticate(
         // Health checks need no credentials.
         _ if request.uri().path() == "/health" => next.run(request).await,
         Some(_) if auth.owner_only && !has_tokens && !is_owner => {
-            let message = "this node has no tokens, so it serves only the user who runs it and \
-                           root; start it with --tokens FILE";
+            let message = "this server has no tokens, so it serves only the user who runs it and \
+                           root; start it with --tokens FILE, or with --insecure for all users";
             HttpError::new(StatusCode::FORBIDDEN, ErrorKind::Denied, message).into_response()
         }
         Some(role) => {
@@ -107,8 +112,9 @@ async fn authenticate(
         }
     };
 
-    // `public` would let a shared cache pass the response on to clients without a token.
-    if has_tokens && response.headers().get(CACHE_CONTROL) == Some(&CACHE_IMMUTABLE) {
+    // `public` would let a shared cache pass the response on to clients without access.
+    let is_restricted = has_tokens || auth.owner_only;
+    if is_restricted && response.headers().get(CACHE_CONTROL) == Some(&CACHE_IMMUTABLE) {
         response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE_PRIVATE);
     }
 

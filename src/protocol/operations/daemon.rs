@@ -37,7 +37,7 @@ pub(crate) struct ServeGateway {
     pub tokens: Option<PathBuf>,
     /// Paths of the TLS certificate chain and its private key.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// Allows a non-loopback address without tokens or TLS.
+    /// Allows a non-loopback address without tokens or TLS, and other users without tokens.
     pub insecure: bool,
     /// Also serves files that are not world-readable.
     pub all: bool,

@@ -54,6 +54,9 @@ pub(crate) trait Peers: Send + Sync {
     /// On the leader, describes why no other node could replace it.
     fn successor_problem(&self) -> Option<String>;
 
+    /// Describes why anyone could join the cluster, unless the owner trusts the network.
+    fn open_reason(&self) -> Option<String>;
+
     /// Returns the in-sync set that was last read from etcd.
     fn in_sync_set(&self) -> Option<InSyncSet>;
 

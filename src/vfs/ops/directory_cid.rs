@@ -79,6 +79,25 @@ struct CacheScope {
     excluded: HashSet<Ino>,
 }
 
+/// What a walk leaves out of a tree.
+#[derive(Clone, Copy, Default)]
+struct Omissions<'o> {
+    /// Files to leave out, and imported directories whose nodes must be built anew.
+    unreadable: Option<&'o HashSet<Ino>>,
+    /// Entries to leave out, each as its directory and its name.
+    entries: Option<&'o HashSet<(Ino, Name)>>,
+}
+
+impl Omissions<'_> {
+    fn is_unreadable(&self, ino: Ino) -> bool {
+        self.unreadable.is_some_and(|unreadable| unreadable.contains(&ino))
+    }
+
+    fn has_entry(&self, directory: Ino, name: &Name) -> bool {
+        self.entries.is_some_and(|entries| entries.contains(&(directory, name.clone())))
+    }
+}
+
 component! {
     /// Computes CIDs, and fills the cache of directory CIDs.
     pub(crate) struct CidCalculator(
@@ -194,13 +213,13 @@ impl CidCalculator {
         if !self.options.read_only {
             self.flusher.persist()?;
         }
-        self.walk_tree(&cut.view, ino, scope.as_ref(), &HashSet::new(), is_cancelled)
+        self.walk_tree(&cut.view, ino, scope.as_ref(), Omissions::default(), is_cancelled)
     }
 
     /// Returns the CID to show for `ino` at a cut, and stores the directory nodes that lead to its
     /// files.
     pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
-        self.cid_without(cut, ino, &HashSet::new())
+        self.cid_omitting(cut, ino, Omissions::default())
     }
 
     /// Like [`Self::cid_at`], but leaves out the files in `unreadable`. A directory in that set is
@@ -211,12 +230,26 @@ impl CidCalculator {
         ino: Ino,
         unreadable: &HashSet<Ino>,
     ) -> Result<WideCid> {
+        self.cid_omitting(cut, ino, Omissions { unreadable: Some(unreadable), entries: None })
+    }
+
+    /// Like [`Self::cid_at`], but leaves out `entries`, each given as its directory and its name.
+    pub fn cid_without_entries(
+        &self,
+        cut: &Cut<'_>,
+        ino: Ino,
+        entries: &HashSet<(Ino, Name)>,
+    ) -> Result<WideCid> {
+        self.cid_omitting(cut, ino, Omissions { unreadable: None, entries: Some(entries) })
+    }
+
+    fn cid_omitting(&self, cut: &Cut<'_>, ino: Ino, omissions: Omissions<'_>) -> Result<WideCid> {
         let record = cut.view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
         let link = match record.kind {
             FileKind::Directory => {
                 let cache = None;
                 let never_cancelled = || false;
-                self.walk_tree(&cut.view, ino, cache, unreadable, &never_cancelled)?
+                self.walk_tree(&cut.view, ino, cache, omissions, &never_cancelled)?
             }
             _ => self.file_link(&cut.view, ino, &record)?.ok_or(Errno::INVAL)?,
         };
@@ -345,7 +378,7 @@ impl CidCalculator {
         view: &TreeView<'_>,
         top: Ino,
         cache: Option<&CacheScope>,
-        unreadable: &HashSet<Ino>,
+        omissions: Omissions<'_>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Link> {
         // The cache version for a directory, or `None` if the cache must not be used for it.
@@ -361,7 +394,7 @@ impl CidCalculator {
         while !is_cancelled() {
             let Some((name, DentryRecord { ino, kind, .. })) = frame.next_entry(view)? else {
                 // The directory has no further entries, so build it and return to its parent.
-                let may_use_origin = !unreadable.contains(&frame.ino);
+                let may_use_origin = !omissions.is_unreadable(frame.ino);
                 let link = self.directory_link(view, frame.ino, frame.built, may_use_origin)?;
                 if let Some(version) = version_for(frame.ino) {
                     self.directory_cids.insert(frame.ino, link, version);
@@ -374,9 +407,13 @@ impl CidCalculator {
                 continue;
             };
 
+            if omissions.has_entry(frame.ino, &name) {
+                continue;
+            }
+
             let name = escape_name(name.as_bytes());
             if kind != FileKind::Directory {
-                if unreadable.contains(&ino) {
+                if omissions.is_unreadable(ino) {
                     continue;
                 }
                 if let Some(link) = self.file_link(view, ino, &view.inode(ino)?)? {

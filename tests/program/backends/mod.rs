@@ -12,6 +12,7 @@ mod photos;
 mod pinata;
 mod pinning_service;
 mod providers;
+mod publish;
 mod recovery_traffic;
 pub mod s3;
 mod sftp;

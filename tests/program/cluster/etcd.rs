@@ -56,7 +56,9 @@ pub struct Etcd<'w> {
 }
 
 impl<'w> Etcd<'w> {
+    /// Starts the member. Its peer port is always open, so the world then trusts the network.
     pub fn start(world: &'w World, tls: [Vec<String>; 2]) -> Self {
+        world.trust_network();
         let mut etcd =
             Self { world, port: free_port(), peer_port: free_port(), tls, process: None };
         etcd.restart();

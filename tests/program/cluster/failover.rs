@@ -34,9 +34,6 @@ fn settings_schedules_hooks_and_tokens_survive() {
     let a = site.mount("a", "master", &[]);
     site.mount("b", "worker", &[]).umount().ok();
     let [first, second] = ["a", "b"].map(|node| world.folder(node));
-    for node in [&first, &second] {
-        node.set(&["access.trust_network=true"]);
-    }
 
     let own = token(&second, "own", "admin");
     let revoked = token(&first, "revoked", "admin");

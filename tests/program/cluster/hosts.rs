@@ -51,6 +51,7 @@ impl<'w> Cluster<'w> {
         etcd_hosts: Range<usize>,
         arguments: fn(&World, usize) -> [String; 4],
     ) -> Self {
+        world.trust_network();
         let mut cluster = Self {
             world,
             etcd: BTreeMap::new(),

@@ -413,7 +413,10 @@ fn etcd_with_tls_client_certificates_and_a_user() {
     join(format!("{tls}&auth=file:{wrong}")).fails(1, &["authentication failed"]);
 
     let url = |node: &str| format!("{tls}&auth=file:{right}&node={node}");
-    let (a, _) = volume.mount_apart(&["--cluster", &url("a")]);
+    // Whoever reaches this etcd's peer port can join it, whatever the client port demands.
+    world.distrust_network();
+    join(url("a")).fails(2, &["has no TLS", "--trust-network"]);
+    let (a, _) = volume.mount_apart(&["--cluster", &url("a"), "--trust-network"]);
     let status = || volume.cairn(&["--json", "cluster", "status"]).ok().json();
     wait_until("there is a leader", || has_leader(&status()));
     let (b, _) =
@@ -422,7 +425,5 @@ fn etcd_with_tls_client_certificates_and_a_user() {
     write_synced(&b.path("file"), "data").unwrap();
     await_file(&a, "file", "data");
     assert!(!fs::read_to_string(volume.dir.join("daemon.log")).unwrap().contains("right-password"));
-
-    // Whoever reaches this etcd's peer port can join it, whatever the client port demands.
-    assert!(status()["warnings"].to_string().contains("has no TLS"), "{}", status());
+    assert!(world.folder("second").status()["summary"].to_string().contains("has no TLS"));
 }

@@ -150,8 +150,12 @@ fn backend_from_an_old_image_is_repaired_by_the_next_leader() {
 #[test]
 fn credentials_reach_the_other_nodes_within_the_rules_of_trust() {
     let world = World::mountable();
-    let site = Site::start(&world);
-    let _mounts = three(&site);
+    let site = Site::start_untrusted(&world);
+    let store = world.text("a.store");
+    let founder = ["--cluster", &site.url("a"), "--store", &store, "--trust-network"];
+    let _a = world.folder("a").mount_apart(&founder);
+    let _others = ["b", "c"].map(|node| site.mount_with_store(node));
+    site.await_stores("a", &IN_SYNC);
     world.folder("c").set(&["access.trust_network=true"]);
     let keys = site.s3.keys().display().to_string();
     let has_keys = |node: &str| {
@@ -178,6 +182,7 @@ fn credentials_reach_the_other_nodes_within_the_rules_of_trust() {
     wait_until("the node can lead", || obstacle_of_b(&site).is_empty());
 
     site.cairn("b", &["cluster", "promote"]).ok();
+    world.folder("b").set(&["access.trust_network=true"]);
     wait_until("the new leader is ok", || world.folder("b").status()["state"] == "ok");
 }
 

@@ -57,6 +57,21 @@ impl<'w> Site<'w> {
         Self { world, etcd, backend: s3.url("lab", ""), s3, settings: LEASE.to_owned() }
     }
 
+    /// Like [`Self::start`], but no node trusts the network unless a test says so.
+    pub fn start_untrusted(world: &'w World) -> Self {
+        let site = Self::start(world);
+        world.distrust_network();
+        site
+    }
+
+    /// Starts the cluster on the master `a`, which then stops trusting the network. That is the
+    /// state of an open cluster after an upgrade.
+    pub fn found_untrusted(&self) -> Mount<'w> {
+        let mount = self.mount("a", "master", &["--trust-network"]);
+        self.world.folder("a").set(&["access.trust_network=false"]);
+        mount
+    }
+
     pub fn url(&self, node: &str) -> String {
         format!("etcd://127.0.0.1:{}/lab?node={node}{}", self.etcd.port, self.settings)
     }

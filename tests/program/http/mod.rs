@@ -8,6 +8,7 @@ mod browser;
 pub mod dashboard;
 mod dashboard_restores;
 pub mod gateway;
+mod gateway_users;
 mod heal;
 mod ipfs_kit;
 mod maintenance;

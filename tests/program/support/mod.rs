@@ -23,6 +23,7 @@ pub mod tree;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 pub use self::chromium::{Chromium, VIEWPORTS};
@@ -51,6 +52,8 @@ pub use self::tree::{Entry, difference, make_tree, snapshot};
 /// A temporary home directory that holds everything a test creates.
 pub struct World {
     dir: tempfile::TempDir,
+    /// Whether commands run with `access.trust_network`.
+    trusts_network: AtomicBool,
 }
 
 /// Returns an HTTP client for loopback servers, which ignores proxy settings.
@@ -64,13 +67,23 @@ impl World {
     /// Creates a world for a test that does not mount.
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("cairn-test-").tempdir().unwrap();
-        Self { dir }
+        Self { dir, trusts_network: AtomicBool::new(false) }
     }
 
     /// Creates a world for a test that mounts.
     pub fn mountable() -> Self {
         require_fuse();
         Self::new()
+    }
+
+    /// Declares the network trusted for all later commands, as a cluster on an open etcd requires.
+    pub fn trust_network(&self) {
+        self.trusts_network.store(true, Ordering::Relaxed);
+    }
+
+    /// Leaves it to the settings of each volume again whether it trusts the network.
+    pub fn distrust_network(&self) {
+        self.trusts_network.store(false, Ordering::Relaxed);
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -88,7 +101,8 @@ impl World {
         path
     }
 
-    /// Returns a command that runs `program` in this home directory, without `CAIRN_*` variables.
+    /// Returns a command that runs `program` in this home directory, and inherits no `CAIRN_*`
+    /// variable.
     pub fn command(&self, program: &str) -> Command {
         requirements::assert_allowed_in_tier(program);
 
@@ -97,6 +111,10 @@ impl World {
             if name.to_string_lossy().starts_with("CAIRN_") {
                 command.env_remove(name);
             }
+        }
+
+        if self.trusts_network.load(Ordering::Relaxed) {
+            command.env("CAIRN_ACCESS_TRUST_NETWORK", "true");
         }
 
         command

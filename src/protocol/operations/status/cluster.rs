@@ -174,7 +174,7 @@ pub(crate) struct ClusterStatus {
     /// The voting stores, as the leader sees them or else the node that was asked.
     #[serde(default)]
     pub stores: Vec<ClusterStore>,
-    /// Warnings about an open etcd and about expiring certificates, on the node that was asked.
+    /// Warnings about expiring certificates, on the node that was asked.
     #[serde(default)]
     pub warnings: Vec<String>,
 }
@@ -186,6 +186,14 @@ impl ClusterStatus {
     /// appended after a semicolon, and must not contain one itself.
     pub(crate) fn warning(problem: &str, remedy: &str) -> String {
         format!("{problem}{}{remedy}", Self::REMEDY_SEPARATOR)
+    }
+
+    /// Describes the danger of an etcd that anyone can use, for the given reason.
+    pub(crate) fn open_etcd_problem(reason: &str) -> String {
+        format!(
+            "etcd is open ({reason}), so any machine or account that reaches it can read and \
+             change every file"
+        )
     }
 
     /// Returns the problem and the remedy of a [`Self::warning`].

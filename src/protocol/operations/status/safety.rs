@@ -71,7 +71,8 @@ pub struct Safety {
     /// The restore points that are kept from expiring, the newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holds: Vec<Hold>,
-    /// Ids of the backends that may serve their blocks to anyone and lack `public=1`.
+    /// Ids of the backends that take no new files, because they would publish them in plaintext
+    /// and lack `public=1`.
     #[serde(default)]
     pub public_backends: Vec<String>,
     /// The backends and backup targets with Object Lock, the earliest expiry first.
@@ -293,6 +294,8 @@ named_enum! {
         RecoveryUnverified = "recovery_unverified",
         /// A read has met damage in the local metadata.
         MetadataDamaged = "metadata_damaged",
+        /// A backend takes no new files, because it would publish them and lacks `public=1`.
+        PublicBackend = "public_backend",
         /// A backup of the volume is known to be damaged.
         BackupDamaged = "backup_damaged",
         /// The last run of a schedule has failed.
@@ -301,6 +304,8 @@ named_enum! {
         ScheduleOverdue = "schedule_overdue",
         /// A schedule does not run until the owner confirms it.
         ScheduleDisabled = "schedule_disabled",
+        /// Anyone who reaches the cluster's etcd can join, and the network is not declared trusted.
+        OpenCluster = "open_cluster",
     }
 }
 

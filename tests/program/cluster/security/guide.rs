@@ -210,7 +210,7 @@ impl<'w> Lab<'w> {
 
     fn warnings(&self, host: usize) -> String {
         let status: Value = self.on(host, "cairn --json status /srv/lab").ok().json();
-        status["safety"]["warnings"].to_string()
+        format!("{} {}", status["safety"]["warnings"], status["safety"]["conditions"])
     }
 
     /// Asserts that the fourth machine reaches no port of etcd, even with certificates of its own.
@@ -295,7 +295,9 @@ fn secure_an_open_cluster(programs: &Path) {
     let world = World::mountable();
     let lab = Lab::boot(&world, programs);
     let mount = lab.start_open_etcd();
-    FOUNDERS.for_each(|host| drop(lab.on(host, &mount).ok()));
+    lab.on(0, &format!("{mount} --trust-network")).ok();
+    lab.on(0, "cairn config set access.trust_network=false --volume /var/lib/cairn/lab").ok();
+    FOUNDERS.skip(1).for_each(|host| drop(lab.on(host, &mount).ok()));
     lab.await_stores(3);
     lab.write("before");
     assert!(lab.warnings(0).contains("etcd is open"));

@@ -25,23 +25,74 @@ fn waiting(volume: &Volume<'_>) -> String {
 }
 
 #[test]
+fn new_cluster_on_an_open_etcd_needs_a_trusted_network() {
+    let world = World::mountable();
+    let site = Site::start_untrusted(&world);
+    let volume = world.folder("a");
+    world.make_dir("at");
+    let store = world.text("a.store");
+    let mount = ["mount", &world.text("at"), "--store", &store, "--cluster"];
+    let found = |url: &str| volume.cairn(&[&mount[..], &[url]].concat());
+    let stored_keys = |prefix: &str| site.etcd.control(&["get", "--prefix", prefix]).ok().stdout;
+
+    found(&site.url("a")).fails(2, &[OPEN, "cairn cluster certs", "--trust-network"]);
+    assert!(!volume.dir.exists() && !world.path("a.store").exists());
+    assert_eq!(stored_keys("/cairn/").trim(), "");
+    volume.cairn(&["mount", &world.text("at"), "--trust-network"]).fails(2, &["needs --cluster"]);
+
+    let words = ["--cluster", &site.url("a"), "--store", &store, "--trust-network"];
+    let (mounted, run) = volume.mount_apart(&words);
+    assert!(!run.stderr.contains(OPEN), "{run:?}");
+    site.await_states("a", &["leader"]);
+    mounted.umount().ok();
+
+    // The volume keeps the declaration.
+    let (mounted, run) = volume.mount_apart(&[]);
+    assert!(!run.stderr.contains(OPEN), "{run:?}");
+    assert!(!volume.conditions().contains(&"open_cluster".into()));
+    volume.set(&["access.trust_network=false"]);
+    mounted.umount().ok();
+
+    // A former member does not create another cluster either, but restores its own.
+    found(&site.url("a").replace("/lab", "/other")).fails(2, &[OPEN]);
+    assert_eq!(stored_keys("/cairn/other/").trim(), "");
+    site.etcd.control(&["del", "--prefix", "/cairn/"]).ok();
+    let (_mounted, run) = volume.mount_apart(&[]);
+    assert!(run.stderr.contains(OPEN), "{run:?}");
+}
+
+#[test]
 fn open_cluster_runs_and_says_so() {
     let world = World::mountable();
-    let site = Site::start(&world);
+    let site = Site::start_untrusted(&world);
     site.init();
-    let volume = world.folder("a");
-    let (mount, run) = volume.mount_apart(&["--cluster", &site.url("a"), "--role", "master"]);
+    let a = site.found_untrusted();
+    let volume = world.folder("b");
+    let (b, run) = volume.mount_apart(&["--cluster", &site.url("b"), "--backend", &site.backend]);
     assert!(run.stderr.contains(OPEN), "{run:?}");
-    site.await_states("a", &["leader"]);
-    write_synced(&mount.path("file"), "data").unwrap();
+    site.await_states("a", &["leader", "follower"]);
+    write_synced(&a.path("file"), "data").unwrap();
 
+    wait_until("nothing else is wrong", || volume.conditions() == ["open_cluster"]);
     for words in [&["status"][..], &["doctor"], &["cluster", "status"]] {
         let run = volume.cairn(words);
         assert!(format!("{}{}", run.stdout, run.stderr).contains(OPEN), "{run:?}");
     }
+    assert_eq!(volume.cairn(&["status", "--check"]).code, 4);
+    assert_eq!(volume.cairn(&["cluster", "status", "--check"]).code, 4);
     // A stranger could otherwise plant a setuid program for a local account.
-    let options = world.run_ok("findmnt", &["-no", "OPTIONS", "a.mnt"]);
+    let options = world.run_ok("findmnt", &["-no", "OPTIONS", "b.mnt"]);
     assert!(options.contains("nosuid,nodev"), "{options}");
+
+    // The condition holds up neither a sync, nor an unmount, nor a failover.
+    site.cairn("a", &["sync"]).ok();
+    a.umount().ok();
+    site.await_states("b", &["down", "leader"]);
+    write_synced(&b.path("later"), "data").unwrap();
+
+    assert!(volume.status()["next_step"].to_string().contains("access.trust_network=true"));
+    volume.set(&["access.trust_network=true"]);
+    wait_until("the node is ok", || volume.cairn(&["status", "--check"]).code == 0);
 }
 
 #[test]
@@ -67,19 +118,25 @@ fn port_that_asks_for_no_certificate_is_noticed() {
         world.make_dir("mnt");
         let program = concat!("CAIRN=", env!("CARGO_BIN_EXE_cairn"));
         let mount = [program, "sh", "cairn-certs/a/mount.sh", "mnt", "--volume", "volume"];
-        let run = world.run("env", &mount).ok();
-        let _mount = volume.mounted();
         let port = if unprotected == "ETCD" { client } else { peer };
-        assert!(run.stderr.contains(&format!("127.0.0.1:{port} accepts anyone")), "{run:?}");
+        let reason = format!("127.0.0.1:{port} accepts anyone");
+        world.run("env", &mount).fails(2, &[&reason]);
+
+        world.run("env", &[&mount[..], &["--trust-network"]].concat()).ok();
+        let _mount = volume.mounted();
+        volume.set(&["access.trust_network=false"]);
+        wait_until("the status names the port", || {
+            volume.status()["summary"].to_string().contains(&reason)
+        });
     }
 }
 
 #[test]
 fn hooks_tokens_and_schedules_of_a_stranger_wait_for_the_owner() {
     let world = World::mountable();
-    let site = Site::start(&world);
+    let site = Site::start_untrusted(&world);
     site.init();
-    let a = site.mount("a", "master", &[]);
+    let a = site.found_untrusted();
     let _b = site.mount("b", "worker", &[]);
     let guest = site.mount("guest", "worker", &[]);
     let [first, second, stranger] = ["a", "b", "guest"].map(|node| world.folder(node));
@@ -121,9 +178,9 @@ fn hooks_tokens_and_schedules_of_a_stranger_wait_for_the_owner() {
 #[test]
 fn strangers_source_of_credentials_waits_for_the_owner() {
     let world = World::mountable();
-    let site = Site::start(&world);
+    let site = Site::start_untrusted(&world);
     site.init();
-    let a = site.mount("a", "master", &[]);
+    let a = site.found_untrusted();
     let guest = site.mount("guest", "leecher", &[]);
     let leader = world.folder("a");
     let script = format!("#!/bin/sh\ntouch {}\necho basic:ann:word\n", world.text("ran"));
