@@ -50,7 +50,8 @@ pub use self::encryption::keyring::fuzz::fuzz_keyring;
 pub(crate) use self::error::Condition;
 pub use self::error::{BackendError, ErrorKind};
 pub(crate) use self::exposure::{
-    is_plaintext_warning, is_public, plaintext_warning, public_warning,
+    Clearance, Destination, EncryptionChoice, Withheld, check_changed_backend, check_new_backend,
+    is_public,
 };
 pub(crate) use self::http::client as http_client;
 pub(crate) use self::http::rejections::forget_rejected_passwords;

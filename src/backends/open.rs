@@ -209,6 +209,8 @@ fn apply_settings(
             // These two are only validated here. `UrlOptions` reads their values.
             ("complete", _) => _ = flag(&key, &value)?,
             ("scrub_budget", _) => _ = size()?,
+            // A kind that cannot be encrypted accepts this too.
+            ("encrypt", "0") => {}
             ("as_is", _) => options.as_is = flag(&key, &value)?,
             _ => match apply_setting(&key, &value, kind, config) {
                 Some(result) => result?,

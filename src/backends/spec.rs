@@ -248,10 +248,50 @@ impl BackendSpec {
         )
     }
 
-    /// Whether the URL itself forbids writes.
-    pub(crate) fn is_read_only(&self) -> bool {
+    /// Returns a copy with `encrypt=0`.
+    pub(crate) fn plaintext(&self) -> Self {
+        debug_assert!(!self.is_encrypted(), "a backend cannot be decrypted in place");
+        let encrypt = Setting::ENCRYPT.key;
+        self.with_filtered_query(|key| key != encrypt, &[(encrypt.into(), "0".into())])
+    }
+
+    /// Returns a copy with the `public=` of `other`, if that has one and names the same storage.
+    pub(crate) fn with_publishing_choice_of(&self, other: &Self) -> Self {
+        let is_choice = |key: &str| key == Setting::PUBLIC.key;
+        let choice = other.settings_where(is_choice);
+        if choice.is_empty()
+            || choice == self.settings_where(is_choice)
+            || !self.is_same_location(other)
+        {
+            return self.clone();
+        }
+        self.with_filtered_query(|key| !is_choice(key), &Vec::from_iter(choice))
+    }
+
+    /// Returns whether the URL says `public=0`.
+    pub(crate) fn refuses_publishing(&self) -> bool {
+        let is_stated = !self.settings_where(|key| key == Setting::PUBLIC.key).is_empty();
+        is_stated && !self.options().public
+    }
+
+    /// Returns whether the URL has `read_only=1` or `as_is=1`.
+    pub(crate) fn has_read_only_url(&self) -> bool {
         let options = self.options();
         options.as_is || options.read_only
+    }
+
+    /// Returns whether a write would publish plaintext, which the owner has not accepted.
+    pub(crate) fn is_withheld(&self) -> bool {
+        let options = self.options();
+        let is_chosen = options.public || options.is_encrypted();
+        !is_chosen
+            && !self.has_read_only_url()
+            && parse(&self.url).is_ok_and(|parsed| parsed.config.exposure().is_some())
+    }
+
+    /// Returns whether a volume must neither write nor delete anything at this URL.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.has_read_only_url() || self.is_withheld()
     }
 
     /// Returns the backend's settings, with defaults applied.
@@ -542,7 +582,10 @@ impl BackendSpec {
             return Err(invalid(reason.into()));
         }
 
-        let is_known = |key: &str| Setting::common(key).or_else(|| kind.setting(key)).is_some();
+        let is_known = |key: &str| {
+            key == Setting::ENCRYPT.key
+                || Setting::common(key).or_else(|| kind.setting(key)).is_some()
+        };
         if let Some(unknown) = settings.keys().find(|key| !is_known(key)) {
             return Err(invalid(kind.unknown_setting_error(unknown)));
         }

@@ -173,5 +173,5 @@ format = \"text\"
 # Backends other than the local store. Add them with `cairn backend add URL`.
 # [[backends]]
 # id = \"disk-b\"
-# url = \"file:///mnt/disk-b/cairn\"      # or ipfs://127.0.0.1:5001 for Kubo
+# url = \"file:///mnt/disk-b/cairn\"      # or ipfs://127.0.0.1:5001?public=1 for Kubo
 ";

@@ -270,7 +270,7 @@ impl PinRequestQueue {
         }
         Err(usage(
             "cannot fetch the CID: the volume has no Kubo backend; run `cairn backend add \
-             ipfs://HOST:5001`",
+             'ipfs://HOST:5001?encrypt=1'`",
         ))
     }
 

@@ -231,9 +231,14 @@ impl Daemon {
     }
 }
 
-/// Notifies the user of the volume's safety warnings and conflicts.
+/// Notifies the user of the volume's withheld backends, safety warnings and conflicts.
 fn report_problems(volume: &Volume, start: &StartOptions) {
-    let safety = Assessor::new(volume).assess();
+    let assessor = Assessor::new(volume);
+    for backend in assessor.raise_withheld(&volume.events) {
+        (start.notify)(&format!("ALARM: {}", backend.describe(&volume.dir)));
+    }
+
+    let safety = assessor.assess();
     for warning in &safety.warnings {
         (start.notify)(&format!("warning: {warning}"));
     }

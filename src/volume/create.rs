@@ -15,7 +15,7 @@ use super::handle::Volume;
 use super::identity::Identity;
 use super::options::{CreateOptions, check_local};
 use super::owner::own_new_volume;
-use crate::backends::{Backend, BackendSpec};
+use crate::backends::{Backend, BackendSpec, check_new_backend};
 use crate::config::{Config, LocalRole, TEMPLATE};
 use crate::replication::Policy;
 use crate::runtime::{Bridge, Clock, SystemClock, failpoint};
@@ -45,12 +45,15 @@ impl Volume {
     /// Creates a volume: its folder, identity and settings. Initializes its backends.
     ///
     /// # Errors
-    /// `Usage` for a non-empty folder, an invalid URL, or a backend that overlaps the folder.
+    /// `Usage` for a non-empty folder, an invalid URL, or a backend that overlaps the folder. Also
+    /// for an unencrypted backend that publishes and lacks `public=1`, or that is given beside an
+    /// encrypted one and lacks `encrypt=0`.
     pub fn create(dir: &Path, options: &CreateOptions) -> Result<Identity, Failure> {
         let dir = &own_new_volume(dir)?;
         prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
         for (position, spec) in specs.iter().enumerate() {
+            check_new_backend(spec, &specs)?;
             refuse_nesting(spec, &specs[..position])?;
         }
         check_local(&options.local, LocalRole::Replica, specs.len())?;

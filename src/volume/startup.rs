@@ -347,8 +347,8 @@ impl Startup<'_> {
 
     /// Fences the previous writer, applies all that it left, and ends following.
     ///
-    /// Returns `false`, still following, if those changes have added or removed a backend. The
-    /// caller must then reopen the backends and try again.
+    /// Returns `false`, still following, if those changes have added, removed or withheld a backend.
+    /// The caller must then reopen the backends and try again.
     fn promote(
         &self,
         follower: &Follower,
@@ -373,8 +373,10 @@ impl Startup<'_> {
         let head = follower.progress().head.ok_or_else(|| failed("no backend has a checkpoint"))?;
         let ids: Vec<_> = survey.opened().into_iter().map(|(id, _)| id).collect();
         let specs = adopt_settings(self.dir, &head.manifest, &ids)?.backends;
-        let is_attached =
-            |spec: &BackendSpec| backends.iter().any(|attached| attached.spec.id == spec.id);
+        let is_attached = |spec: &BackendSpec| {
+            let mut opened = backends.iter().map(|attached| &attached.spec);
+            opened.any(|own| own.id == spec.id && own.is_withheld() == spec.is_withheld())
+        };
         if specs.len() != backends.len() || !specs.iter().all(is_attached) {
             return Ok(false);
         }

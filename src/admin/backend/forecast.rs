@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backends::{BackendSpec, Micros, Price, plaintext_warning};
+use crate::backends::{BackendSpec, Micros, Price};
 use crate::replication::{Level, WaitOn};
 use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
@@ -33,9 +33,7 @@ pub(super) fn notes_for_new_backend(volume: &Volume, spec: &BackendSpec) -> Vec<
     let scrub_days = volume.runtime_settings.read().replication.scrub_days;
     let cost = describe_cost(spec, volume.namespace.stats().bytes, scrub_days);
     let notices = volume.registry.notices().into_iter().filter(|(id, _)| *id == spec.id);
-    let plaintext = plaintext_warning(spec, &volume.registry.specs());
-    let warnings = notices.map(|(_, notice)| notice.to_string()).chain(plaintext);
-    let warnings = warnings.map(|warning| format!("warning: {warning}"));
+    let warnings = notices.map(|(_, notice)| format!("warning: {notice}"));
     cost.into_iter()
         .chain(spec.fees())
         .chain(latency_advice(volume, spec))

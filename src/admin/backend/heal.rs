@@ -15,6 +15,7 @@ use crate::admin::backup::interruption::Interruption;
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::abbreviated_list;
+use crate::backends::Withheld;
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
@@ -24,7 +25,7 @@ use crate::protocol::operations::backend::membership::{
 use crate::protocol::progress_label::pace_suffix;
 use crate::replication::BackendState;
 use crate::replication::machine::{SurveyCounts, VerificationCounts};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{BackendId, ByteSize, Cid, Ino, Suggestion, counted, grouped};
 use crate::volume::lookup::{known_backend, resolve};
 use crate::volume::open::RECONCILE_DEADLINE;
@@ -488,6 +489,13 @@ impl Operation for SetReadOnly {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState> {
         let id = known_backend(volume, &self.id)?;
         let off = self.off;
+        let mut withheld =
+            volume.registry.specs().into_iter().filter_map(|spec| Withheld::of(&spec));
+        if off && let Some(backend) = withheld.find(|backend| backend.id == id) {
+            let remedy = Withheld::remedy(id.as_str(), Some(&volume.dir));
+            return Err(usage(backend.problem()).with_hint(remedy));
+        }
+
         volume.replicator.set_read_only(&id, !off).map_err(failed)?;
         let detail = if off { "writable again" } else { "set manually" };
         let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };

@@ -107,8 +107,8 @@ impl Operation for TestBackend {
         // A backend of the volume is never initialized again, which would hide an unmounted disk,
         // and a read-only one is not written to.
         let statuses = volume.registry.statuses();
-        let read_only =
-            statuses.iter().any(|status| status.id == configured.id && status.read_only);
+        let read_only = configured.is_withheld()
+            || statuses.iter().any(|status| status.id == configured.id && status.read_only);
         let mut open_spec = if read_only { spec.read_only() } else { spec.clone() };
         if configured.is_encrypted() {
             open_spec = open_spec.encrypted();

@@ -54,8 +54,8 @@ pub trait BackendConfig: Any {
     }
 
     /// Returns the reason why anyone may be able to read the stored blocks, or `None` if they are
-    /// private. Cairn warns about a public backend until its URL has `public=1`, so such a kind
-    /// must declare [`Setting::PUBLIC`](crate::backends::Setting::PUBLIC).
+    /// private. Cairn writes no plaintext there unless the URL has `public=1`, so such a kind must
+    /// declare [`Setting::PUBLIC`](crate::backends::Setting::PUBLIC).
     fn exposure(&self) -> Option<&'static str> {
         None
     }

@@ -109,6 +109,10 @@ impl Setting {
     pub(crate) const ENCRYPT: Self = Self::new("encrypt", "Encrypt", "1")
         .with_help("Set to 1 to encrypt everything. Create the keys first, with `cairn key add`.");
 
+    /// The form of [`Self::ENCRYPT`] for the kinds that do not declare it.
+    pub(crate) const PLAINTEXT: Self = Self::new("encrypt", "Encrypt", "0")
+        .with_help("Set to 0 to accept plaintext. This kind of backend cannot be encrypted.");
+
     pub(crate) const COMPRESS: Self = Self::new("compress", "Compression", "zstd")
         .with_help("Either zstd or none. An encrypted backend uses zstd by default.");
 
@@ -128,8 +132,7 @@ impl Setting {
     /// `public=1`: the user accepts that the blocks are public. Cairn handles it without calling
     /// [`BackendConfig::set`](crate::backends::BackendConfig::set).
     pub const PUBLIC: Self = Self::new("public", "Accept public access", "1")
-        .with_help("Set to 1 to accept that anyone can read the blocks, and end the warning.")
-        .expert();
+        .with_help("Set to 1 to accept that anyone can read the files, or if the node is private.");
 
     /// Returns the setting with this key that all kinds accept.
     pub(crate) fn common(key: &str) -> Option<&'static Self> {

@@ -30,7 +30,7 @@ use crate::admin::backend::membership::add_to_unmounted;
 use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
-use crate::cli::key::plaintext::warn_of_plaintext;
+use crate::cli::key::plaintext::{check_backends, choose_encryption};
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
 use crate::cli::mount::unit::{Unit, boot_or_login, check_program, has_systemd};
@@ -142,11 +142,17 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     }
 
     let volume = enter_volume(request, &folder, output)?;
+    let backends = if request.yes {
+        check_backends(&volume, &request.backends)?;
+        request.backends.clone()
+    } else {
+        choose_encryption(&volume, &request.backends)?
+    };
 
     // An earlier adoption leaves its mountpoint closed, and files may lie hidden in it. This guard
     // makes the folder accessible while the files move.
     let reopened = Reopened::at(&folder).map_err(failed)?;
-    let plan = Plan::new(folder, volume, &request.backends, request.local.change(), output)?;
+    let plan = Plan::new(folder, volume, &backends, request.local.change(), output)?;
     let Plan { folder, volume, .. } = &plan;
     if !request.allow_plaintext {
         plan.refuse_decryption()?;
@@ -289,7 +295,6 @@ fn prepare_volume(plan: &Plan, output: &Output) -> Result<()> {
     let dir = &plan.volume;
     let local = plan.local;
     let urls: Vec<String> = plan.added.iter().map(url_with_id).collect();
-    warn_of_plaintext(dir, &urls)?;
     let exists = Identity::exists(dir);
     if !exists {
         prepare_folder(dir)?;

@@ -14,7 +14,7 @@ use super::host::CLOCK_FIX;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::open::open_with_keys;
 use crate::backends::peer::members::node_of;
-use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, public_warning};
+use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, Withheld};
 use crate::protocol::operations::status::safety::Safety;
 use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
@@ -133,6 +133,10 @@ fn check_backend(
         return check_node_store(&name, node, mount_view);
     }
 
+    if let Some(withheld) = Withheld::of(spec) {
+        return check.problem(withheld.problem(), Withheld::remedy(spec.id.as_str(), None));
+    }
+
     let spec_to_probe = if read_only { spec.read_only() } else { spec.clone() };
     let report = match probe(spec_to_probe, keys.clone()) {
         Ok(report) => report,
@@ -214,8 +218,5 @@ pub(super) fn check_all(
     });
 
     findings.extend(check_failure_domains(locations));
-    let fix = "accept it as shown, or remove the backend";
-    let public_warnings = specs.iter().filter_map(public_warning);
-    findings.extend(public_warnings.map(|warning| Check("privacy").warning(warning, fix)));
     findings
 }

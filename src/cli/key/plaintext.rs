@@ -1,83 +1,124 @@
-//! Warns before a backend or a backup gets plaintext while the user encrypts elsewhere.
-//!
-//! Encryption is chosen separately for each backend and each backup, so a user who has set it up
-//! for one may wrongly expect it for the next.
+//! Checks the backends on a command line before anything is created, and proposes at a terminal to
+//! encrypt those that are off this machine.
 
 use std::path::Path;
 
-use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
-use crate::backends::{BackendSpec, plaintext_warning};
-use crate::cli::output::{Output, ask, is_interactive, print_stderr};
-use crate::cli::owner::was_set;
+use crate::backends::{BackendSpec, Clearance, Destination, check_new_backend};
+use crate::cli::output::{ask_for_text, is_interactive, print_stderr};
 use crate::config::Settings;
-use crate::types::error::{Result, failed};
+use crate::types::error::{Result, failed, usage};
 
 /// Returns the backends of a volume, or none if its settings cannot be read. The calling command
 /// reports that error.
-fn backends_of(dir: &Path) -> Vec<BackendSpec> {
+pub(crate) fn backends_of(dir: &Path) -> Vec<BackendSpec> {
     Settings::load(dir).map(|settings| settings.config.backends).unwrap_or_default()
 }
 
-/// Returns the warnings for the backends at `urls`, which join those of the volume in `dir`.
-fn plaintext_warnings<'u>(dir: &Path, urls: impl IntoIterator<Item = &'u String>) -> Vec<String> {
-    let mut specs = backends_of(dir);
-    let existing_count = specs.len();
-    for spec in urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok()) {
-        if specs.iter().all(|other| !other.is_same_backend(&spec)) {
-            specs.push(spec);
-        }
-    }
-    specs[existing_count..].iter().filter_map(|spec| plaintext_warning(spec, &specs)).collect()
-}
-
-/// At a terminal, fails unless the user accepts the warnings for `urls`.
-pub(crate) fn confirm_plaintext<'u>(
-    dir: &Path,
-    urls: impl IntoIterator<Item = &'u String>,
-) -> Result<()> {
-    if !is_interactive() {
-        return Ok(());
-    }
-
-    for warning in plaintext_warnings(dir, urls) {
-        print_stderr(format_args!("cairn: warning: {warning}"));
-        if !ask("Store plaintext there?").map_err(failed)? {
-            return Err(
-                failed("no backend was added").with_hint("to encrypt it, add encrypt=1 to its URL")
-            );
-        }
-    }
-    Ok(())
-}
-
-/// Like [`confirm_plaintext`], but still prints the warnings if there is no terminal.
-pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<()> {
-    if is_interactive() {
-        return confirm_plaintext(dir, urls);
-    }
-
-    for warning in plaintext_warnings(dir, urls) {
-        print_stderr(format_args!("cairn: warning: {warning}"));
-    }
-    Ok(())
-}
-
-/// Warns that a backup without keys is plaintext, if the user may believe otherwise.
-pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output) {
-    let backend_variable = BACKEND_VARIABLES.into_iter().find(|name| was_set(name));
-    // Cairn does not read these variables, but a user may expect them by analogy.
-    let unsupported_names = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
-    let unused_variable = unsupported_names.into_iter().find(|name| was_set(name));
-    let reason = match (backend_variable, unused_variable) {
-        (Some(name), _) => format!("{name} is for backends"),
-        (None, Some(name)) => format!("{name} has no effect"),
-        (None, None) if backends_of(dir).iter().any(BackendSpec::is_encrypted) => {
-            "the keys of the encrypted backends do not apply to it".to_owned()
-        }
-        (None, None) => return,
-    };
-
-    output.note(&format!(
-        "warning: the backup is not encrypted: {reason}; to encrypt a backup, {remedy}"
+/// Proposes to encrypt `destination`, and returns whether the user agrees. Needs a terminal.
+///
+/// # Errors
+/// Fails at the end of the input, which chooses neither.
+pub(crate) fn propose_encryption(destination: &Destination) -> Result<bool> {
+    print_stderr(format_args!(
+        "cairn: whoever has access to the storage of {} can read all files and names there, \
+         unless they are encrypted. Encrypted data is lost if all its keys are lost.",
+        destination.name
     ));
+
+    loop {
+        let Some(answer) = ask_for_text("Encrypt it? [Y/n]").map_err(failed)? else {
+            return Err(failed(format!("nothing was sent to {}", destination.name))
+                .with_hint("answer the question, or add encrypt=0 to the URL to store plaintext"));
+        };
+        match answer.to_lowercase().as_str() {
+            "" | "y" | "yes" => return Ok(true),
+            "n" | "no" => return Ok(false),
+            _ => {}
+        }
+    }
+}
+
+/// A backend on the command line that the volume does not have yet.
+struct NewBackend {
+    /// Its index among the given URLs.
+    position: usize,
+    spec: BackendSpec,
+}
+
+/// Returns the backends at `urls` that are not among `known`. The command itself reports an invalid
+/// URL.
+fn new_backends(urls: &[String], known: &[BackendSpec]) -> Vec<NewBackend> {
+    let parse = |(position, url): (usize, &String)| {
+        let spec = BackendSpec::parse(url, &[]).ok()?;
+        let is_new = known.iter().all(|other| !other.is_same_backend(&spec));
+        is_new.then_some(NewBackend { position, spec })
+    };
+    urls.iter().enumerate().filter_map(parse).collect()
+}
+
+/// Fails if one of the backends at `urls` may not join the volume in `dir`, which need not exist.
+/// They are judged together, so their order does not matter. Returns those to ask about.
+fn check_together(dir: &Path, urls: &[String]) -> Result<Vec<NewBackend>> {
+    let mut backends = backends_of(dir);
+    let added = new_backends(urls, &backends);
+    backends.extend(added.iter().map(|new| new.spec.clone()));
+
+    let mut undecided = Vec::new();
+    for new in added {
+        if check_new_backend(&new.spec, &backends)? == Clearance::Ask {
+            undecided.push(new);
+        }
+    }
+    Ok(undecided)
+}
+
+/// Asks about the backend `spec` at `url`, and returns the URL with `encrypt=1` or `encrypt=0`.
+fn with_answer(url: &str, spec: &BackendSpec) -> Result<String> {
+    // The URL of `spec` has lost any `id=`.
+    let url = BackendSpec::absolute_url(url).map_err(usage)?;
+    let given = BackendSpec { id: spec.id.clone(), url };
+    let is_wanted = propose_encryption(&Destination::of_backend(spec))?;
+    Ok(if is_wanted { given.encrypted().url } else { given.plaintext().url })
+}
+
+/// Like [`choose_encryption`], but asks nothing.
+pub(crate) fn check_backends(dir: &Path, urls: &[String]) -> Result<()> {
+    check_together(dir, urls).map(drop)
+}
+
+/// Checks the backends at `urls` for the volume in `dir`, and returns the URLs with the answers
+/// that the user gives at a terminal.
+pub(crate) fn choose_encryption(dir: &Path, urls: &[String]) -> Result<Vec<String>> {
+    let undecided = check_together(dir, urls)?;
+    let mut urls = urls.to_vec();
+    if undecided.is_empty() || !is_interactive() {
+        return Ok(urls);
+    }
+
+    for NewBackend { position, spec } in undecided {
+        urls[position] = with_answer(&urls[position], &spec)?;
+    }
+
+    // Once an answer has encrypted one backend, the local ones need a choice too.
+    let added = new_backends(&urls, &backends_of(dir));
+    let specs: Vec<_> = added.iter().map(|new| new.spec.clone()).collect();
+    for NewBackend { position, spec } in added {
+        let can_encrypt = Destination::of_backend(&spec).how_to_encrypt.is_some();
+        if can_encrypt && check_new_backend(&spec, &specs).is_err() {
+            urls[position] = with_answer(&urls[position], &spec)?;
+        }
+    }
+
+    check_backends(dir, &urls)?;
+    Ok(urls)
+}
+
+/// Like [`choose_encryption`] for one URL, but leaves a refusal to the volume, which may recognise
+/// one of its own backends at a new address.
+pub(crate) fn choose_encryption_of(dir: &Path, url: String) -> Result<String> {
+    let undecided = check_together(dir, std::slice::from_ref(&url)).unwrap_or_default();
+    match undecided.first() {
+        Some(new) if is_interactive() => with_answer(&url, &new.spec),
+        _ => Ok(url),
+    }
 }

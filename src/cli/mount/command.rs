@@ -28,7 +28,7 @@ use crate::backends::BackendSpec;
 use crate::backends::encryption::passphrase::BACKEND_VARIABLE;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, mounts};
-use crate::cli::key::plaintext::warn_of_plaintext;
+use crate::cli::key::plaintext::choose_encryption;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::owner::enter_or_reserve;
@@ -478,7 +478,7 @@ fn prepare_volume(
     local: LocalChange,
     start: &StartOptions,
 ) -> Result<()> {
-    warn_of_plaintext(dir, backends)?;
+    let backends = &choose_encryption(dir, backends)?;
     if !Identity::exists(dir) {
         let options = create_options(backends, "", "unixfs-v1-2025", local)?;
         warn_of_existing(dir, backends, AfterWarning::AskForConsent)?;

@@ -11,10 +11,10 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::existing::{AfterWarning, warn_of_existing};
-use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::{Target, mount_containing};
+use crate::cli::key::plaintext::choose_encryption;
 use crate::cli::output::{Output, shell_word, shown};
 use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
 use crate::content::Profile;
@@ -124,20 +124,16 @@ pub(crate) fn create_options(
 /// Runs `cairn init`.
 pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     let local = request.local.change();
-    let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
+    let mut options = create_options(&request.backends, &request.policy, &request.profile, local)?;
     let dir = own_new_volume(&volume_dir(request.volume.as_ref())?)?;
     if !Identity::exists(&dir) {
-        warn_of_existing(&dir, &request.backends, AfterWarning::Continue)?;
-        crate::cli::key::plaintext::warn_of_plaintext(&dir, &request.backends)?;
-        crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
+        options.backends = choose_encryption(&dir, &options.backends)?;
+        warn_of_existing(&dir, &options.backends, AfterWarning::Continue)?;
+        crate::cli::key::setup::ensure_keys(&dir, &options.backends)?;
     }
 
     let identity = Volume::create(&dir, &options)?;
     let config = Settings::load(&dir).map_err(usage)?;
-    for warning in config.backends.iter().filter_map(public_warning) {
-        output.note(&format!("warning: {warning}"));
-    }
-
     let created = CreatedVolume {
         volume: identity.id,
         dir: named_path(&dir).display().to_string(),

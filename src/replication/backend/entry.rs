@@ -4,7 +4,7 @@
 //!
 //! 1. The GC tracker, which tells garbage collection about the blocks that are in use.
 //! 2. The write gate, which refuses writes if this session (mount) does not own the volume.
-//! 3. The read-only switch, which the user sets.
+//! 3. The read-only switch, which the user sets. It is also on for a withheld backend.
 //! 4. The meter, which counts billable usage.
 //!
 //! Uploads of file data use a second handle, which applies the rate limit first.
@@ -50,7 +50,7 @@ pub(super) struct Entry {
     pub meter: Arc<Meter>,
     /// Cancelled when the backend goes down, and replaced when it recovers.
     pub down: Cancel,
-    /// Set while the user has made the backend read-only.
+    /// Set while the user has made the backend read-only, or it is withheld.
     pub is_read_only: Arc<AtomicBool>,
     /// Number of reads in flight.
     pub reads_in_flight: Arc<AtomicU32>,
@@ -74,7 +74,7 @@ pub(super) struct Entry {
 
 impl Entry {
     pub fn new(spec: BackendSpec, is_read_only: bool, gate: Arc<GateState>) -> Self {
-        Self {
+        let entry = Self {
             spec,
             backend: None,
             paced: None,
@@ -82,7 +82,7 @@ impl Entry {
             tracker: Arc::default(),
             meter: Arc::default(),
             down: Cancel::default(),
-            is_read_only: Arc::new(AtomicBool::new(is_read_only)),
+            is_read_only: Arc::default(),
             reads_in_flight: Arc::default(),
             prefetch_permits: Arc::new(Semaphore::new(1)),
             downloads: TransferWindow::with_slow_start(DOWNLOAD_TIME),
@@ -91,7 +91,21 @@ impl Entry {
             confirms_slowly: false,
             revoked: Cancel::default(),
             ejection: None,
-        }
+        };
+        entry.set_read_only(is_read_only);
+        entry
+    }
+
+    /// Sets the read-only switch from the user's flag and the present URL.
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.is_read_only.store(is_read_only || self.spec.is_withheld(), Ordering::Release);
+    }
+
+    /// Replaces the URL, which may withhold the backend or end that.
+    pub fn set_spec(&mut self, spec: BackendSpec, backend_table: &BackendTable) {
+        let member = backend_table.get(&spec.id);
+        self.spec = spec;
+        self.set_read_only(member.is_some_and(|member| member.record.read_only));
     }
 
     /// Records why the backend could not be opened. The handle of an absent disk is dropped,

@@ -330,7 +330,7 @@ impl Registry {
         let Some(entry) = entries.get_mut(&spec.id) else { return };
         let mut backend_table = self.backend_table.write();
         backend_table.set_settings(&spec.id, spec.url.clone(), spec.settings());
-        entry.spec = spec;
+        entry.set_spec(spec, &backend_table);
         self.activity.note();
         entry.install(backend, &self.backend_table, &mut backend_table, now);
     }
@@ -642,7 +642,7 @@ impl Registry {
     pub(crate) fn set_read_only(&self, id: &BackendId, read_only: bool) -> bool {
         let entries = self.entries.write();
         let Some(entry) = entries.get(id) else { return false };
-        entry.is_read_only.store(read_only, Ordering::Release);
+        entry.set_read_only(read_only);
         let mut backend_table = self.backend_table.write();
         if let Some(backend) = &entry.backend {
             backend_table.set_facts(id, entry.facts(backend.as_ref()));

@@ -94,7 +94,8 @@ fn are_nested(new: &Path, old: &Path) -> Option<bool> {
 }
 
 /// Opens a backend after checking that it does not overlap the volume folder or the mount point.
-/// With `create`, a backend that does not exist yet is initialized.
+/// With `create`, a backend that does not exist yet is initialized. One that would publish
+/// plaintext without `public=1` is opened read-only.
 ///
 /// The inner error means that the backend is currently unreachable, for example because its disk
 /// hangs.
@@ -146,7 +147,7 @@ pub(crate) fn open_backend_within(
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
     let deadline = spec.open_deadline(stall_timeout, create);
 
-    let spec = spec.clone();
+    let spec = if spec.is_withheld() { spec.read_only() } else { spec.clone() };
     let volume = volume.to_owned();
     let mountpoint = mountpoint.map(Path::to_owned);
     let open = move || {

@@ -51,7 +51,7 @@ fn adopt_policies(dir: &Path, own: &Settings, manifest: &Manifest) -> Result<()>
 }
 
 /// Returns this machine's backends, updated from the list in `manifest`. Of a backend that both
-/// have, only the switch to encryption is adopted.
+/// have, only the switch to encryption and the choice of `public=` are adopted.
 fn merge_backends(
     own: &[BackendSpec],
     manifest: &Manifest,
@@ -67,7 +67,9 @@ fn merge_backends(
         match specs.iter_mut().find(|known| known.id == listed.id || known.is_same_backend(&listed))
         {
             Some(known) if listed.is_encrypted() => *known = known.encrypted(),
-            Some(_) => {}
+            // A checkpoint from before this machine withdrew the permission must not restore it.
+            Some(known) if known.refuses_publishing() => {}
+            Some(known) => *known = known.with_publishing_choice_of(&listed),
             None => specs.push(listed),
         }
     }

@@ -161,6 +161,7 @@ impl Volume {
         let _membership_lock = self.registry.arrange();
         let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
+        self.replicator.load_successions().map_err(failed)?;
         *self.policy.write() = config.policy();
 
         let current = self.registry.specs();
@@ -173,7 +174,10 @@ impl Volume {
         self.checkpointer.show(head);
         for spec in config.backends {
             let old = current.iter().find(|old| old.id == spec.id);
-            if old.is_none_or(|old| old.is_encrypted() != spec.is_encrypted()) {
+            let has_changed = |old: &BackendSpec| {
+                old.is_encrypted() != spec.is_encrypted() || old.is_withheld() != spec.is_withheld()
+            };
+            if old.is_none_or(has_changed) {
                 self.attach_backend(spec);
             }
         }

@@ -50,7 +50,7 @@ impl KnownBackends {
         if let Some(index) = by_id.or_else(by_address).or_else(relocated) {
             let known = &mut specs[index];
             if known.is_same_location(named) {
-                *known = known.with_auth_of(named);
+                *known = known.with_auth_of(named).with_publishing_choice_of(named);
             } else {
                 // The backend has moved. Any other entry for its new address is an alias of it.
                 let id = known.id.clone();

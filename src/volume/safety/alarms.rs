@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use super::facts::SafetyFacts;
-use super::verdict::{conditions, is_due_to_unplugged_disks};
-use crate::backends::Topic;
+use super::verdict::{conditions, is_due_to_unplugged_disks, is_writer};
+use crate::backends::{Topic, Withheld};
 use crate::protocol::operations::status::safety::ConditionKind;
 use crate::replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
 use crate::types::{BackendId, Suggestion};
@@ -74,6 +74,9 @@ const ALARMS: [ConditionAlarm; 6] = [
 /// The prefix of the subject of the alarm for a backup target whose locks were not renewed.
 pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
 
+/// The prefix of the subject of the alarm for a withheld backend, before its id.
+const WITHHELD_ALARM: &str = "public:";
+
 /// The subjects of a cluster's alarms.
 const NO_LEADER: &str = "no_leader";
 const NO_SUCCESSOR: &str = "no_successor";
@@ -88,6 +91,10 @@ pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
             Some((name, node)) => format!("Schedule \"{name}\" of node \"{node}\" is overdue"),
             None => format!("Schedule \"{name}\" needs attention"),
         };
+    }
+
+    if let Some(id) = subject.strip_prefix(WITHHELD_ALARM) {
+        return format!("Backend \"{id}\" would publish files");
     }
 
     let title = match (kind, subject) {
@@ -134,6 +141,9 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         return format!("fix the cause, then run {}", Suggestion::cairn("schedule run").arg(name));
     }
 
+    if let Some(id) = alarm.subject.strip_prefix(WITHHELD_ALARM) {
+        return Withheld::remedy(id, None);
+    }
     if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
         return "if the change was not intended, stop its cause and run that command".to_owned();
     }
@@ -249,6 +259,29 @@ pub(super) fn update_alarms(
     events.observe(AlarmKind::BelowMin, NO_SUCCESSOR, successor_problem.as_deref(), delay);
 
     update_notice_alarms(registry, events);
+    update_withheld_alarms(facts, events);
+}
+
+/// Raises an alarm for each withheld backend of a writer, and clears the others. Returns the
+/// backends that have one.
+pub(super) fn update_withheld_alarms<'f>(
+    facts: &'f SafetyFacts,
+    events: &Events,
+) -> &'f [Withheld] {
+    let withheld = if is_writer(facts) { facts.withheld.as_slice() } else { &[] };
+    for backend in withheld {
+        let subject = format!("{WITHHELD_ALARM}{}", backend.id);
+        events.raise(AlarmKind::BelowMin, &subject, backend.problem().trim_end_matches('.'));
+    }
+
+    for alarm in events.alarms() {
+        if let Some(id) = alarm.subject.strip_prefix(WITHHELD_ALARM)
+            && withheld.iter().all(|backend| backend.id.as_str() != id)
+        {
+            events.clear(alarm.kind, &alarm.subject);
+        }
+    }
+    withheld
 }
 
 /// Raises an alarm for each urgent notice, and clears those whose notice is gone.

@@ -10,6 +10,7 @@
 //! the time for which the copies on an unreachable backend still count. A removable disk counts as
 //! *unplugged* only while it has been absent for no longer than its option `max_away=` allows.
 
+use crate::backends::Withheld;
 use crate::protocol::operations::status::safety::Following;
 use crate::types::{BackendId, Timestamp};
 
@@ -58,6 +59,8 @@ pub(super) struct SafetyFacts {
     pub has_local_syncs: bool,
     /// Some backend on another host is meant to hold files.
     pub has_off_machine_destination: bool,
+    /// The backends that get nothing new until their owner decides whether they may publish.
+    pub withheld: Vec<Withheld>,
     /// Some removable disk is unplugged.
     pub has_unplugged_disk: bool,
     /// After a recovery, the search for each file's blocks on the backends has not ended.

@@ -27,7 +27,7 @@ pub(super) use self::verdict::stale_cause;
 use super::backend::unplugged;
 use super::handle::Volume;
 use super::workers::recovery_check::CheckRecord;
-use crate::backends::{Topic, public_warning};
+use crate::backends::{Topic, Withheld};
 use crate::config::RuntimeSettings;
 use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
 use crate::protocol::operations::status::safety::{
@@ -82,13 +82,6 @@ struct CheckStatus {
     /// The backends whose copies the coverage may count wrongly: their check has not ended, or it
     /// has found damage that is not recorded yet.
     being_checked: Vec<BackendId>,
-}
-
-/// The result of [`Assessor::warnings`].
-struct Warnings {
-    texts: Vec<String>,
-    /// The IDs of the backends that anyone may be able to read.
-    public_backends: Vec<String>,
 }
 
 /// Gathers the safety facts from a running volume, for its status and its alarms.
@@ -148,8 +141,6 @@ impl Assessor {
             Duration::ZERO
         };
 
-        let Warnings { texts: warnings, public_backends } = self.warnings(&facts);
-
         let oldest_s = uncommitted.oldest.as_secs();
         Safety {
             conditions: verdict::conditions(&facts),
@@ -159,10 +150,10 @@ impl Assessor {
                 .map(|backend| verdict::coverage(&facts, backend))
                 .collect(),
             conflicts: self.checkpointer.conflicts().iter().map(summary).collect(),
-            warnings,
+            warnings: self.warnings(&facts),
             notes: unpinned_note(&facts).into_iter().collect(),
             holds: Vec::new(),
-            public_backends,
+            public_backends: facts.withheld.iter().map(|backend| backend.id.to_string()).collect(),
             locks: self.locks(),
             unplugged: unplugged::disks(&self.registry, &self.namespace),
             awaits_disk: false,
@@ -180,16 +171,8 @@ impl Assessor {
     }
 
     /// Collects the problems that the status shows, but that do not affect its verdict.
-    fn warnings(&self, facts: &SafetyFacts) -> Warnings {
+    fn warnings(&self, facts: &SafetyFacts) -> Vec<String> {
         let mut texts = same_disk_warnings(&self.registry.locations());
-        let mut public_backends = Vec::new();
-        for spec in self.registry.specs() {
-            if let Some(warning) = public_warning(&spec) {
-                texts.push(warning);
-                public_backends.push(spec.id.to_string());
-            }
-        }
-
         if facts.following.is_some() {
             texts.extend(facts.leader_problem.clone());
         }
@@ -198,12 +181,19 @@ impl Assessor {
         let notices = self.registry.notices().into_iter();
         let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
         texts.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
-        Warnings { texts, public_backends }
+        texts
     }
 
     /// Raises and clears the alarms of the conditions.
     pub fn observe(&self, events: &Events, delay: Duration) {
         alarms::update_alarms(&self.gather_facts(), &self.registry, events, delay);
+    }
+
+    /// Raises the alarms for withheld backends without waiting for the monitor, and returns those
+    /// backends.
+    pub fn raise_withheld(&self, events: &Events) -> Vec<Withheld> {
+        let facts = self.gather_facts();
+        alarms::update_withheld_alarms(&facts, events).to_vec()
     }
 
     fn gather_facts(&self) -> SafetyFacts {
@@ -288,6 +278,7 @@ impl Assessor {
             has_local_syncs: metadata.local_syncs
                 || uncommitted.acknowledged
                 || self.has_stranded_bytes(),
+            withheld: self.registry.specs().iter().filter_map(Withheld::of).collect(),
             has_unplugged_disk: !locations.unplugged.is_empty(),
             is_block_check_pending: BlockCheck::is_pending(&self.namespace).unwrap_or(true),
             conflicts: self.checkpointer.conflicts().len() as u64,

@@ -19,11 +19,12 @@ const STALE_AFTER_MS: u64 = 15_000;
 type Rule = fn(&SafetyFacts) -> Option<String>;
 
 /// The conditions and the rules that detect them, the most serious first.
-const RULES: [(ConditionKind, Rule); 16] = [
+const RULES: [(ConditionKind, Rule); 17] = [
     (ConditionKind::MetadataDamaged, metadata_damaged),
     (ConditionKind::Fenced, fenced),
     (ConditionKind::Conflict, conflict),
     (ConditionKind::UnreadableFiles, unreadable_files),
+    (ConditionKind::PublicBackend, public_backend),
     (ConditionKind::CheckpointNotReplicated, changes_not_replicated),
     (ConditionKind::LocalOnlyFiles, local_only_files),
     (ConditionKind::LocalSyncs, local_syncs),
@@ -111,7 +112,7 @@ fn is_every_backend_unplugged(facts: &SafetyFacts) -> bool {
 
 /// Returns whether this session writes the volume. Only then does it know what is not replicated
 /// yet.
-fn is_writer(facts: &SafetyFacts) -> bool {
+pub(super) fn is_writer(facts: &SafetyFacts) -> bool {
     facts.fence_reason.is_none() && facts.following.is_none()
 }
 
@@ -144,6 +145,11 @@ fn unreadable_files(facts: &SafetyFacts) -> Option<String> {
         let files = files_have(facts.damaged_files);
         format!("{files} uncommitted data that this disk has damaged; see `cairn events`.")
     })
+}
+
+fn public_backend(facts: &SafetyFacts) -> Option<String> {
+    let backend = facts.withheld.first()?;
+    is_writer(facts).then(|| backend.problem())
 }
 
 fn changes_not_replicated(facts: &SafetyFacts) -> Option<String> {

@@ -529,17 +529,18 @@ fn backups_are_scheduled_browsed_and_restored() {
 }
 
 #[test]
-fn private_kubo_gives_no_public_link() {
+fn publishing_kubo_gives_a_public_link() {
     let world = World::mountable();
     let kubo = KuboDaemon::start(&world);
     let volume = world.volume(&[], "min=2,target=2");
     let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
-    volume.cairn(&["backend", "add", &format!("{}?id=node&domain=node", kubo.url("private"))]).ok();
+    let url = format!("{}?id=node&domain=node&public=1", kubo.url("site"));
+    volume.cairn(&["backend", "add", &url]).ok();
     fs::write(site.mount.path("file"), "some text").unwrap();
     volume.cairn(&["sync"]).ok();
     wait_until("the node has a copy", || viewer.page("/file?path=file").contains("2 of 2"));
-    assert!(!viewer.page("/file?path=file").contains("Public link"));
+    assert_has(&viewer.page("/file?path=file"), "Public link");
 }
 
 #[test]

@@ -14,9 +14,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::http::gateway::Gateway;
-use crate::support::{
-    HttpMount, KuboDaemon, Mount, Run, Volume, World, cannot_run, run, token, wait_until,
-};
+use crate::support::{HttpMount, Mount, Run, Volume, World, cannot_run, run, token, wait_until};
 
 const NOBODY: u32 = 65534;
 const POLICY: &str = "min=1,target=2";
@@ -117,7 +115,7 @@ fn gateway_hides_private_files_from_other_users() {
     let mount = volume.mount();
     fill(&mount);
 
-    let server = gateway(&volume, &[]);
+    let server = gateway(&volume, &["--insecure"]);
     let get = |path: &str| curl(&world, &format!("{}{path}", server.url));
     let root = cid(&mount, "");
     let closed = cid(&mount, "closed/sub");
@@ -161,7 +159,7 @@ fn gateway_hides_private_files_from_other_users() {
     assert_eq!(get("/files/closed/").0, 403);
 
     // The owner can publish everything.
-    let all = gateway(&volume, &["--all"]);
+    let all = gateway(&volume, &["--all", "--insecure"]);
     assert_eq!(curl(&world, &format!("{}/ipfs/{own}", all.url)).0, 200);
 }
 
@@ -172,7 +170,7 @@ fn gateway_serves_cids_while_they_are_public() {
     let mount = volume.mount();
     fill(&mount);
 
-    let server = gateway(&volume, &[]);
+    let server = gateway(&volume, &["--insecure"]);
     let get = |path: &str| curl(&world, &format!("{}/ipfs/{path}", server.url));
     let [open, small, file] = ["open", "open/small", "open/large"].map(|name| cid(&mount, name));
     let leaf = Block::raw(large()[..1 << 20].to_vec().into()).cid;
@@ -207,7 +205,9 @@ fn responses_to_tokens_stay_out_of_shared_caches() {
     chmod(&tokens, 0o600);
 
     let with_tokens = ["--tokens", tokens.to_str().unwrap()];
-    for (options, scope) in [(&with_tokens[..], "private,"), (&[], "public,")] {
+    for (options, scope) in
+        [(&with_tokens[..], "private,"), (&[], "private,"), (&["--insecure"], "public,")]
+    {
         let server = gateway(&volume, options);
         for format in ["", "?format=raw", "?format=car"] {
             let path = format!("/ipfs/{}{format}", cid(&mount, "f"));
@@ -402,7 +402,7 @@ fn snapshot_keeps_ancestor_access_restrictions() {
     let can_read = |path: &str| {
         as_nobody(&world, "cat", &[&mount.text(&format!(".snapshots/{path}"))]).code == 0
     };
-    let server = gateway(&volume, &[]);
+    let server = gateway(&volume, &["--insecure"]);
     snapshot("all", "");
     snapshot("open", "open");
     assert!(can_read("all/open/small") && can_read("open/small"));
@@ -449,61 +449,4 @@ fn exports_trash_and_folders_are_private() {
     assert!(!warns());
     chmod(&volume.dir, 0o755);
     assert!(warns());
-}
-
-#[test]
-fn public_backend_warns_until_accepted() {
-    let world = World::mountable();
-    let kubo = KuboDaemon::start_as(&world, "online", true);
-    let url = |name: &str| format!("{}?id={name}&domain={name}", kubo.url(name));
-    let warned = |run: Run, id: &str| {
-        let stderr = run.ok().stderr;
-        assert!(stderr.contains(&format!("warning: backend \"{id}\" is public")), "{stderr}");
-    };
-
-    let volume = Volume { world: &world, dir: world.path("volume") };
-    warned(volume.cairn(&["init", "--policy", POLICY, "--backend", &url("one")]), "one");
-    let at = world.make_dir("mnt");
-    warned(volume.cairn(&["mount", at.to_str().unwrap(), "--backend", &url("two")]), "two");
-    volume.mounted().umount().ok();
-    let site = HttpMount::new(&volume);
-    warned(volume.cairn(&["backend", "add", &url("three")]), "three");
-    let accepted = volume.cairn(&["backend", "add", &format!("{}&public=1", url("four"))]).ok();
-    assert!(!accepted.stderr.contains("is public"), "{accepted:?}");
-
-    assert_eq!(volume.status()["safety"]["public_backends"], json!(["one", "three", "two"]));
-    wait_until("the state is ok", || volume.cairn(&["status", "--check"]).code == 0);
-    let places = || {
-        let page = |path| site.by(&site.viewer, Method::GET, path, "").body;
-        [volume.cairn(&["status"]).ok().stdout, page("/"), page("/backends")]
-    };
-    assert!(places().iter().all(|text| text.contains("public=1")));
-    for id in ["one", "two", "three"] {
-        volume.cairn(&["backend", "set", id, "public=1"]).ok();
-    }
-    assert_eq!(volume.status()["safety"]["public_backends"], json!([]));
-    assert!(places().iter().all(|text| !text.contains("is public")));
-}
-
-#[test]
-fn kubo_is_private_unless_it_serves_blocks() {
-    let world = World::mountable();
-    let offline = KuboDaemon::start(&world);
-    let mut online = KuboDaemon::start_as(&world, "online", true);
-    let volume = world.volume(&["a"], POLICY);
-    volume.probe_often();
-    let _mount = volume.mount();
-    let added = volume.cairn(&["backend", "add", &offline.url("offline")]).ok();
-    assert!(!added.stderr.contains("is public"), "{added:?}");
-
-    volume.cairn(&["backend", "add", &online.url("online")]).ok();
-    let public = || volume.status()["safety"]["public_backends"].clone();
-    assert_eq!(public(), json!(["online"]));
-
-    for (serves, expected) in [("false", json!([])), ("true", json!(["online"]))] {
-        online.kill();
-        online.ipfs(&["config", "--json", "Bitswap.ServerEnabled", serves]).ok();
-        online.up();
-        wait_until("a probe has seen the change", || public() == expected);
-    }
 }

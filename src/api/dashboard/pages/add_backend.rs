@@ -71,7 +71,9 @@ impl KindForm {
 
     /// Returns the settings of the kind that are always visible in the form.
     fn basic_settings(&self) -> impl Iterator<Item = &'static Setting> {
-        self.settings().filter(|setting| !setting.is_expert)
+        let can_encrypt = self.kind.setting(Setting::ENCRYPT.key).is_some();
+        let plaintext = (!can_encrypt).then_some(&Setting::PLAINTEXT);
+        self.settings().filter(|setting| !setting.is_expert).chain(plaintext)
     }
 
     /// Returns all settings of the kind that can have a field.

@@ -166,7 +166,7 @@ struct NodeInfo {
     flushes_writes: bool,
 }
 
-/// Checks the node's version and privacy, and reads its datastore settings.
+/// Checks the node's version, and reads its datastore settings.
 async fn handshake(rpc: &Rpc) -> Result<NodeInfo> {
     let Version { version } = rpc.call_json("version", &[]).await?;
     if is_too_old(&version, MIN_VERSION) {
@@ -179,7 +179,6 @@ async fn handshake(rpc: &Rpc) -> Result<NodeInfo> {
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
 
-    super::privacy::check(rpc).await;
     Ok(NodeInfo { version, flushes_writes: flushes(rpc).await })
 }
 
@@ -498,7 +497,6 @@ impl Backend for KuboBackend {
         self.listings.forget_old();
         self.rpc.renew().await?;
         self.rpc.call_json::<Version>("version", &[]).await?;
-        super::privacy::check(&self.rpc).await;
         Ok(())
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use url::Url;
 
 use super::backend::KuboBackend;
-use super::privacy::is_known_private;
 use super::scheme::KUBO;
 use crate::backends::backend::Backend;
 use crate::backends::error::BackendError;
@@ -69,9 +68,7 @@ impl BackendConfig for KuboConfig {
     }
 
     fn exposure(&self) -> Option<&'static str> {
-        // A node counts as public unless this process has opened it and found it private.
-        (!is_known_private(&self.address.shown()))
-            .then_some("by default Kubo announces and serves every block to the IPFS network")
+        Some("by default Kubo announces and serves every block to the IPFS network")
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {

@@ -18,7 +18,6 @@ pub(crate) mod descriptor;
 pub(crate) mod error;
 mod inventory;
 mod inventory_index;
-mod privacy;
 mod publish;
 pub(crate) mod repository;
 mod retrieve;

@@ -39,9 +39,12 @@ impl Request for SetBackend {
     const NAME: &'static str = "backend_set";
     type Response = ChangedBackend;
 
-    /// Encrypting a backend stores the keys on it.
+    /// Encrypting a backend stores the keys on it, and whether it may publish is up to the writer.
     fn is_read_only(&self) -> bool {
-        !self.values.keys().any(|key| key.trim().eq_ignore_ascii_case("encrypt"))
+        let needs_writer = |key: &String| {
+            ["encrypt", "public"].iter().any(|name| key.trim().eq_ignore_ascii_case(name))
+        };
+        !self.values.keys().any(needs_writer)
     }
 }
 
@@ -160,7 +163,7 @@ pub(crate) struct AddedBackend {
     /// Present if the URL is the new address of an unreachable backend of this volume.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub moved: bool,
-    /// Warning that the backend makes data public.
+    /// Present if a moved backend takes no new files, because it would publish them.
     pub warning: Option<String>,
     /// The expected monthly cost, and advice for a distant backend.
     #[serde(default)]

@@ -184,7 +184,7 @@ fn backends_of_other_volumes_are_left_alone() {
 
     let volume = world.encrypted_volume(&[world.backend_url("c")], "min=2,target=2");
     volume.cairn(&["backend", "add", &url]).fails(1, &["holds unencrypted data"]);
-    volume.cairn(&["backend", "add", &plain]).ok();
+    volume.cairn(&["backend", "add", &(plain + "&encrypt=0")]).ok();
     volume.cairn(&["backend", "set", "b", "encrypt=1"]).fails(2, &["another volume"]);
     other.cairn(&["key", "add", "--recovery"]).ok();
     let theirs = world.backend_url("c") + "&encrypt=1";
@@ -246,24 +246,20 @@ fn backups_and_backends_read_passphrases_alike() {
     back_up("comment").fails(2, &["looks like a comment"]);
     back_up("composed").ok();
     back_up("decomposed").ok();
-    world
-        .cairn(&[&create[..], &[&world.text("plain")]].concat())
-        .fails(0, &["the backup is not encrypted"]);
+    world.cairn(&[&create[..], &[&world.text("plain")]].concat()).fails(2, &["encrypt=0"]);
     mount.umount().ok();
     world.folder("new").cairn(&["recover", "--from", &url, "--passphrase-file", "decomposed"]).ok();
 }
 
 #[test]
-fn plaintext_backend_is_announced_and_the_configuration_keeps_its_mode() {
+fn plaintext_backend_is_shown_and_the_configuration_keeps_its_mode() {
     let world = World::new();
     let volume = world.encrypted_volume(&[world.backend_url("b")], "min=2,target=2");
     let config = world.path("linked.toml");
     fs::rename(volume.dir.join("cairn.toml"), &config).unwrap();
     std::os::unix::fs::symlink(&config, volume.dir.join("cairn.toml")).unwrap();
     fs::set_permissions(&config, fs::Permissions::from_mode(0o640)).unwrap();
-    volume.cairn(&["backend", "add", &world.backend_url("c")]).fails(0, &["in plaintext"]);
-    let accepted = volume.cairn(&["backend", "add", &(world.backend_url("d") + "&encrypt=0")]).ok();
-    assert!(!accepted.stderr.contains("plaintext"), "{accepted:?}");
+    volume.cairn(&["backend", "add", &(world.backend_url("c") + "&encrypt=0")]).ok();
 
     let status = volume.cairn(&["status"]).ok().stdout;
     let row = |id| status.lines().find(|line| line.starts_with(id)).unwrap();

@@ -1,6 +1,7 @@
 //! Tests of encrypted backends.
 
 mod keys;
+mod plaintext;
 mod servers;
 mod tampering;
 
