@@ -8,6 +8,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use super::files::access::{denied, find_as, principal};
+use super::policy::single_files::WARNING_START;
 use crate::metadata::Principal;
 use crate::protocol::auth::Access;
 use crate::protocol::operations::backend::heal::{Heal, HealReport, Trim};
@@ -160,6 +161,11 @@ fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
 
     for record in status.last_backup.iter_mut().chain(&mut status.last_drill) {
         record.path.clear();
+    }
+
+    let warnings = status.safety.iter_mut().flat_map(|safety| &mut safety.warnings);
+    for warning in warnings.filter(|warning| warning.starts_with(WARNING_START)) {
+        *warning = format!("{WARNING_START} ({OWNER_ONLY})");
     }
 
     status.checkpoint.cid = None;

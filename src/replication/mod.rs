@@ -95,6 +95,7 @@ pub(crate) use self::journal::writer::{Journal, Receipt};
 pub use self::options::ReplicatorOptions;
 pub(crate) use self::ownership::{Description, Host, OwnerRecord, Ownership};
 pub use self::policy::assign::Assignment;
+pub(crate) use self::policy::backends::single_file_refusal;
 pub use self::policy::book::{
     Definition, PolicyBook, Resolved, TooManyPolicies, check_definition, check_name, expression,
 };

@@ -101,6 +101,7 @@ impl Replicator {
         };
 
         let policies = Arc::new(PolicyBook::new(namespace.policy_expressions()?));
+        policies.set_successions(namespace.facts.successions()?);
         let book = Arc::clone(&policies);
         // Let the metadata limit the number of policies that one content accumulates.
         namespace.keep_strictest_by(Box::new(move |numbers| {

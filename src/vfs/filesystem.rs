@@ -348,6 +348,16 @@ impl Vfs {
         self.converge(ino, progress)
     }
 
+    /// Gives an inode the rule that it had in an earlier state, but lifts no exclusion of its own.
+    pub(crate) fn restore_rule(&self, ino: Ino, rule: &str) -> Result<()> {
+        self.base.policies.restore_rule(ino, rule)
+    }
+
+    /// Returns the files, up to a limit, that only their own rule keeps off a backend.
+    pub(crate) fn files_excluded_alone(&self) -> Result<Vec<Ino>> {
+        Ok(self.base.file_exclusions.list()?.into_iter().collect())
+    }
+
     /// Commits all dirty files, then applies the current policies to the pins under `ino`. Returns
     /// the number of pins.
     ///

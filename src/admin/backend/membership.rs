@@ -19,12 +19,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::shares::{self, PartialBackends};
+use super::succession;
 use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::abbreviated_list;
 use crate::archive::CarFolder;
 use crate::backends::peer::members::node_of;
-use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
+use crate::backends::{
+    Backend, BackendError, BackendSpec, Withheld, check_changed_backend, check_new_backend,
+    object_lock, wrap,
+};
 use crate::config::Config;
 use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventQuery};
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -201,6 +205,7 @@ fn try_add(
     };
     // A backend that would be refused is not created, but its URL may lead to a known one.
     let spec = spec.and_then(|spec| {
+        check_new_backend(&spec, &existing)?;
         if replaced.is_none() {
             shares::check_room(volume, &spec)?;
         }
@@ -239,6 +244,9 @@ fn try_add(
 
     let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
     let earlier = PartialBackends::current(volume);
+    if let Some(old) = replaced {
+        succession::take_place_in_rules(volume, old, &spec.id)?;
+    }
     register_backend(volume, &spec, opened)?;
     if replaced.is_none() {
         keep_complete(volume, &spec, &earlier, mountpoint)?;
@@ -277,7 +285,7 @@ fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     let same_domain = location_in_same_domain(volume, &spec.id);
     Ok(AddedBackend {
         notes: super::forecast::notes_for_new_backend(volume, &spec),
-        warning: public_warning(&spec),
+        warning: None,
         id: spec.id,
         url: spec.url,
         contents_considered,
@@ -344,7 +352,7 @@ fn relocate(
         same_place_as: None,
         notes: Vec::new(),
         moved: true,
-        warning: public_warning(spec),
+        warning: Withheld::of(spec).map(|backend| backend.describe(&volume.dir)),
     })
 }
 
@@ -374,7 +382,7 @@ impl Operation for SetBackend {
 
 /// Changes settings in a backend's URL, and reopens it. If the backend cannot be opened with the
 /// new settings, nothing changes, unless it was already unreachable.
-fn change_settings(
+pub(super) fn change_settings(
     volume: &Volume,
     id: BackendId,
     values: BTreeMap<String, String>,
@@ -386,6 +394,7 @@ fn change_settings(
         return Err(not_found(format!("backend `{id}` was removed by another request")));
     };
     let changed = spec.with(&values).map_err(usage)?;
+    check_changed_backend(spec, &changed, &volume.registry.specs())?;
     let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
 
     // Repeating encrypt=1 sets up a backend whose URL was edited by hand.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::membership;
+use super::succession::{Handover, take_place_in_rules};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
@@ -174,7 +175,7 @@ impl Operation for ReplaceBackend {
                 )));
             }
             (None, Some(url)) => {
-                let new = add_replacement(volume, &old, url, mountpoint)?;
+                let new = add_replacement(volume, &old, url, &self.dropped, mountpoint)?;
                 MoveRecord { from: Some(old), to: Some(new), ..new_job(volume, MoveKind::Replace) }
             }
         };
@@ -193,21 +194,36 @@ impl Operation for ReplaceBackend {
 }
 
 /// Adds the backend at `url` as the successor of `old`, unless the volume has it, and returns its
-/// id.
+/// id. `dropped` lists the settings of `old` that it is not to have.
 fn add_replacement(
     volume: &Volume,
     old: &BackendId,
     url: &str,
+    dropped: &[String],
     mountpoint: Option<&Path>,
 ) -> Result<BackendId> {
     ensure_no_overlapping_job(volume, &[old])?;
+    let removed =
+        |id: &BackendId| not_found(format!("backend `{id}` was removed by another request"));
+    let handover =
+        Handover { old: volume.registry.spec_of(old).ok_or_else(|| removed(old))?, dropped };
+    handover.check_labels(volume, url)?;
+
     let disk = super::rotation::prepare_new_disk(volume, url, Some(old))?;
-    let url = disk.as_ref().map_or(url, |disk| &disk.url);
+    let url = &handover.successor_url(disk.as_ref().map_or(url, |disk| &disk.url))?;
     super::encryption::check_replacement(volume, old, url)?;
 
     let new = membership::find_or_add_successor(volume, url, old, mountpoint)?;
     if new == *old {
         return Err(usage("OLD and NEW are the same backend"));
+    }
+
+    // A new backend has had both before its first upload, but one that the volume knew has not.
+    take_place_in_rules(volume, old, &new)?;
+    let inherited =
+        handover.inheritance(&volume.registry.spec_of(&new).ok_or_else(|| removed(&new))?);
+    if !inherited.is_empty() {
+        membership::change_settings(volume, new.clone(), inherited, mountpoint)?;
     }
     failpoint::reach("daemon.replace.added");
     Ok(new)

@@ -12,3 +12,4 @@ pub(crate) mod other_keys;
 mod rotation;
 pub(crate) mod self_test;
 pub(crate) mod shares;
+mod succession;

@@ -9,7 +9,9 @@ use std::path::Path;
 use url::Url;
 
 use crate::backends::open::open_plain;
-use crate::backends::{BackendSpec, Condition, disk_id, marker_at, mount_point_of, pinned_disk};
+use crate::backends::{
+    BackendSpec, Condition, check_new_backend, disk_id, marker_at, mount_point_of, pinned_disk,
+};
 use crate::config::Config;
 use crate::types::error::{Result, failed, usage};
 use crate::types::{BackendId, printable};
@@ -63,6 +65,7 @@ pub(super) fn prepare_new_disk(
     let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
     BackendSpec::parse(url, &taken).map_err(usage)?;
     let new = inherit_settings(&requested, template, replaced)?;
+    check_new_backend(&new, &specs)?;
 
     // Store the pinned URLs, and mark those backends as unplugged, before the new disk gets a
     // marker.
@@ -76,7 +79,8 @@ pub(super) fn prepare_new_disk(
 }
 
 /// Returns the specification of a new disk, with the settings of `template` that `requested` does
-/// not give. Only the successor of `template` inherits its failure domain.
+/// not give. Only the successor of `template` inherits its failure domain, and no successor inherits
+/// `encrypt=0`.
 fn inherit_settings(
     requested: &BackendSpec,
     template: &BackendSpec,
@@ -85,6 +89,9 @@ fn inherit_settings(
     let mut inherited = template.unpinned().without("read_only");
     if replaced != Some(&template.id) {
         inherited = inherited.without("domain");
+    }
+    if replaced.is_some() && !template.is_encrypted() {
+        inherited = inherited.without("encrypt");
     }
 
     let new = inherited.moved_to(&requested.unpinned());

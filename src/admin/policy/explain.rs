@@ -58,6 +58,7 @@ impl Operation for ExplainPolicy {
         let content =
             info.content.as_ref().map(|record| content_policies(volume, &info.link.cid, record));
 
+        let unknown = plan.unknown.iter().filter(|id| !policies.has_successor(id));
         Ok(PolicyExplanation {
             path,
             kind: info.inode.kind,
@@ -68,7 +69,7 @@ impl Operation for ExplainPolicy {
             content,
             empty: info.inode.kind == FileKind::File && info.content.is_none(),
             places: plan.places.into_iter().map(placement).collect(),
-            unknown: plan.unknown.iter().map(ToString::to_string).collect(),
+            unknown: unknown.map(ToString::to_string).collect(),
             wait: ExplainedWait {
                 copies: plan.wait.copies as u64,
                 have: plan.wait.have.map(|have| have as u64),

@@ -4,3 +4,4 @@ pub(crate) mod explain;
 pub(crate) mod preview;
 pub(crate) mod rule_change;
 pub(crate) mod rules;
+pub(crate) mod single_files;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::preview::{preview_policies, preview_rule, unmet_target};
+use super::single_files;
 use crate::admin::backend::shares::{self, PartialBackends};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::config::Config;
@@ -194,7 +195,11 @@ fn changed_definition(volume: &Volume, name: &str, text: &str) -> Result<(Volume
 
     let mut definitions = definitions_of(volume);
     definitions.insert(name.to_owned(), text.trim().to_owned());
-    Ok((VolumePolicies { policy, definitions }.checked(volume)?, named_policy))
+    let policies = VolumePolicies { policy, definitions }.checked(volume)?;
+    if !volume.replicator.policies().is_plain() {
+        single_files::check_definition(volume, &policies.tried(volume)?, name)?;
+    }
+    Ok((policies, named_policy))
 }
 
 /// Validates `rule` for the inode at `path`, and returns the policy that it would have.
@@ -297,13 +302,14 @@ pub(crate) fn set_path(
     })
 }
 
-/// Returns the backends that `policy` names but the volume does not have.
+/// Returns the backends that `policy` names but the volume does not have, and has not replaced.
 fn unknown_backends(volume: &Volume, policy: &Policy) -> Vec<String> {
     let specs = volume.registry.specs();
     let named_ids = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
     let unknown_ids =
         named_ids.filter(|id| !id.is_local() && !specs.iter().any(|spec| spec.id == **id));
-    unknown_ids.map(ToString::to_string).collect()
+    let policies = volume.replicator.policies();
+    unknown_ids.filter(|id| !policies.has_successor(id)).map(ToString::to_string).collect()
 }
 
 /// Creates or changes a named policy, and replans the pins that use it.

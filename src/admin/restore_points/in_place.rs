@@ -161,7 +161,7 @@ impl InPlace<'_, '_> {
 
         // The policy comes first, so that the files below are not replicated by another rule.
         if old.inode.policy != new.inode.policy && new.flags().is_empty() {
-            vfs.set_policy_at(new.ino, &old.inode.policy)
+            vfs.restore_rule(new.ino, &old.inode.policy)
                 .map_err(|error| vfs_failure(error, &path_of(names)))?;
         }
 
@@ -323,7 +323,11 @@ impl InPlace<'_, '_> {
         // afterwards.
         let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
         volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
-        let result = self.editor.replace(volume, staged, entry);
+        let mut result = self.editor.replace(volume, staged, entry);
+        // Like any save, the rename has passed on the rule of the file that it replaced.
+        if result.is_ok() && old.inode.policy.is_empty() && !new.inode.policy.is_empty() {
+            result = volume.vfs.restore_rule(ino, "").map_err(failed);
+        }
         if !old.flags().is_empty() {
             volume.vfs.set_inode_flags(ino, old.flags()).map_err(failed)?;
         }

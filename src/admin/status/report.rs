@@ -20,6 +20,7 @@ use crate::admin::backend::{migration, shares};
 use crate::admin::backup::locks::LockedTargets;
 use crate::admin::backup::log::BackupLog;
 use crate::admin::operation::{Context, Operation, Registered, register};
+use crate::admin::policy::single_files;
 use crate::backends::encryption::key_store::KeyStore;
 use crate::backends::encryption::state::StateFile;
 use crate::backends::{UrlOptions, is_public};
@@ -172,6 +173,10 @@ fn complete_safety(volume: &Volume, safety: &mut Safety) {
     safety.holds = held_restore_points(volume);
 
     // Status must still answer when rows are damaged.
+    match single_files::status_warning(volume) {
+        Ok(warning) => safety.warnings.extend(warning),
+        Err(error) => safety.warnings.push(format!("cannot read the rules of files: {error}")),
+    }
     if let Err(error) = crate::volume::safety::add_backlog(volume, safety) {
         safety.warnings.push(format!("cannot read the replication queue: {error}"));
     }
@@ -200,6 +205,7 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         .verdict(&safety, over_budget.as_deref());
     add_inode_shortage(volume, &mut verdict);
     add_transitions(volume, &mut verdict, &mut safety);
+    super::open_cluster::add_open_cluster(volume, &mut verdict, &mut safety);
     super::backups::add_faults(volume, &mut verdict, &mut safety);
 
     let mut alarms = volume.events.alarms();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::database::Database;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, encode};
@@ -58,6 +58,8 @@ pub(crate) enum Note<'a> {
     PackScrub(&'a BackendId),
     /// The inodes whose files this machine's cache never evicts.
     KeptPaths,
+    /// The names that the files among them had when the list was stored.
+    KeptNames,
     /// The time of a recent garbage collection of the local store.
     LocalCollection,
 }
@@ -81,6 +83,7 @@ impl Note<'_> {
             Self::RecoveryCheck(id) => format!("Frecoverable:{id}").into_bytes(),
             Self::PackScrub(id) => format!("Fpackscrub:{id}").into_bytes(),
             Self::KeptPaths => b"Fkept".to_vec(),
+            Self::KeptNames => b"Fkeptnames".to_vec(),
             Self::LocalCollection => b"Fcollected".to_vec(),
             Self::StaleLinks => b"Flinks".to_vec(),
         }
@@ -96,6 +99,29 @@ pub(crate) struct NoteRecord {
 
 impl Stored for NoteRecord {}
 
+/// Parses the row `key` of a note, if it exists.
+pub(crate) fn decode_note<T: DeserializeOwned>(
+    key: &[u8],
+    row: Option<NoteRecord>,
+) -> Result<Option<T>> {
+    let value = row.map(|note| serde_json::from_slice(&note.json));
+    value.transpose().map_err(|error| damaged(key, error.to_string()))
+}
+
+/// Like [`Notes::read`], within a transaction.
+pub(crate) fn read_note<T: DeserializeOwned>(tx: &Tx<'_>, note: &Note<'_>) -> Result<Option<T>> {
+    let key = note.key();
+    decode_note(&key, tx.get(&key)?)
+}
+
+/// Like [`Notes::write`], within a transaction.
+pub(crate) fn write_note(tx: &mut Tx<'_>, note: &Note<'_>, value: &impl Serialize) -> Result<()> {
+    let key = note.key();
+    let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
+    tx.inner.put(&key, &encode(&NoteRecord { json }));
+    Ok(())
+}
+
 component! {
     /// The rows that hold the state of higher layers.
     pub(crate) struct Notes(db: &Arc<Database>) {
@@ -107,15 +133,12 @@ impl Notes {
     /// Reads a note; `None` if it was never written.
     pub fn read<T: DeserializeOwned>(&self, note: &Note<'_>) -> Result<Option<T>> {
         let key = note.key();
-        let value = self.read_json(&key)?.map(|json| serde_json::from_slice(&json));
-        value.transpose().map_err(|error| damaged(&key, error.to_string()))
+        decode_note(&key, self.db.row(&key)?)
     }
 
     /// Writes a note. It becomes durable with the next sync of the engine.
     pub fn write(&self, note: &Note<'_>, value: &impl Serialize) -> Result<()> {
-        let key = note.key();
-        let json = serde_json::to_vec(value).map_err(|error| damaged(&key, error.to_string()))?;
-        self.write_json(&key, &json)
+        self.db.run(|tx| write_note(tx, note, value))
     }
 
     /// Deletes notes in one transaction.

@@ -18,6 +18,9 @@ use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encod
 use crate::types::Ino;
 use crate::types::macros::component;
 
+/// The extended attribute of a snapshot's root that lists the rules of the directories above it.
+const INHERITED_ATTRIBUTE: &[u8] = b"system.cairn.inherited";
+
 fn policy_key(number: u32) -> Vec<u8> {
     [&[keys::POLICY], number.to_be_bytes().as_slice()].concat()
 }
@@ -71,6 +74,24 @@ impl PolicyRows {
             request_walk(tx, ino);
             Ok(inode)
         })
+    }
+
+    /// Stores the rules that the root of a snapshot inherited in the tree, root first.
+    pub fn set_inherited_rules(&self, top: Ino, rules: &[String]) -> Result<()> {
+        debug_assert!(top.is_frozen(), "only a snapshot lacks its ancestors");
+        let key = keys::under(keys::XATTR, top, INHERITED_ATTRIBUTE);
+        self.db.run(|tx| {
+            tx.inner.put(&key, rules.join(";").as_bytes());
+            tx.marked.push(key.clone());
+            Ok(())
+        })
+    }
+
+    /// Returns what [`Self::set_inherited_rules`] has stored, or no rules.
+    pub fn inherited_rules(&self, top: Ino) -> Result<Vec<String>> {
+        let key = keys::under(keys::XATTR, top, INHERITED_ATTRIBUTE);
+        let Some(value) = self.db.engine().get(&key)? else { return Ok(Vec::new()) };
+        Ok(String::from_utf8_lossy(&value).split(';').map(str::to_owned).collect())
     }
 
     /// Calls [`request_walk`] in a transaction of its own.

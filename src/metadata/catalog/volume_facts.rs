@@ -9,7 +9,9 @@
 use std::sync::Arc;
 
 use crate::metadata::database::Database;
+use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::Result;
+use crate::metadata::records::damaged;
 use crate::types::macros::component;
 use crate::types::{BackendId, Timestamp};
 
@@ -23,6 +25,8 @@ const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
 /// The keys of the two fields of [`PlacementFacts`].
 const MIRRORED_TARGET: &[u8] = b"X\0\0\0\0\0\0\0\0m";
 const OFF_MACHINE_SINCE: &[u8] = b"X\0\0\0\0\0\0\0\0o";
+/// The key prefix of the rows of each [`Succession`]. `OLD/NEW` follows it.
+const SUCCESSION: &[u8] = b"X\0\0\0\0\0\0\0\0s";
 /// The key of a Unix time after which no write was acknowledged without its replicas. To
 /// acknowledge a write is to report it to the application as stored.
 const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
@@ -52,6 +56,25 @@ pub(crate) struct PlacementFacts {
     /// Contents created before this Unix time get no copy off this machine until the owner asks.
     /// `None` if the volume has not decided yet.
     pub off_machine_since_s: Option<u64>,
+}
+
+/// The record that the backend `new` has taken the place of `old` in every rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Succession {
+    pub old: BackendId,
+    pub new: BackendId,
+}
+
+impl Succession {
+    fn key(&self) -> Vec<u8> {
+        [SUCCESSION, format!("{}/{}", self.old, self.new).as_bytes()].concat()
+    }
+
+    fn from_key(key: &[u8]) -> Option<Self> {
+        let (old, new) =
+            std::str::from_utf8(key.strip_prefix(SUCCESSION)?).ok()?.split_once('/')?;
+        Some(Self { old: old.parse().ok()?, new: new.parse().ok()? })
+    }
 }
 
 component! {
@@ -150,6 +173,21 @@ impl VolumeFacts {
             } else {
                 tx.remove(draining_key(id));
             }
+            Ok(())
+        })
+    }
+
+    pub fn successions(&self) -> Result<Vec<Succession>> {
+        let rows = self.db.snapshot()?.below(SUCCESSION)?;
+        let parse =
+            |key: &[u8]| Succession::from_key(key).ok_or_else(|| damaged(key, "invalid id"));
+        rows.iter().map(|(key, _)| parse(key)).collect()
+    }
+
+    /// Records a succession for good, because a restore can bring back a rule of any age.
+    pub fn note_succession(&self, succession: &Succession) -> Result<()> {
+        self.db.run(|tx| {
+            tx.put(succession.key(), &1u64);
             Ok(())
         })
     }

@@ -17,6 +17,7 @@ pub(super) mod permissions;
 pub(super) mod quota;
 pub(super) mod rename;
 pub(super) mod replay;
+pub(super) mod rule_transfer;
 pub(super) mod snapshots;
 pub(super) mod tree_copy;
 pub(super) mod view;

@@ -3,7 +3,8 @@
 //! A rename is one transaction with the semantics of renameat2(2). It checks the flags, the kinds
 //! of both inodes and that no directory becomes its own ancestor. It also moves the quota charges,
 //! and lets a file inherit the recovery fallback of the file that it replaces. The *fallback* is
-//! the earlier content that a recovery uses if the newest one did not reach a backend.
+//! the earlier content that a recovery uses if the newest one did not reach a backend. The
+//! file also inherits its policy rule and its keep mark; see [`RuleTransfer`].
 
 use std::sync::Arc;
 
@@ -16,7 +17,9 @@ use super::entries::{
 use super::flags::flags_of;
 use super::limits::{MAX_DEPTH, MAX_LINKS};
 use super::quota::charge::{Limits, charge_move, charge_new, quotas_in};
+use super::rule_transfer::{Predecessor, RuleTransfer, TrashNote};
 use crate::metadata::catalog::fallbacks::keep_displaced;
+use crate::metadata::catalog::notes::{Note, decode_note};
 use crate::metadata::catalog::policies::request_walk;
 use crate::metadata::catalog::references::settled_content;
 use crate::metadata::database::{Database, Tx};
@@ -52,6 +55,15 @@ impl RenameMode {
     }
 }
 
+/// What a rename does about replication policies.
+pub(crate) struct PolicyEffects {
+    /// Requests a policy walk: a later pass that applies the policy of the new location to the
+    /// moved inodes.
+    pub walk: bool,
+    /// Changes the rule of the source. Apart from this, a file inherits from one that it replaces.
+    pub transfer: Option<RuleTransfer>,
+}
+
 component! {
     /// Moves and exchanges directory entries.
     pub(crate) struct Renamer(db: &Arc<Database>) {
@@ -60,16 +72,14 @@ component! {
 }
 
 impl Renamer {
-    /// Moves the entry `from` to `to`, and returns the inode that was replaced, if any. If `walk`
-    /// is true, also requests a policy walk: a later pass that applies the replication policy of
-    /// the new location to the moved inodes.
+    /// Moves the entry `from` to `to`, and returns the inode that was replaced, if any.
     pub fn rename(
         &self,
         from: EntryName<'_>,
         to: EntryName<'_>,
         mode: RenameMode,
         now: Timestamp,
-        walk: bool,
+        effects: &PolicyEffects,
     ) -> Result<Option<Removed>> {
         let whiteout = match mode {
             RenameMode::Whiteout { uid, gid } => {
@@ -100,7 +110,18 @@ impl Renamer {
             };
             move_inode(tx, moved, from.parent, to.parent, now, fallback)?;
 
-            if walk {
+            if let Some(transfer) = &effects.transfer {
+                transfer.apply(tx, moved)?;
+            }
+            if let Some(Removed { ino, inode }) = &removed
+                && inode.kind == FileKind::File
+                && !matches!(effects.transfer, Some(RuleTransfer::EnterTrash(_)))
+            {
+                let replaced = Predecessor { ino: *ino, rule: inode.policy.clone() };
+                RuleTransfer::Inherit(replaced).apply(tx, moved)?;
+            }
+
+            if effects.walk {
                 request_walk(tx, moved);
                 if let Some(exchanged) = rename.exchanged() {
                     request_walk(tx, exchanged.ino);
@@ -108,6 +129,30 @@ impl Renamer {
             }
             Ok(removed)
         })
+    }
+
+    /// Applies `transfer` to an inode without renaming it, and returns the inode's new record.
+    pub fn transfer_rule(&self, ino: Ino, transfer: &RuleTransfer) -> Result<InodeRecord> {
+        self.db.run(|tx| {
+            transfer.apply(tx, ino)?;
+            tx.inode(ino)
+        })
+    }
+
+    /// Returns the note of an inode that has been given a rule for its stay in a trash.
+    pub fn trash_note(&self, ino: Ino, inode: &InodeRecord) -> Result<Option<TrashNote>> {
+        if !inode.has_xattrs {
+            return Ok(None);
+        }
+        let key = TrashNote::key(ino);
+        self.db.engine().get(&key)?.map(|json| TrashNote::decode(&key, &json)).transpose()
+    }
+
+    /// Returns whether an inode has a keep mark of its own.
+    pub fn is_kept(&self, ino: Ino) -> Result<bool> {
+        let key = Note::KeptPaths.key();
+        let kept: Option<Vec<Ino>> = decode_note(&key, self.db.row(&key)?)?;
+        Ok(kept.is_some_and(|kept| kept.contains(&ino)))
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn visible_xattrs(reader: &dyn Reader, ino: Ino) -> Result<Vec<(Vec<u
 }
 
 /// Returns whether an inode has any attribute, including internal ones.
-fn has_any_xattr(tx: &Tx<'_>, ino: Ino) -> Result<bool> {
+pub(super) fn has_any_xattr(tx: &Tx<'_>, ino: Ino) -> Result<bool> {
     Ok(tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some())
 }
 

@@ -15,7 +15,7 @@ use crate::metadata::namespace::entries::{Created, NewNode, Removed};
 use crate::metadata::namespace::fsck::problem::Problem;
 use crate::metadata::namespace::inodes::SetAttributes;
 use crate::metadata::namespace::quota::records::{QuotaLimits, QuotaUsage};
-use crate::metadata::namespace::rename::{EntryName, RenameMode};
+use crate::metadata::namespace::rename::{EntryName, PolicyEffects, RenameMode};
 use crate::metadata::namespace::snapshots::SnapshotNote;
 use crate::metadata::namespace::tree_copy::{CopyProgress, TreeCounts};
 use crate::metadata::namespace::xattrs::XattrFlags;
@@ -168,7 +168,7 @@ impl Namespace {
         let (new_parent, new_name) = to;
         let from = EntryName { parent: old_parent, name: old_name };
         let to = EntryName { parent: new_parent, name: new_name };
-        self.renamer.rename(from, to, mode, now, walk)
+        self.renamer.rename(from, to, mode, now, &PolicyEffects { walk, transfer: None })
     }
 }
 

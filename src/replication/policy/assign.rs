@@ -29,6 +29,12 @@ impl Replicator {
         &self.shared.policies
     }
 
+    /// Applies the recorded successions of backends to all policies.
+    pub(crate) fn load_successions(&self) -> Result<(), ReplicationError> {
+        self.shared.policies.set_successions(self.shared.namespace.facts.successions()?);
+        Ok(())
+    }
+
     /// Returns the number of a policy expression, which is the list of the policy settings on a
     /// path from the root down. A new number is persisted before it is used.
     ///

@@ -18,7 +18,8 @@ use parking_lot::{Mutex, RwLock};
 use super::syntax::{canonical_rule, split_rule};
 use super::text::MAX_TEXT_BYTES;
 use super::{InvalidPolicy, Policy, TierClock};
-use crate::types::printable;
+use crate::metadata::Succession;
+use crate::types::{BackendId, printable};
 
 /// The number of the empty expression, which stands for the volume's default policy.
 const DEFAULT_NUMBER: u32 = 0;
@@ -136,6 +137,8 @@ struct Inner {
     merged: HashMap<Vec<u32>, Arc<Policy>>,
     /// Whether any policy has a tier rule based on access time.
     uses_access_time: bool,
+    /// The backends that have taken the place of others. Every resolved policy includes them.
+    successions: Vec<Succession>,
 }
 
 /// Returns whether a tier rule of `policy` measures age from the last read.
@@ -260,7 +263,8 @@ impl Inner {
                 ..AppliedRule::inheriting(inherited)
             },
         };
-        start.overridden_by(parts)
+        let applied = start.overridden_by(parts);
+        AppliedRule { policy: applied.policy.with_successors(&self.successions), ..applied }
     }
 
     /// Returns the effective policy of an expression.
@@ -269,9 +273,28 @@ impl Inner {
         let mut base = (*self.base).clone();
         if let Some(mount) = rules.peek().and_then(|rule| rule.strip_prefix('@')) {
             base = AppliedRule::inheriting(&base).overridden_by(mount).policy;
+            base = base.with_successors(&self.successions);
             rules.next();
         }
         rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).policy)
+    }
+
+    /// Adds the successors to the default and named policies, and resolves every expression again.
+    fn refresh(&mut self) {
+        self.base = Arc::new(Policy::clone(&self.base).with_successors(&self.successions));
+        for Definition { policy, .. } in self.definitions.values_mut() {
+            *policy = policy.clone().with_successors(&self.successions);
+        }
+        self.merged.clear();
+        self.uses_access_time = has_access_time_rule(&self.base);
+
+        for (number, expression) in self.expressions() {
+            let policy = Arc::new(self.resolve(&expression));
+            self.uses_access_time |= has_access_time_rule(&policy);
+            if let Some(entry) = self.entries.get_mut(&number) {
+                entry.policy = policy;
+            }
+        }
     }
 
     /// Returns a copy of every expression, with its number.
@@ -372,19 +395,29 @@ impl PolicyBook {
         let mut inner = self.inner.write();
         inner.base = Arc::new(base.clone());
         inner.definitions = checked;
-        inner.merged.clear();
-        inner.uses_access_time = has_access_time_rule(base);
-
-        for (number, expression) in inner.expressions() {
-            let policy = Arc::new(inner.resolve(&expression));
-            inner.uses_access_time |= has_access_time_rule(&policy);
-            if let Some(entry) = inner.entries.get_mut(&number) {
-                entry.policy = policy;
-            }
-        }
+        inner.refresh();
         drop(inner);
         self.logged.lock().clear();
         Ok(())
+    }
+
+    /// Makes every policy that names a replaced backend apply to its successor too.
+    pub(crate) fn set_successions(&self, successions: Vec<Succession>) {
+        let mut inner = self.inner.write();
+        if inner.successions != successions {
+            inner.successions = successions;
+            inner.refresh();
+        }
+    }
+
+    /// Returns `policy` with the successors of the backends that it names.
+    pub(crate) fn with_successors(&self, policy: Policy) -> Policy {
+        policy.with_successors(&self.inner.read().successions)
+    }
+
+    /// Returns whether another backend has taken the place of `id`.
+    pub(crate) fn has_successor(&self, id: &BackendId) -> bool {
+        self.inner.read().successions.iter().any(|succession| succession.old == *id)
     }
 
     /// Returns a copy of the book with a different default policy and definitions, to preview a
@@ -399,6 +432,7 @@ impl PolicyBook {
     ) -> Result<Self, InvalidPolicy> {
         let inner = self.inner.read();
         let book = Self::new(inner.expressions());
+        book.set_successions(inner.successions.clone());
         book.define(base, definitions)?;
         Ok(book)
     }
@@ -547,7 +581,7 @@ impl PolicyBook {
     #[must_use]
     pub fn resolve(&self, base: &Policy, rules: &[String]) -> Resolved {
         let inner = self.inner.read();
-        let mut policy = base.clone();
+        let mut policy = base.clone().with_successors(&inner.successions);
         let mut steps = Vec::with_capacity(rules.len());
         for rule in rules {
             let applied = inner.apply_rule(base, &policy, rule);
@@ -609,6 +643,9 @@ impl PolicyBook {
             Some(definition) => base.overridden_by(&definition.text)?,
             None => inherited.clone(),
         };
-        start.overridden_by_input(parts).map_err(|error| InvalidPolicy { text: text(), ..error })
+        match start.overridden_by_input(parts) {
+            Ok(policy) => Ok(policy.with_successors(&inner.successions)),
+            Err(error) => Err(InvalidPolicy { text: text(), ..error }),
+        }
     }
 }

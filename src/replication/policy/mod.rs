@@ -7,9 +7,11 @@
 //!
 //! This file defines [`Policy`] and its parts. `text` and `syntax` parse and print the text form,
 //! `book` resolves the rules on files and directories into effective policies, and `assign` applies
-//! them to contents. `conflicts` finds the rules that a change would invalidate.
+//! them to contents. `conflicts` finds the rules that a change would invalidate, and `backends`
+//! handles the backends that a policy names.
 
 pub(super) mod assign;
+pub(super) mod backends;
 pub(super) mod book;
 mod conflicts;
 pub(super) mod syntax;

@@ -3,6 +3,7 @@
 pub(super) mod access;
 pub(super) mod atimes;
 pub(super) mod budget;
+pub(super) mod file_exclusions;
 pub(super) mod following;
 pub(super) mod inodes;
 pub(super) mod last_reads;
@@ -10,16 +11,19 @@ pub(super) mod locks;
 pub(super) mod policies;
 pub(super) mod policy_walker;
 pub(super) mod read_times;
+pub(super) mod rule_transfers;
 
 use std::sync::Arc;
 
 use self::access::WriteAccess;
 use self::budget::DirtyBudget;
+use self::file_exclusions::FileExclusions;
 use self::following::FollowedTree;
 use self::inodes::Inodes;
 use self::locks::FileLocks;
 use self::policies::Policies;
 use self::read_times::ReadTimes;
+use self::rule_transfers::RuleTransfers;
 use super::cache::kernel::KernelCaches;
 use super::read::content::ContentReader;
 use super::read::demand_fetch::DemandFetch;
@@ -43,6 +47,10 @@ pub(crate) struct Base {
     pub read_times: Arc<ReadTimes>,
     /// Resolves the replication policy of each file.
     pub policies: Arc<Policies>,
+    /// Carries rules across saves, and policies into a trash.
+    pub rule_transfers: Arc<RuleTransfers>,
+    /// Finds the single files that a rule keeps off a backend.
+    pub file_exclusions: Arc<FileExclusions>,
     /// Downloads the blocks that a request lacks.
     pub fetch: Arc<DemandFetch>,
     /// Reads the content of files.
@@ -57,16 +65,19 @@ impl Base {
         let access = WriteAccess::new(shared, &following);
         let inodes = Inodes::new(shared, &kernel, &following);
         let fetch = DemandFetch::new(shared);
+        let policies = Policies::new(shared, &locks, &access, &inodes);
         Self {
             budget: DirtyBudget::new(shared),
             read_times: ReadTimes::new(shared),
-            policies: Policies::new(shared, &locks, &access, &inodes),
+            rule_transfers: RuleTransfers::new(shared, &inodes, &policies),
+            file_exclusions: FileExclusions::new(shared, &policies),
             reader: ContentReader::new(shared, &locks, &following, &inodes, &fetch),
             kernel,
             locks,
             following,
             access,
             inodes,
+            policies,
             fetch,
         }
     }

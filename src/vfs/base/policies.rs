@@ -24,10 +24,11 @@ use crate::metadata::{
     EventKind, InodeRecord, MetadataError, PolicyRows, Tree, TreeView, merge_policies,
 };
 use crate::replication::{
-    Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression, split_rule,
+    Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression,
+    single_file_refusal, split_rule,
 };
 use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino};
+use crate::types::{BackendId, Cid, FileKind, Ino};
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::Node;
 use crate::vfs::options::VfsOptions;
@@ -44,6 +45,8 @@ const PAGE_ENTRIES: usize = 1024;
 const VOLUME_POLICY: u32 = 0;
 /// The rule of an inode or a mount that overrides nothing.
 const NO_RULE: &str = "";
+/// The start of the name under which `cairn backup restore` writes a file.
+const RESTORE_PREFIX: &[u8] = b".cairn-restore-";
 
 /// Returns the first 8 bytes of the digest, which is uniformly distributed. A collision can only
 /// keep an extra policy, never drop one.
@@ -133,7 +136,9 @@ component! {
         access: &Arc<WriteAccess>,
         inodes: &Arc<Inodes>,
     ) {
-        policy: RwLock<Policy> = RwLock::new(shared.options.policy.clone()),
+        policy: RwLock<Policy> = RwLock::new(
+            shared.replicator.policies().with_successors(shared.options.policy.clone()),
+        ),
         policy_walker: PolicyWalker = PolicyWalker::default(),
         policy_rows: Arc<PolicyRows> = Arc::clone(&shared.namespace.policies),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
@@ -158,6 +163,7 @@ impl Policies {
 
     /// Sets the volume's policy for future writes.
     pub fn set_policy(&self, policy: Policy) {
+        let policy = self.replicator.policies().with_successors(policy);
         *self.policy.write() = policy;
         self.policy_changed();
     }
@@ -172,7 +178,7 @@ impl Policies {
         self.policy_walker.version()
     }
 
-    /// Resolves policy names again after their definitions have changed.
+    /// Resolves policies again after a definition has changed, or a rename has changed a rule.
     pub fn definitions_changed(&self) {
         self.policy_changed();
         self.policy_walker.wake();
@@ -184,6 +190,20 @@ impl Policies {
         self.policy_walker.undefined_among(&candidates)
     }
 
+    /// Returns the files that walks have met since the last call, and whose own rule may keep them
+    /// off a backend.
+    pub fn take_ruled_files(&self) -> BTreeSet<Ino> {
+        self.policy_walker.take_ruled_files()
+    }
+
+    /// Like [`Self::policy_of`], but combines the policies of a file's names, as its pin does.
+    pub fn policy_of_all_names(&self, ino: Ino, record: &InodeRecord) -> Result<Policy> {
+        if has_one_name(record) {
+            return self.policy_of(ino);
+        }
+        Ok(Policy::clone(&self.replicator.policies().of(&self.policy_numbers(ino, record)?)))
+    }
+
     /// Returns the effective policy of an inode: the volume's, overridden by the rule of each
     /// ancestor and then by its own.
     pub fn policy_of(&self, ino: Ino) -> Result<Policy> {
@@ -192,7 +212,7 @@ impl Policies {
     }
 
     /// Returns the policy of an inode in `directory` that has `own_rule`, which may be empty.
-    fn policy_in_directory(&self, directory: Option<Ino>, own_rule: &str) -> Result<Policy> {
+    pub fn policy_in_directory(&self, directory: Option<Ino>, own_rule: &str) -> Result<Policy> {
         let rules = self.effective_rules(directory, own_rule)?;
         let base = self.policy.read().clone();
         if rules.is_empty() {
@@ -265,7 +285,7 @@ impl Policies {
     }
 
     /// Returns false if no inode has a rule, so that the search of its ancestors can be skipped.
-    fn may_have_rules(&self) -> bool {
+    pub fn may_have_rules(&self) -> bool {
         self.policy_walker.may_have_rules() || !self.replicator.policies().is_plain()
     }
 
@@ -317,15 +337,28 @@ impl Policies {
         Ok(Self::collect_rules(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
     }
 
-    /// Returns the policy that the rules in `view` give an inode.
+    /// Returns the policy that the rules in `view` give an inode. In the snapshot of a folder, that
+    /// includes the rules that were above the folder.
     pub fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy> {
+        let mut rules = Vec::new();
+        let mut ancestor = ino;
+        while ancestor.is_frozen() && ancestor != Ino::SNAPSHOTS {
+            let parent = view.inode(ancestor)?.parent;
+            if parent == Ino::SNAPSHOTS {
+                rules = self.policy_rows.inherited_rules(ancestor)?;
+            }
+            ancestor = parent;
+        }
+        rules.extend(Self::rules_in(view, ino)?);
+
         let base = self.policy.read().clone();
-        Ok(self.replicator.policies().resolve(&base, &Self::rules_in(view, ino)?).policy)
+        Ok(self.replicator.policies().resolve(&base, &rules).policy)
     }
 
     /// Returns the rule that preserves a `saved` policy for an inode that is put into `directory`.
-    /// Only the settings in which `saved` differs from the volume's policy are preserved. Returns
-    /// `None` if the inode's `own` rule already has that effect.
+    /// Only the settings in which `saved` differs from the volume's policy are preserved, and no
+    /// exclusion of the directory is lifted. Returns `None` if the inode's `own` rule already has
+    /// that effect.
     pub fn rule_to_keep(
         &self,
         saved: &Policy,
@@ -336,6 +369,7 @@ impl Policies {
         let base = self.policy.read().parts();
         let inherited = self.policy_of(directory)?;
         let with_own = self.policy_in_directory(Some(directory), own)?;
+        let saved = saved.clone().excluding(&with_own.exclude);
         let changed: Vec<_> =
             saved.parts().into_iter().filter(|part| !base.contains(part)).collect();
         if changed.iter().all(|part| with_own.parts().contains(part)) {
@@ -423,8 +457,33 @@ impl Policies {
     }
 
     /// Validates `rule` for an inode, and returns the policy that would result. The rule must agree
-    /// with what the inode inherits, and with the rules below it.
+    /// with what the inode inherits, and with the rules below it. On a file, it must not bar a
+    /// further backend.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy> {
+        let policy = self.check_consistency(ino, rule)?;
+        let inode = self.inodes.record(ino)?;
+        if inode.kind == FileKind::Directory || canonical_rule(rule) == inode.policy {
+            return Ok(policy);
+        }
+
+        let inherited = self.policy_in_directory(Some(inode.parent), NO_RULE)?;
+        if let Some(id) = policy.barred_beyond(&inherited).next()
+            && !self.is_being_restored(ino)?
+        {
+            return Err(VfsError::InvalidPolicy(single_file_refusal(id, &canonical_rule(rule))));
+        }
+        Ok(policy)
+    }
+
+    /// A restore may set any rule that the file had, because without it the file would be uploaded.
+    fn is_being_restored(&self, ino: Ino) -> Result<bool> {
+        let path = self.tree.path_of(ino)?.unwrap_or_default();
+        let name = path.rsplit(|byte| *byte == b'/').next();
+        Ok(name.is_some_and(|name| name.starts_with(RESTORE_PREFIX)))
+    }
+
+    /// Like [`Self::check_rule`], but permits a file's rule to bar any backend.
+    fn check_consistency(&self, ino: Ino, rule: &str) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
         let parent = parent_of(ino, &inode);
         let inherited = self.policy_in_directory(parent, NO_RULE)?;
@@ -451,9 +510,33 @@ impl Policies {
     }
 
     /// Like [`Self::set_policy_at`], for a rule that the inode had in an earlier state. It is not
-    /// checked against the rules around it, which a restore may not have put back yet.
+    /// checked against the rules around it, which a restore may not have put back yet. What the
+    /// inode's present rule excludes stays excluded, because an upload cannot be taken back.
     pub fn restore_rule(&self, ino: Ino, rule: &str) -> Result<()> {
-        self.store_rule(ino, rule)?;
+        let inode = self.inodes.record(ino)?;
+        let parent = parent_of(ino, &inode);
+        let inherited = self.policy_in_directory(parent, NO_RULE)?.exclude;
+        let own = &self.policy_of(ino)?.exclude - &inherited;
+        let restored = self.policy_in_directory(parent, rule)?.exclude;
+
+        let mut rule = rule.to_owned();
+        if !own.is_subset(&restored) {
+            let ids: Vec<&str> = own.union(&restored).map(BackendId::as_str).collect();
+            let exclusion = format!("exclude={}", ids.join("/"));
+            rule = canonical_rule(format!("{rule},{exclusion}").trim_start_matches(','));
+        }
+        if rule != inode.policy {
+            self.store_rule(ino, &rule)?;
+            self.announce_rule(ino, &rule);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::set_policy_at`], for the rule that a new inode has in an archive or had before
+    /// its deletion. It may keep a single file off a backend.
+    pub fn import_rule(&self, ino: Ino, rule: &str) -> Result<()> {
+        self.check_consistency(ino, rule)?;
+        self.store_rule(ino, &canonical_rule(rule))?;
         self.announce_rule(ino, rule);
         Ok(())
     }
@@ -651,6 +734,10 @@ impl Policies {
         inode: &InodeRecord,
         rules: Option<&Arc<Vec<String>>>,
     ) -> Result<()> {
+        if inode.kind == FileKind::File {
+            self.policy_walker.note_file_rule(ino, &inode.policy);
+        }
+
         let Some(root) = inode.content else { return Ok(()) };
         let numbers = match rules {
             Some(rules) if has_one_name(inode) => stored_numbers(self.number_of(NO_RULE, rules)?),

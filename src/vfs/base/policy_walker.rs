@@ -10,9 +10,13 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+use crate::replication::split_rule;
 use crate::runtime::Worker;
+use crate::types::Ino;
 use crate::vfs::error::VfsError;
 
+/// Maximum number of files with a rule of their own that are remembered for the status.
+pub(super) const MAX_RULED_FILES: usize = 1024;
 /// Delay before a failed walk is retried.
 const RETRY_DELAY: Duration = Duration::from_mins(1);
 
@@ -65,6 +69,8 @@ pub(super) struct PolicyWalker {
     version: AtomicU64,
     /// Policy names that inodes use but that are not defined.
     undefined: RwLock<BTreeSet<String>>,
+    /// Files that walks have met, and whose own rule may keep them off a backend.
+    ruled_files: Mutex<BTreeSet<Ino>>,
 }
 
 impl Drop for PolicyWalker {
@@ -142,6 +148,22 @@ impl PolicyWalker {
     /// Returns the `candidates` that the last walk found in use without a definition.
     pub fn undefined_among(&self, candidates: &BTreeSet<String>) -> Vec<String> {
         self.undefined.read().intersection(candidates).cloned().collect()
+    }
+
+    /// Remembers a file, unless its `rule` certainly keeps it off no backend.
+    pub fn note_file_rule(&self, ino: Ino, rule: &str) {
+        let (name, parts) = split_rule(rule);
+        if name.is_some() || parts.contains("exclude") || parts.contains("weights") {
+            let mut files = self.ruled_files.lock();
+            if files.len() < MAX_RULED_FILES {
+                files.insert(ino);
+            }
+        }
+    }
+
+    /// Returns the files that have been noted since the last call.
+    pub fn take_ruled_files(&self) -> BTreeSet<Ino> {
+        std::mem::take(&mut self.ruled_files.lock())
     }
 
     pub fn set_undefined(&self, names: BTreeSet<String>) {

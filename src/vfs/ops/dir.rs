@@ -17,7 +17,7 @@ use super::attr::Attributes;
 use super::orphans::Orphans;
 use crate::metadata::{
     Created, Database, DentryRecord, Entries, EntryName, InodeRecord, MetadataError, NewNode,
-    RenameMode, Renamer, Tree,
+    PolicyEffects, RenameMode, Renamer, Tree,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -29,6 +29,7 @@ use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::base::policies::Policies;
 use crate::vfs::base::read_times::ReadTimes;
+use crate::vfs::base::rule_transfers::RuleTransfers;
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cut::bursts::Bursts;
@@ -93,6 +94,7 @@ component! {
         inodes: Arc<Inodes> = Arc::clone(&base.inodes),
         read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
         policies: Arc<Policies> = Arc::clone(&base.policies),
+        rule_transfers: Arc<RuleTransfers> = Arc::clone(&base.rule_transfers),
         committer: Arc<Committer> = Arc::clone(&write.committer),
         restore_points: Arc<PointMaker> = Arc::clone(restore_points),
         attributes: Arc<Attributes> = Arc::clone(attributes),
@@ -149,7 +151,7 @@ impl Directories {
         // Read the cache's versions first, so that a record is not cached if it changes meanwhile.
         let parent_version = self.inode_cache.version(parent);
         let child_version = self.inode_cache.version(ino);
-        let created = self.entries.create_as(ino, parent, name, node)?;
+        let mut created = self.entries.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             self.bursts.note_new_file();
             // Cache the record, because an open usually follows.
@@ -164,6 +166,10 @@ impl Directories {
             _ => self.inodes.reload(&[parent])?,
         }
         self.inodes.invalidate_directory_cids(parent)?;
+
+        if let Some(inode) = self.rule_transfers.note_creation(ino, EntryName { parent, name })? {
+            created.inode = inode;
+        }
         Ok(created)
     }
 
@@ -262,17 +268,27 @@ impl Directories {
         let _directory_locks = self.inodes.lock_two_directories(old_parent, new_parent);
         // If the two directories have different replication rules, a background walk has to apply
         // the new policy to everything that is moved.
-        let needs_walk = self.policies.have_different_rules(old_parent, new_parent)?;
-        let removed = self.renamer.rename(from, to, mode, self.clock.now(), needs_walk)?;
+        let effects = PolicyEffects {
+            walk: self.policies.have_different_rules(old_parent, new_parent)?,
+            transfer: self.rule_transfers.plan(from, to, mode)?,
+        };
+        let removed = self.renamer.rename(from, to, mode, self.clock.now(), &effects)?;
 
         // An exchange has moved two inodes, and any other rename one.
-        let mut moved = Vec::new();
-        moved.extend(self.find(old_parent, old_name)?);
-        moved.extend(self.find(new_parent, new_name)?);
+        let at_old_name = self.find(old_parent, old_name)?;
+        let at_new_name = self.find(new_parent, new_name)?;
+        let moved: Vec<Ino> = at_old_name.into_iter().chain(at_new_name).collect();
 
         self.inodes.reload(&[old_parent, new_parent])?;
         self.inodes.reload(&moved)?;
-        self.policies.reapply_policy_after_move(&moved, old_parent, new_parent, needs_walk)?;
+        self.policies.reapply_policy_after_move(&moved, old_parent, new_parent, effects.walk)?;
+        let has_replaced_rule = removed.as_ref().is_some_and(|old| !old.inode.policy.is_empty());
+        if effects.transfer.is_some() || has_replaced_rule {
+            self.policies.definitions_changed();
+        }
+        if let (None, Some(ino)) = (at_old_name, at_new_name) {
+            self.rule_transfers.note_rename(ino, from, to)?;
+        }
         self.inodes.invalidate_directory_cids(old_parent)?;
         self.inodes.invalidate_directory_cids(new_parent)?;
 

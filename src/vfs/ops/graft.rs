@@ -117,7 +117,7 @@ impl Making {
 
     /// Sets the policy of a new inode, from its text form.
     pub(crate) fn set_policy(&self, ino: Ino, policy: &str) -> Result<()> {
-        self.grafts.policies.set_policy_text(ino, policy.as_bytes())
+        self.grafts.policies.import_rule(ino, policy.trim())
     }
 
     /// Gives content to a file that was grafted without any, and then sets its attributes.

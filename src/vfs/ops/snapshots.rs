@@ -7,13 +7,16 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::metadata::{Database, MetadataError, SnapshotNote, SnapshotTrees, Tree, TreeCounts};
+use crate::metadata::{
+    Database, MetadataError, PolicyRows, SnapshotNote, SnapshotTrees, Tree, TreeCounts,
+};
 use crate::replication::Replicator;
 use crate::runtime::Clock;
 use crate::types::macros::component;
 use crate::types::{Ino, Name, Timestamp, printable_path};
 use crate::vfs::base::Base;
 use crate::vfs::base::access::WriteAccess;
+use crate::vfs::base::policies::Policies;
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
@@ -39,6 +42,8 @@ component! {
         directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
         kernel: Arc<KernelCaches> = Arc::clone(&base.kernel),
         access: Arc<WriteAccess> = Arc::clone(&base.access),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        policy_rows: Arc<PolicyRows> = Arc::clone(&shared.namespace.policies),
         cuts: Arc<Cuts> = Arc::clone(cuts),
     }
 }
@@ -81,6 +86,10 @@ impl Snapshots {
         path: &str,
         progress: Progress<'_>,
     ) -> Result<SnapshotNote, VfsError> {
+        // The snapshot lacks the directories above `top`, but a restore from it needs their rules.
+        let rules = self.policies.rules_at(top)?.into_iter().filter(|(ino, _)| *ino != top);
+        let inherited: Vec<String> = rules.map(|(_, rule)| rule).collect();
+
         // Make the uncommitted data in the cut durable, so that the snapshot can refer to it.
         let new_contents = self.cuts.keep_sealed(cut)?;
 
@@ -90,6 +99,10 @@ impl Snapshots {
         self.invalidate_snapshots_directory();
 
         let created = created?;
+        if !inherited.is_empty() {
+            let copy = self.tree.lookup(Ino::SNAPSHOTS, name)?.ino;
+            self.policy_rows.set_inherited_rules(copy, &inherited)?;
+        }
         self.db.persist()?;
         Ok(created)
     }

@@ -19,6 +19,7 @@ mod network;
 mod nodes;
 mod protection;
 mod resume;
+mod rules;
 mod security;
 mod site;
 mod voters;

@@ -15,5 +15,6 @@ mod recoverability;
 mod recovery_check;
 mod removable;
 mod rule_changes;
+mod rule_transfers;
 mod settings;
 mod unfinished;

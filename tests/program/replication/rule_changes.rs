@@ -179,14 +179,15 @@ fn rule_without_backends_gets_advice_that_works() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3");
     let mount = volume.mount();
-    fs::write(mount.path("file"), "data").unwrap();
-    until_copies(&mount, "file", 3);
-    let set = |rule: &str| world.cairn(&["policy", "set", rule, &mount.text("file")]).ok().stderr;
+    fs::create_dir(mount.path("dir")).unwrap();
+    fs::write(mount.path("dir/file"), "data").unwrap();
+    until_copies(&mount, "dir/file", 3);
+    let set = |rule: &str| world.cairn(&["policy", "set", rule, &mount.text("dir")]).ok().stderr;
 
     // A lower target releases no copy.
     assert_has(&set("min=1,target=1"), "do not get new or changed files");
     volume.cairn(&["trim", "--wait"]).ok();
-    assert_eq!(places(&mount, "file").len(), 3);
+    assert_eq!(places(&mount, "dir/file").len(), 3);
 
     set("");
     let warning = set("strategy=custom,weights=b:0/c:0");

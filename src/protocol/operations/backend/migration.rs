@@ -46,10 +46,37 @@ pub(crate) struct ReplaceBackend {
     pub old: String,
     /// URL of the new backend. `None` continues the replacement in progress.
     pub url: Option<String>,
+    /// The keys of the old backend's settings that the new one is not to have.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dropped: Vec<String>,
     /// Waits until the old backend is removed.
     pub wait: bool,
     /// Stops the replacement.
     pub stop: bool,
+}
+
+impl ReplaceBackend {
+    /// The settings that a successor inherits or must state again, unless they are dropped.
+    const DROPPABLE: [&str; 7] =
+        ["tier", "priority", "bandwidth", "host", "site", "provider", "domain"];
+
+    /// Moves the settings that `url` leaves empty, as in `?site=`, to `dropped`.
+    pub fn with_empty_settings_dropped(mut self) -> Self {
+        let Some((address, query)) = self.url.as_deref().and_then(|url| url.split_once('?')) else {
+            return self;
+        };
+
+        let mut kept = Vec::new();
+        for setting in query.split('&') {
+            match setting.strip_suffix('=').filter(|key| Self::DROPPABLE.contains(key)) {
+                Some(key) => self.dropped.push(key.to_owned()),
+                None => kept.push(setting),
+            }
+        }
+        let separator = if kept.is_empty() { "" } else { "?" };
+        self.url = Some(format!("{address}{separator}{}", kept.join("&")));
+        self
+    }
 }
 
 request!(ReplaceBackend, "backend_replace", MigrationReport);
