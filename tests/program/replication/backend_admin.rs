@@ -292,21 +292,15 @@ fn replacement_resumes_after_kill() {
     assert_eq!(status["moves"][0]["what"], "replace b new", "{status}");
 
     let mut waiter = world.command(env!("CARGO_BIN_EXE_cairn"));
-    waiter.args(["--json", "backend", "replace", "b", "--wait", "--volume", &volume.text()]);
-    let waiter = waiter.stdout(std::process::Stdio::piped()).spawn().unwrap();
-    wait_until("the command has reached the daemon", || {
-        let mut open = fs::read_dir(format!("/proc/{}/fd", waiter.id())).unwrap().flatten();
-        open.any(|fd| {
-            fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains("socket:"))
-        })
-    });
+    waiter.args(["backend", "replace", "b", "--wait", "--volume", &volume.text()]);
+    let log = world.path("waiter.log");
+    let mut waiter = waiter.stderr(fs::File::create(&log).unwrap()).spawn().unwrap();
+    // Only a line of progress shows that the daemon has found the job, which may then end.
+    wait_until("the command reports progress", || fs::metadata(&log).unwrap().len() > 0);
 
     volume.cairn(&["backend", "set", "new", "bandwidth="]).ok();
-    let output = waiter.wait_with_output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-
-    let done: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(done["done"], true, "{done}");
+    assert!(waiter.wait().unwrap().success(), "{}", fs::read_to_string(&log).unwrap());
+    assert_eq!(volume.status()["moves"], serde_json::json!([]));
 
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(!list.contains("file://") || !list.contains("/b?"), "{list}");
