@@ -147,6 +147,8 @@ fn check_mounted(release: &Release) {
     }
 
     for (command, paths) in released(only, "json") {
+        // The changelog's upgrade step for a new plaintext target of an encrypted volume.
+        let command = command.replace("--to backups-new", "--to backups-new?encrypt=0");
         // Some keys appear once a backend has been probed.
         wait_until(&format!("`{command}` has its keys"), || {
             let output = cairn(&world, &format!("--json {command}")).ok().stdout;

@@ -268,3 +268,20 @@ fn successor_inherits_its_role_but_no_location() {
     assert!(!url.contains("host="), "{url}");
     assert!(volume.status()["policy"].as_str().unwrap().contains("prefer=new"));
 }
+
+#[test]
+fn successor_inherits_no_consent_to_plaintext() {
+    let world = World::mountable();
+    let kubo = crate::support::KuboDaemon::start(&world);
+    let volume = world.volume_on(&[kubo.separate_url("old") + "&id=old"], "");
+    let replace = |old: &str, url: &str| volume.cairn(&["backend", "replace", old, url]);
+    replace("old", &kubo.url("new")).fails(2, &["public=1"]);
+
+    let mut add = world.command(env!("CARGO_BIN_EXE_cairn"));
+    let sealed = world.backend_url("sealed") + "&encrypt=1";
+    add.args(["backend", "add", &sealed, "--volume", &volume.text()]);
+    add.env("CAIRN_PASSPHRASE", "a long passphrase for the backends");
+    crate::support::run(add, std::time::Duration::from_mins(1)).ok();
+    volume.cairn(&["backend", "add", &(world.backend_url("plain") + "&encrypt=0")]).ok();
+    replace("plain", &world.backend_url("next")).fails(2, &["encrypt=0"]);
+}
