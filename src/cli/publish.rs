@@ -19,7 +19,7 @@ use super::client::{Target, TargetPath};
 use super::output::{Output, shown};
 use crate::archive::backup::manifest::Problems;
 use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
-use crate::protocol::operations::publication::{
+use crate::protocol::operations::archive::publication::{
     ExportPublication, SensitiveFiles, sensitive_lines,
 };
 use crate::protocol::operations::status::report::ListBackends;

@@ -21,7 +21,7 @@ use super::output::{Output, or_dash};
 use super::table::Table;
 use crate::admin::schedule::daily;
 use crate::archive::backup::Location;
-use crate::archive::backup::plaintext::PlannedTarget;
+use crate::archive::backup::create::plaintext::PlannedTarget;
 use crate::archive::backup::retention::Retention;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::backends::{BackendSpec, Removable, UrlOptions};

@@ -12,7 +12,7 @@ use super::transfer::{Contents, add_file_to_error, client_output, take_cut, writ
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::manifest::Problems;
 use crate::metadata::{InodeRecord, MetadataError, Principal, TreeView};
-use crate::protocol::operations::publication::{
+use crate::protocol::operations::archive::publication::{
     ExportPublication, ExportedPublication, SensitiveFiles, sensitive_lines,
 };
 use crate::types::error::{Error, Result, failed, usage};

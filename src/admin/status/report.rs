@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::memory;
-use super::summary::{Diagnosis, Verdict};
+use super::summary::{Diagnosis, Verdict, as_sentence};
 use crate::admin::backend::migration::replacement_advice;
 use crate::admin::backend::{migration, shares};
 use crate::admin::backup::locks::LockedTargets;
@@ -380,13 +380,6 @@ fn count_failure_domains(volume: &Volume, statuses: &[BackendStatus]) -> u64 {
     domains.sort();
     domains.dedup();
     domains.len() as u64
-}
-
-/// Capitalizes a clause and ends it with a period.
-pub(super) fn as_sentence(clause: &str) -> String {
-    let mut letters = clause.chars();
-    let Some(first) = letters.next() else { return ".".to_owned() };
-    format!("{}{}.", first.to_uppercase(), letters.as_str())
 }
 
 fn replica_count(stats: &Stats, id: &BackendId) -> u64 {

@@ -423,7 +423,7 @@ impl<'a> Diagnosis<'a> {
     fn withheld_backend(&self) -> Option<Finding> {
         let backend = self.volume.registry.specs().iter().find_map(Withheld::of)?;
         let remedy = Withheld::remedy(backend.id.as_str(), Some(&self.volume.dir));
-        Some(Finding::new(backend.problem(), super::report::as_sentence(&remedy)))
+        Some(Finding::new(backend.problem(), as_sentence(&remedy)))
     }
 
     /// Describes an unreachable backend, unless it is only a removable disk that is unplugged.
@@ -661,7 +661,7 @@ impl<'a> Diagnosis<'a> {
     fn recovery_advice(&self, backend: &BackendStatus, action: &str) -> String {
         let id = &backend.id;
         if let Some(advice) = replacement_advice(self.volume, id.as_str()) {
-            return super::report::as_sentence(&advice);
+            return as_sentence(&advice);
         }
 
         let table = self.volume.registry.backend_table();
@@ -715,4 +715,11 @@ pub(crate) fn unsynced_message(
          {remedy}",
         policy.level.as_str()
     )
+}
+
+/// Capitalizes a clause and ends it with a period.
+pub(super) fn as_sentence(clause: &str) -> String {
+    let mut letters = clause.chars();
+    let Some(first) = letters.next() else { return ".".to_owned() };
+    format!("{}{}.", first.to_uppercase(), letters.as_str())
 }

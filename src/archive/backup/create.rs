@@ -10,6 +10,7 @@
 //! interrupted backup is never listed.
 
 mod leaves;
+pub(crate) mod plaintext;
 
 use std::collections::HashSet;
 use std::io::{BufWriter, Read, Seek, Write};

@@ -22,7 +22,6 @@ mod lock;
 pub(crate) mod manifest;
 mod part_writer;
 pub(crate) mod patterns;
-pub(crate) mod plaintext;
 pub(crate) mod prune;
 mod reader;
 pub(crate) mod repository;

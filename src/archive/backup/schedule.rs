@@ -15,8 +15,8 @@ use utoipa::ToSchema;
 
 use super::check::parse_sample;
 use super::codec::Compression;
+use super::create::plaintext::PlannedTarget;
 use super::patterns::Patterns;
-use super::plaintext::PlannedTarget;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
 use crate::backends::{BackendSpec, Removable, UrlOptions};

@@ -70,7 +70,7 @@ pub(crate) struct Mount {
     /// The volume to follow, if the backend holds several.
     #[arg(long, value_name = "ID", help_heading = SHARING, requires = "follow")]
     pub volume_id: Option<String>,
-    /// Join a cluster, in which one elected node writes: etcd+https://HOST,HOST2/NAME, with the
+    /// Join a cluster, in which one elected node writes: `etcd+https://HOST,HOST2/NAME`, with the
     /// certificates of `cairn cluster certs`, or etcd:// with --trust-network. The volume
     /// remembers it with the role, the store and writes=forward, so a mount without it rejoins.
     #[arg(long, value_name = "URL", help_heading = SHARING, conflicts_with = "read_only")]

@@ -4,8 +4,8 @@
 //! terminal, and which variables the user has set.
 
 use super::args::PASSPHRASE_VARIABLE;
+use crate::archive::backup::create::plaintext::PlannedTarget;
 use crate::archive::backup::keys::Credentials;
-use crate::archive::backup::plaintext::PlannedTarget;
 use crate::archive::backup::repository::Repository;
 use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
 use crate::backends::{Clearance, EncryptionChoice};

@@ -7,6 +7,8 @@
 //! A *pin* is file data to which at least one file refers; identical files share one pin. A
 //! *salvage* is an export or import that skips damaged files instead of failing.
 
+pub(crate) mod publication;
+
 use serde::{Deserialize, Serialize};
 
 use crate::archive::backup::manifest::Problems;

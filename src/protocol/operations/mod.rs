@@ -14,7 +14,6 @@ pub(crate) mod past;
 pub(crate) mod pin_requests;
 pub(crate) mod pins;
 pub(crate) mod policy;
-pub(crate) mod publication;
 pub(crate) mod queue;
 pub(crate) mod quota;
 pub(crate) mod restore_points;

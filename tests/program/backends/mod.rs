@@ -12,7 +12,6 @@ mod photos;
 mod pinata;
 mod pinning_service;
 mod providers;
-mod publish;
 mod recovery_traffic;
 pub mod s3;
 mod sftp;

@@ -19,7 +19,6 @@ mod network;
 mod nodes;
 mod protection;
 mod resume;
-mod rules;
 mod security;
 mod site;
 mod voters;

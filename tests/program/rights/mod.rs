@@ -3,6 +3,7 @@
 mod leaks;
 mod local_users;
 mod moved_files;
+mod publish;
 mod routes;
 mod tokens;
 

@@ -3,10 +3,10 @@
 //! A target is *new* to a volume until it holds one of the volume's backups. A target that
 //! publishes needs the owner's choice for every backup, and any other only while it is new.
 
-use super::error::BackupError;
-use super::keys::Credentials;
-use super::repository::{Access, Encryption, Repository};
-use super::store::Location;
+use crate::archive::backup::error::BackupError;
+use crate::archive::backup::keys::Credentials;
+use crate::archive::backup::repository::{Access, Encryption, Repository};
+use crate::archive::backup::store::Location;
 use crate::backends::{BackendSpec, Destination, EncryptionChoice};
 use crate::types::error::{Result, usage};
 
