@@ -64,10 +64,14 @@ pub(super) fn check_definition(volume: &Volume, proposed: &PolicyBook, name: &st
         let current = volume.replicator.policies().resolve(&base, &rules).policy;
         let policy = proposed.resolve(&base, &rules).policy;
         let inherited = proposed.resolve(&base, directory_rules).policy;
-        let is_new = |id: &&_| policy.barred_beyond(&current).any(|new| new == *id);
-        if let Some(id) = policy.barred_beyond(&inherited).find(is_new) {
+        let newly_barred: Vec<_> = policy.barred_beyond(&current).collect();
+        let found = policy.barred_beyond(&inherited).find(|barred| newly_barred.contains(barred));
+        if let Some(barred) = found {
             let path = path_of(volume, ino)?;
-            return Err(usage(format!("{path} uses `{name}`: {}", single_file_refusal(id, name))));
+            return Err(usage(format!(
+                "{path} uses `{name}`: {}",
+                single_file_refusal(barred, name)
+            )));
         }
     }
     Ok(())

@@ -5,11 +5,28 @@
 //! names a replaced backend then applies to its successor too.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use super::Policy;
 use crate::metadata::Succession;
 use crate::types::BackendId;
 use crate::types::error::text_with_hint;
+
+/// Backends that a policy can keep a new file off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Barred<'p> {
+    Backend(&'p BackendId),
+    Tier(&'p str),
+}
+
+impl fmt::Display for Barred<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Backend(id) => write!(f, "backend \"{id}\""),
+            Self::Tier(name) => write!(f, "tier \"{name}\""),
+        }
+    }
+}
 
 impl Policy {
     /// Returns this policy with each successor beside its predecessor in `exclude`, `prefer` and
@@ -43,25 +60,29 @@ impl Policy {
         self
     }
 
-    /// Returns whether the policy keeps files off a backend, however high its target is.
-    fn bars(&self, id: &BackendId) -> bool {
-        self.exclude.contains(id) || self.has_zero_weight(id)
+    /// Returns whether the policy keeps new files off these backends, however high its target is.
+    fn bars(&self, backends: Barred<'_>) -> bool {
+        match backends {
+            Barred::Backend(id) => self.exclude.contains(id) || self.has_zero_weight(id),
+            Barred::Tier(name) => {
+                let rules = self.tiers.iter().filter(|rule| rule.tier == name);
+                rules.map(|rule| rule.after).min().is_some_and(|start| !start.is_zero())
+            }
+        }
     }
 
     /// Returns the backends that this policy bars, and `other` does not.
-    pub(crate) fn barred_beyond<'p>(
-        &'p self,
-        other: &'p Self,
-    ) -> impl Iterator<Item = &'p BackendId> {
-        let named = self.exclude.iter().chain(self.weights.keys());
-        named.filter(|id| self.bars(id) && !other.bars(id))
+    pub(crate) fn barred_beyond<'p>(&'p self, other: &'p Self) -> impl Iterator<Item = Barred<'p>> {
+        let backends = self.exclude.iter().chain(self.weights.keys()).map(Barred::Backend);
+        let tiers = self.tiers.iter().map(|rule| Barred::Tier(&rule.tier));
+        backends.chain(tiers).filter(|named| self.bars(*named) && !other.bars(*named))
     }
 }
 
-/// Returns the message that refuses `rule`, which would keep a single file off the backend `id`.
-pub(crate) fn single_file_refusal(id: &BackendId, rule: &str) -> String {
+/// Returns the message that refuses `rule`, which would keep a single file off `barred`.
+pub(crate) fn single_file_refusal(barred: Barred<'_>, rule: &str) -> String {
     let problem = format!(
-        "a rule cannot keep a single file off backend \"{id}\", because an editor saves under a \
+        "a rule cannot keep a single file off {barred}, because an editor saves under a \
          temporary name, which is uploaded first"
     );
     let hint = format!(

@@ -467,10 +467,11 @@ impl Policies {
         }
 
         let inherited = self.policy_in_directory(Some(inode.parent), NO_RULE)?;
-        if let Some(id) = policy.barred_beyond(&inherited).next()
+        if let Some(barred) = policy.barred_beyond(&inherited).next()
             && !self.is_being_restored(ino)?
         {
-            return Err(VfsError::InvalidPolicy(single_file_refusal(id, &canonical_rule(rule))));
+            let refusal = single_file_refusal(barred, &canonical_rule(rule));
+            return Err(VfsError::InvalidPolicy(refusal));
         }
         Ok(policy)
     }

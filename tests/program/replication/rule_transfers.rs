@@ -77,6 +77,9 @@ fn rule_cannot_keep_a_single_file_off_a_backend() {
         assert_eq!(set_xattr(&mount, "diary", rule), Err(Errno::INVAL));
     }
 
+    set("tiers=hot:2/cold:1:after=90d", "diary").fails(2, &["single file off tier \"cold\""]);
+    set("tiers=hot:2/cold:1:until=90d", "diary").ok();
+
     volume.cairn(&["policy", "define", "few", "target=2"]).ok();
     set("few", "diary").ok();
     volume.cairn(&["policy", "define", "few", PRIVATE_RULE]).fails(2, &["/diary", "single file"]);
