@@ -79,7 +79,7 @@ fn explain_fault(volume: &Volume, spec: &ScheduleSpec, fault: &Fault) -> Finding
             kind: ConditionKind::ScheduleFailed,
             problem: format!("{schedule} is stopped, because its target would publish the files."),
             remedy: format!(
-                "Replace it with one that has public=1 or encrypts, as {} explains.",
+                "Replace the schedule with one that has public=1 or encrypts, as {} explains.",
                 Suggestion::cairn("schedule ls").on(&volume.dir)
             ),
         },

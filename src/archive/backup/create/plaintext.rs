@@ -28,7 +28,10 @@ impl PlannedTarget {
         let destination = Destination {
             name: format!("the backup target {location}"),
             encryption,
-            how_to_encrypt: Some("pass --passphrase-file FILE or --encrypt-to KEY"),
+            how_to_encrypt: Some(
+                "pass --passphrase-file FILE or --encrypt-to KEY to `cairn backup create` or \
+                 `cairn schedule add`",
+            ),
             ..Destination::of_backend(&BackendSpec::parse(&url, &[]).map_err(usage)?)
         };
         Ok(Self { location, destination })
