@@ -149,6 +149,11 @@ impl Archive {
         self.scanned.leading_metadata
     }
 
+    /// Returns the roots that the headers name, even if others were selected.
+    pub(super) fn declared_roots(&self) -> &[WideCid] {
+        &self.scanned.declared_roots
+    }
+
     /// Returns whether the tree's metadata precedes it, as in a default export.
     pub(crate) fn has_leading_metadata(&self) -> bool {
         matches!(self.leading_metadata(), LeadingMetadata::Tables(_))

@@ -18,13 +18,14 @@ use super::error::ArchiveError;
 use super::import::Archive;
 use super::metadata_db::{MAX_INODE_XATTRS, MetadataDb, TABLES, XATTR_OVERHEAD_BYTES, file_name};
 use super::parquet_limits::too_large;
+use super::scan::preambles::LeadingMetadata;
 use crate::content::{
     ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
     measure_file, parse_node, read_directory,
 };
 use crate::metadata::Change;
 use crate::metadata::checkpoint::BaseWriter;
-use crate::types::{Block, ByteSize, Cid, Ino};
+use crate::types::{Block, ByteSize, Cid, Ino, WideCid};
 
 /// Bytes by which a table may exceed the total size of the archive's blocks. A real Parquet file
 /// hardly repeats any block, so a much larger one can only be crafted to fill the disk.
@@ -125,11 +126,19 @@ pub(super) struct Metadata {
     _files: TableFiles,
 }
 
+/// Returns whether the archive has metadata, even if that does not apply to the selected roots.
+pub(super) fn is_present(archive: &Archive) -> bool {
+    // An error is ignored here. If that root is needed, its walk will report the error.
+    let is_metadata = |root: &WideCid| matches!(table_files(archive, &root.narrow()), Ok(Some(_)));
+    let has_metadata_root = |roots: &[WideCid]| roots.len() > 1 && roots.iter().any(is_metadata);
+
+    archive.leading_metadata() != LeadingMetadata::Absent
+        || has_metadata_root(archive.declared_roots())
+        || has_metadata_root(archive.wide_roots())
+}
+
 /// Returns the tables under `root`, or `None` if it is not a metadata directory.
-pub(super) fn table_files(
-    archive: &Archive,
-    root: &Cid,
-) -> Result<Option<Vec<DirectoryEntry>>, ArchiveError> {
+fn table_files(archive: &Archive, root: &Cid) -> Result<Option<Vec<DirectoryEntry>>, ArchiveError> {
     if !matches!(parse_node(root, &archive.load(root)?), Ok(Node::Directory { .. })) {
         return Ok(None);
     }

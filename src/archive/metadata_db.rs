@@ -73,6 +73,9 @@ struct Attributes {
     rdev: u32,
     /// Access, modification, change and birth times, in that order.
     times: [Timestamp; 4],
+    size: u64,
+    /// The CID of the inode's content, in binary form.
+    content: Option<Vec<u8>>,
 }
 
 impl Attributes {
@@ -82,8 +85,9 @@ impl Attributes {
         if times.iter().any(|time| time.nanoseconds >= 1_000_000_000) {
             return Err(unusable("a timestamp's nanoseconds are out of range"));
         }
-        let InodeRecord { kind, mode, uid, gid, rdev, .. } = *row;
-        Ok(Self { kind, mode: mode & 0o7777, uid, gid, rdev, times })
+        let InodeRecord { kind, mode, uid, gid, rdev, size, .. } = *row;
+        let content = row.content.map(|id| id.to_bytes());
+        Ok(Self { kind, mode: mode & 0o7777, uid, gid, rdev, times, size, content })
     }
 }
 
@@ -266,6 +270,17 @@ impl Lookup<'_> {
         let query_result = self.inode.query_row([sql_key(ino)], |row| row.get::<_, Vec<u8>>(0));
         let Some(bytes) = query_result.optional().map_err(spool_error)? else { return Ok(None) };
         postcard::from_bytes(&bytes).map(Some).map_err(spool_error)
+    }
+
+    /// Returns the size of `ino` if it is a regular file whose content is not the DAG under `id`.
+    pub fn size_of_other_content(
+        &mut self,
+        ino: Ino,
+        id: &Cid,
+    ) -> Result<Option<u64>, ArchiveError> {
+        let Some(row) = self.attributes(ino)? else { return Ok(None) };
+        let has_other_content = row.content.is_some_and(|content| content != id.to_bytes());
+        Ok((row.kind == FileKind::File && has_other_content).then_some(row.size))
     }
 
     /// Copies the attributes of `ino` to `node`. Returns false if the row is missing or has a

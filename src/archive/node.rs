@@ -3,6 +3,10 @@
 use crate::content::Link;
 use crate::types::{FileKind, Timestamp};
 
+/// The modes of nodes whose real permissions are unknown.
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
+const PRIVATE_FILE_MODE: u32 = 0o600;
+
 /// The content of a file to import.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportContent {
@@ -61,5 +65,16 @@ impl ImportNode {
             xattrs: Vec::new(),
             content: None,
         }
+    }
+
+    /// Returns the node with access only for its owner, because its real permissions are unknown.
+    pub(super) fn into_private(self) -> Self {
+        let mode = match self.kind {
+            FileKind::Directory => Some(PRIVATE_DIRECTORY_MODE),
+            // The mode of a symbolic link has no effect.
+            FileKind::Symlink => None,
+            _ => Some(PRIVATE_FILE_MODE),
+        };
+        Self { mode, ..self }
     }
 }

@@ -45,7 +45,7 @@ const MAX_CACHED_NODES: usize = 4096;
 const AS_CAR_HINT: &str = "`--as-car` stores the DAG as one file, with its CID";
 /// The note for an archive whose metadata does not describe the tree that is created.
 const UNAPPLIED_METADATA_NOTE: &str = "an archive's modes, owners and times are not applied beside \
-    other trees, to a subtree or to a CAR file, so the top is private; read that archive alone and \
+    other trees, to a subtree or to a CAR file, so the files are private; read that archive alone and \
     without options to keep them";
 /// Maximum notes collected.
 const MAX_NOTES: usize = 100;
@@ -53,9 +53,6 @@ const MAX_NOTES: usize = 100;
 const BLOCKS_PER_NAME_HASH: u64 = 4;
 /// The characters from the end of the root CID that are appended to `lost+found`.
 const LOST_AND_FOUND_SUFFIX_CHARS: usize = 6;
-/// The modes of nodes whose real permissions are unknown.
-const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
-const PRIVATE_FILE_MODE: u32 = 0o600;
 /// The bits of a mode without the file type.
 const PERMISSION_BITS: u32 = 0o7777;
 
@@ -175,8 +172,10 @@ impl<'a> Tree<'a> {
         visit: &mut Visit<'_>,
     ) -> Result<Vec<String>, ArchiveError> {
         let tables = self.metadata.as_ref().map(|metadata| &metadata.tables);
+        let has_metadata = self.metadata_damage.is_some() || metadata::is_present(self.archive);
         let mut walk = Walk {
             archive: self.archive,
+            has_metadata,
             destination_profile: destination_profile.map(|profile| profile.name),
             metadata_rows: tables.map(MetadataDb::lookup).transpose()?,
             visit,
@@ -190,24 +189,23 @@ impl<'a> Tree<'a> {
         };
 
         let top = match (self.archive.roots(), tables) {
-            ([root] | [root, _], Some(tables)) => {
-                walk.create_top(root, TopAttributes::Inode(tables.top))
-            }
+            ([root] | [root, _], Some(tables)) => walk.create_top(root, Some(tables.top)),
             ([root] | [root, _], None) if self.metadata_damage.is_some() => {
-                walk.create_top(root, TopAttributes::Unknown)
+                walk.create_top(root, None)
             }
-            ([root], None) if self.archive.leading_metadata() != LeadingMetadata::Absent => {
-                walk.add_note(|| UNAPPLIED_METADATA_NOTE.to_owned());
-                walk.create_top(root, TopAttributes::Unknown)
+            ([root], None) => {
+                if has_metadata {
+                    walk.add_note(|| UNAPPLIED_METADATA_NOTE.to_owned());
+                }
+                walk.create_top(root, None)
             }
-            ([root], None) => walk.create_top(root, TopAttributes::UnixFs),
             (roots, _) => walk.create_top_with_roots(roots).map(Some),
         }?;
 
         if let Some(damage) = &self.metadata_damage {
             let reason = format!(
-                "the modes, owners, times and hard links are lost, so a new top directory is \
-                 private: {damage}"
+                "the modes, owners, times and hard links are lost, so the files are private: \
+                 {damage}"
             );
             walk.emit(Step::Lost { path: TreePath::default(), reason })?;
         }
@@ -257,20 +255,18 @@ struct DecodedNode {
     origin: Option<Origin>,
 }
 
-/// The source of the top's attributes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum TopAttributes {
-    /// The archive has no metadata tables, so only the `UnixFS` node applies.
-    UnixFs,
-    /// The metadata tables describe the top as this inode.
-    Inode(Ino),
-    /// The metadata tables are damaged or do not apply, so the top is made private.
-    Unknown,
+/// What a DAG becomes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Form {
+    /// The node that its root describes, or a CAR file if that is not `UnixFS`.
+    Unpacked,
+    /// One file, a CAR of the DAG.
+    CarFile,
 }
 
 /// Returns a directory that only its owner can enter, for files whose permissions are unknown.
 fn private_directory() -> ImportNode {
-    ImportNode { mode: Some(PRIVATE_DIRECTORY_MODE), ..ImportNode::of(FileKind::Directory) }
+    ImportNode::of(FileKind::Directory).into_private()
 }
 
 fn checked_root_name(text: String) -> Result<Name, ArchiveError> {
@@ -282,6 +278,9 @@ fn checked_root_name(text: String) -> Result<Name, ArchiveError> {
 /// The state of one [`Tree::walk`].
 struct Walk<'a, 'v, 's> {
     archive: &'a Archive,
+    /// The archive has metadata, even if that is damaged or does not apply. Any node may then have
+    /// been private, so one without a matching row is made private.
+    has_metadata: bool,
     /// The name of the profile that the destination uses.
     destination_profile: Option<&'static str>,
     /// The queries on the metadata tables, if the archive has them.
@@ -296,7 +295,7 @@ struct Walk<'a, 'v, 's> {
     car_block_budget: u64,
     stack: Vec<PendingDirectory>,
     /// A cache of decoded nodes, with at most [`MAX_CACHED_NODES`] entries.
-    node_cache: HashMap<Cid, DecodedNode>,
+    node_cache: HashMap<(Cid, Form), DecodedNode>,
     notes: Vec<String>,
 }
 
@@ -336,12 +335,8 @@ impl Walk<'_, '_, '_> {
 
     /// Creates a top directory that contains each of `roots`, and returns it.
     fn create_top_with_roots(&mut self, roots: &[Cid]) -> Result<u64, ArchiveError> {
-        // An error is ignored here, because the walk of that root will report it.
-        let is_metadata = |root| matches!(metadata::table_files(self.archive, root), Ok(Some(_)));
         let mut node = ImportNode::of(FileKind::Directory);
-        if self.archive.leading_metadata() != LeadingMetadata::Absent
-            || roots.iter().any(is_metadata)
-        {
+        if self.has_metadata {
             node = private_directory();
             self.add_note(|| UNAPPLIED_METADATA_NOTE.to_owned());
         }
@@ -363,9 +358,9 @@ impl Walk<'_, '_, '_> {
         for root in roots.iter().filter(|root| seen.insert(*root)) {
             let name = checked_root_name(self.archive.original_cid(root).to_string())?;
             let path = path.join(name.as_bytes());
-            match self.decode(root) {
+            let ino = None;
+            match self.decode(root, ino) {
                 Ok(decoded) => {
-                    let ino = None;
                     self.create_node(Some((directory, name)), path, decoded, ino)?;
                 }
                 Err(error) => self.skip(path, error)?,
@@ -374,14 +369,10 @@ impl Walk<'_, '_, '_> {
         Ok(())
     }
 
-    /// Creates the top, and returns it if it is a directory.
-    fn create_top(
-        &mut self,
-        root: &Cid,
-        attributes: TopAttributes,
-    ) -> Result<Option<u64>, ArchiveError> {
+    /// Creates the top, and returns it if it is a directory. `ino` is its inode in the metadata.
+    fn create_top(&mut self, root: &Cid, ino: Option<Ino>) -> Result<Option<u64>, ArchiveError> {
         let path = TreePath::default();
-        let mut decoded = match self.decode(root) {
+        let mut decoded = match self.decode(root, ino) {
             // The root is lost, but the orphans still need a directory to go into.
             Err(error) if !self.archive.orphans().is_empty() && self.can_skip(&error) => {
                 let node = private_directory();
@@ -392,10 +383,6 @@ impl Walk<'_, '_, '_> {
             decoded => decoded?,
         };
 
-        let ino = match attributes {
-            TopAttributes::Inode(ino) => Some(ino),
-            TopAttributes::UnixFs | TopAttributes::Unknown => None,
-        };
         if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(ino) = ino
             && !metadata_rows.copy_attributes(ino, &mut decoded.node)?
@@ -404,10 +391,6 @@ impl Walk<'_, '_, '_> {
         }
 
         let is_directory = decoded.node.kind == FileKind::Directory;
-        if attributes == TopAttributes::Unknown {
-            decoded.node.mode =
-                Some(if is_directory { PRIVATE_DIRECTORY_MODE } else { PRIVATE_FILE_MODE });
-        }
         let parent_and_name = None;
         let top = self.create_node(parent_and_name, path, decoded, ino)?;
         Ok(is_directory.then_some(top))
@@ -427,7 +410,11 @@ impl Walk<'_, '_, '_> {
         decoded: DecodedNode,
         ino: Option<Ino>,
     ) -> Result<u64, ArchiveError> {
-        let DecodedNode { cid, node, origin } = decoded;
+        let DecodedNode { cid, mut node, origin } = decoded;
+        if self.has_metadata && ino.is_none() {
+            node = node.into_private();
+        }
+
         let is_directory = node.kind == FileKind::Directory;
         let atime = node.atime;
         let mtime = node.mtime;
@@ -566,7 +553,7 @@ impl Walk<'_, '_, '_> {
         };
 
         let cid = entry.link.cid;
-        let mut decoded = match self.decode(&cid) {
+        let mut decoded = match self.decode(&cid, matched_ino) {
             Ok(decoded) => decoded,
             Err(error) => {
                 listing.is_incomplete = true;
@@ -604,7 +591,7 @@ impl Walk<'_, '_, '_> {
         }
 
         if ino.is_none() && dir.ino.is_some() {
-            self.add_note(|| format!("{name:?} is in the tree but has no matching metadata"));
+            self.add_note(|| format!("{name:?} has no matching metadata, so it is private"));
         }
         self.create_node(Some((dir.node, name)), path, decoded, ino).map(drop)
     }
@@ -651,17 +638,35 @@ impl Walk<'_, '_, '_> {
         Ok(())
     }
 
-    /// Decodes the node that `id` refers to. A DAG that is not `UnixFS` becomes a CAR file.
-    fn decode(&mut self, id: &Cid) -> Result<DecodedNode, ArchiveError> {
-        if let Some(cached) = self.node_cache.get(id) {
+    /// Decodes the node that `id` refers to, and whose inode in the metadata tables is `ino`.
+    ///
+    /// A file that stores a DAG is exported as that DAG, which may itself be `UnixFS`. Only the
+    /// file's row reveals this: it has other content, with the size of the DAG's CAR.
+    fn decode(&mut self, id: &Cid, ino: Option<Ino>) -> Result<DecodedNode, ArchiveError> {
+        if let Some(metadata_rows) = &mut self.metadata_rows
+            && let Some(ino) = ino
+            && self.sink.is_some()
+            && let Some(size) = metadata_rows.size_of_other_content(ino, id)?
+        {
+            let car_file = self.decode_as(id, Form::CarFile)?;
+            if car_file.node.content.as_ref().is_some_and(|content| content.link.size == size) {
+                return Ok(car_file);
+            }
+        }
+
+        self.decode_as(id, if self.as_car { Form::CarFile } else { Form::Unpacked })
+    }
+
+    fn decode_as(&mut self, id: &Cid, form: Form) -> Result<DecodedNode, ArchiveError> {
+        if let Some(cached) = self.node_cache.get(&(*id, form)) {
             return Ok(cached.clone());
         }
 
         let archive = self.archive;
-        let is_raw = id.codec() == cid::RAW && !self.as_car;
+        let is_raw = id.codec() == cid::RAW && form == Form::Unpacked;
         // A raw block is always a file, so it need not be loaded.
         let block = if is_raw { Bytes::new() } else { archive.load(id)? };
-        let decoded = if self.as_car || !ipld::is_unixfs(id, &block) {
+        let decoded = if form == Form::CarFile || !ipld::is_unixfs(id, &block) {
             self.build_car_file(id)?
         } else {
             let node = if is_raw {
@@ -688,7 +693,7 @@ impl Walk<'_, '_, '_> {
             if self.node_cache.len() >= MAX_CACHED_NODES {
                 self.node_cache.clear();
             }
-            self.node_cache.insert(*id, decoded.clone());
+            self.node_cache.insert((*id, form), decoded.clone());
         }
         Ok(decoded)
     }

@@ -51,6 +51,8 @@ pub(in crate::archive) struct Scanned {
     /// The first archive's header, with the roots of all.
     pub header: CarHeader,
     pub roots: Vec<WideCid>,
+    /// The roots that the headers name, which the caller may have replaced.
+    pub declared_roots: Vec<WideCid>,
     pub leading_metadata: LeadingMetadata,
     pub spool: Spool,
     pub block_table: BlockTable,
@@ -520,6 +522,7 @@ impl Scanner {
             leading_metadata: preambles.resolve(&header.roots, &block_table),
             header,
             roots,
+            declared_roots,
             spool,
             block_table,
             report,

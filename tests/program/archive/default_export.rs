@@ -242,6 +242,106 @@ fn metadata_is_found_among_shards_or_else_the_top_is_private() {
 }
 
 #[test]
+fn dag_stored_as_one_file_comes_back_as_that_file() {
+    let world = World::mountable();
+    let mount = world.volume(&[], POLICY).mount();
+    export_set(&world, &mount);
+    std::os::unix::fs::symlink("key", mount.path("set/link")).unwrap();
+    fs::write(mount.path("set/empty"), "").unwrap();
+    fs::create_dir(mount.path("top")).unwrap();
+
+    // Each DAG is in the tree both as one file and unpacked.
+    let dags = [
+        ("tree", ""),
+        ("raw", "/key"),
+        ("big", "/sub/large"),
+        ("link", "/link"),
+        ("nil", "/empty"),
+    ];
+    for (name, source) in dags {
+        let file = format!("mnt/top/{name}");
+        world.cairn_ok(&["export", &format!("mnt/set{source}"), "-o", "dag.car"]);
+        world.cairn_ok(&["import", "dag.car", &file, "--as-car"]);
+        world.cairn_ok(&["import", "dag.car", &format!("{file}.unpacked")]);
+        fs::set_permissions(world.path(&file), fs::Permissions::from_mode(0o640)).unwrap();
+    }
+    fs::hard_link(mount.path("top/tree"), mount.path("top/second-name")).unwrap();
+
+    let mut dag = Dag::default();
+    let data = dag.raw(b"data");
+    let unusable = dag.directory([("..".to_owned(), data)]);
+    fs::write(world.path("dag.car"), dag.car(&[unusable])).unwrap();
+    world.cairn_ok(&["import", "dag.car", "mnt/top/unusable", "--as-car"]);
+
+    let cid_of = |path: &str| first_word(world.cairn(&["cid", path]));
+    let expected = snapshot(&mount.path("top"));
+    for (layout, options) in [("default", &[][..]), ("second", &["--metadata"])] {
+        let imported = format!("mnt/{layout}");
+        world.cairn_ok(&[&["export", "mnt/top", "-o", "top.car"], options].concat());
+        world.cairn_ok(&["import", "top.car", &imported]);
+        world.cairn_ok(&["car", "extract", "top.car", "--to", layout]);
+        for top in [&imported, layout] {
+            assert_eq!(difference(&expected, &snapshot(&world.path(top))), [""; 0], "{top}");
+        }
+        assert_eq!(cid_of(&imported), cid_of("mnt/top"));
+    }
+}
+
+#[test]
+fn dag_stored_as_one_file_is_exported_alone() {
+    let world = World::mountable();
+    let mount = world.volume(&[], POLICY).mount();
+    let root = export_set(&world, &mount);
+    world.cairn_ok(&["import", "set.car", "mnt/file", "--as-car"]);
+    fs::set_permissions(mount.path("file"), fs::Permissions::from_mode(0o640)).unwrap();
+    let expected = fs::read(mount.path("file")).unwrap();
+
+    for (layout, options) in [("default", &[][..]), ("second", &["--metadata"])] {
+        let imported = format!("mnt/{layout}");
+        world.cairn_ok(&[&["export", "mnt/file", "-o", "file.car"], options].concat());
+        world.cairn_ok(&["import", "file.car", &imported]);
+        world.cairn_ok(&["car", "extract", "file.car", "--to", layout]);
+        for file in [&imported, &format!("{layout}/{root}")] {
+            assert!(fs::read(world.path(file)).unwrap() == expected, "{file}");
+            assert_eq!(mode(&world, file), 0o640, "{file}");
+        }
+        assert_eq!(first_word(world.cairn(&["cid", &imported])), root);
+    }
+}
+
+#[test]
+fn node_without_matching_metadata_is_private() {
+    let world = World::mountable();
+    let mount = world.volume(&[], POLICY).mount();
+    let root = export_set(&world, &mount);
+    let assert_private = |top: &str| {
+        for (path, expected) in [("key", 0o600), ("sub", 0o700), ("sub/large", 0o600)] {
+            assert_eq!(mode(&world, &format!("{top}/{path}")), expected, "{top}/{path}");
+        }
+    };
+
+    // The tree gets the metadata of an empty directory, which describes only its top.
+    fs::create_dir(mount.path("other")).unwrap();
+    let other = world.cairn(&["--json", "export", "mnt/other", "--metadata", "-o", "other.car"]);
+    let tables = other.ok().json()["roots"][1].as_str().unwrap().parse().unwrap();
+    world.cairn_ok(&["export", "mnt/set", "--plain", "-o", "plain.car"]);
+    let mut blocks = sections(&world, "plain.car");
+    blocks.extend(sections(&world, "other.car"));
+    write_car(&world, "mixed.car", &[root.parse().unwrap(), tables], &blocks);
+    world.cairn_ok(&["import", "mixed.car", "mnt/mixed"]);
+    world.cairn_ok(&["car", "extract", "mixed.car", "--to", "mixed"]);
+    assert_private("mnt/mixed");
+    assert_private("mixed");
+
+    // The metadata is beside another tree, or under a root that is not selected.
+    world.cairn_ok(&["import", "set.car", "other.car", "mnt/beside"]);
+    assert_private(&format!("mnt/beside/{root}"));
+    world.cairn_ok(&["export", "mnt/set", "--metadata", "-o", "two.car"]);
+    world.cairn_ok(&["import", "two.car", "mnt/selected", "--root", &root]);
+    assert_private("mnt/selected");
+}
+
+#[test]
 fn empty_root_is_no_placeholder_beside_its_metadata() {
     let world = World::mountable();
     let mount = world.volume(&[], POLICY).mount();
