@@ -19,6 +19,7 @@ use crate::replication::{
 use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
 use crate::types::{BackendId, Cid, counted};
 use crate::volume::Volume;
+use crate::volume::lookup::withheld_backends;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<FetchAll>(), register::<WriteCheckpoint>()];
@@ -182,7 +183,8 @@ impl Operation for WriteCheckpoint {
     }
 }
 
-/// Fails if no backend has the checkpoint or can get it, because of fencing or an outage.
+/// Fails if no backend has the checkpoint or can get it, because of fencing, an outage or a
+/// withheld backend.
 fn require_backend(volume: &Volume, status: CheckpointStatus) -> Result<CheckpointStatus> {
     let mut causes = status.refused.clone();
     if causes.is_empty() && status.places.iter().all(BackendId::is_local) {
@@ -198,8 +200,8 @@ fn require_backend(volume: &Volume, status: CheckpointStatus) -> Result<Checkpoi
     Err(Error::new(ErrorCode::Degraded, text))
 }
 
-/// Describes the backends that are down, unless another one takes writes. An unplugged removable
-/// disk is no outage.
+/// Describes the backends that are down or withheld, unless another one takes writes. An unplugged
+/// removable disk is no outage.
 fn describe_outage(volume: &Volume) -> Vec<String> {
     let locations = volume.registry.locations();
     let backends = || locations.all.iter().filter(|location| !location.id.is_local());
@@ -207,9 +209,11 @@ fn describe_outage(volume: &Volume) -> Vec<String> {
         return Vec::new();
     }
 
+    let withheld = withheld_backends(volume);
     backends()
         .filter(|backend| backend.state == BackendState::Down)
         .filter(|backend| !volume.registry.is_unplugged(&backend.id))
         .map(|backend| format!("{}: unreachable", backend.id))
+        .chain(withheld.iter().map(|backend| backend.as_cause(&volume.dir)))
         .collect()
 }

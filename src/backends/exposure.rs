@@ -75,7 +75,7 @@ impl Destination {
             how_to_encrypt: can_encrypt.then_some("add encrypt=1 to its URL"),
             exposure: parsed.and_then(|url| url.config.exposure()),
             may_publish: options.public,
-            is_remote: parsed.is_some_and(|url| url.config.remote_host().is_some()),
+            is_remote: spec.settings().is_off_machine(),
         }
     }
 
@@ -194,6 +194,15 @@ impl Withheld {
         )
     }
 
+    /// Returns the problem and the remedy as a phrase, for a list of causes.
+    pub fn as_cause(&self, volume: &Path) -> String {
+        format!(
+            "backend \"{}\" takes no new files or names, because it would publish them; {}",
+            self.id,
+            Self::remedy(self.id.as_str(), Some(volume))
+        )
+    }
+
     /// Returns the problem and the remedy.
     pub fn describe(&self, volume: &Path) -> String {
         format!("{} To go on, {}.", self.problem(), Self::remedy(self.id.as_str(), Some(volume)))
@@ -252,5 +261,6 @@ mod tests {
         assert_eq!(check("sftp://nas.invalid/cairn?encrypt=0"), Clearance::Allowed);
         assert_eq!(check("sftp://nas.invalid/cairn?encrypt=1"), Clearance::Allowed);
         assert_eq!(check("sftp://127.0.0.1/cairn"), Clearance::Allowed);
+        assert_eq!(check("sftp://127.0.0.1/cairn?host=nas"), Clearance::Ask);
     }
 }

@@ -300,6 +300,14 @@ fn parse_parallel(value: &str) -> Result<usize> {
 }
 
 impl PlaceSettings {
+    /// The host, site and provider of this machine, and of a backend that names no others.
+    pub(crate) const THIS_HOST: &str = "this-host";
+
+    /// Returns whether the backend is on another host, by its URL or by `host=`.
+    pub(crate) fn is_off_machine(&self) -> bool {
+        self.host.as_ref().is_some_and(|host| host != Self::THIS_HOST)
+    }
+
     /// Applies a URL parameter. Returns `None` if `key` is not one of these settings.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {

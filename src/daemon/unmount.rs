@@ -22,6 +22,7 @@ use crate::runtime::{UseKind, uses_below};
 use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
 use crate::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
 use crate::volume::Volume;
+use crate::volume::lookup::withheld_backends;
 use crate::volume::mountpoint::present_path;
 
 /// After this long without progress, the progress report includes the cause.
@@ -155,6 +156,10 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
 
 /// Returns a backend's ID with its state and last error.
 fn describe_backend(volume: &Volume, status: &BackendStatus) -> String {
+    if let Some(backend) = withheld_backends(volume).iter().find(|backend| backend.id == status.id)
+    {
+        return backend.as_cause(&volume.dir);
+    }
     if volume.registry.is_unplugged(&status.id) {
         return format!("{} ({})", status.id, status.last_error);
     }
@@ -338,7 +343,9 @@ pub(super) fn umount(
     let mut changes_note = None;
     if has_unsent_changes(volume, checkpoint) {
         let problem = describe_unsent_changes(volume, checkpoint);
-        if !force && !volume.registry.awaits_only_disks() {
+        let is_routine =
+            volume.registry.awaits_only_disks() && withheld_backends(volume).is_empty();
+        if !force && !is_routine {
             return Err(Error::new(ErrorCode::Degraded, problem).with_hint(FORCE_HINT));
         }
         changes_note = Some(format!("{problem}. The next mount uploads them"));
@@ -395,7 +402,10 @@ fn is_any_down(volume: &Volume) -> bool {
 fn has_unsent_changes(volume: &Volume, checkpoint: Option<u64>) -> bool {
     let registry = &volume.registry;
     let is_read_only_backend = |status: &BackendStatus| status.state == BackendState::ReadOnly;
-    let uploads_nothing = registry.statuses().iter().all(is_read_only_backend)
+    // A withheld backend is read-only too, but the owner did not choose that.
+    let has_only_read_only_backends = registry.statuses().iter().all(is_read_only_backend)
+        && withheld_backends(volume).is_empty();
+    let uploads_nothing = has_only_read_only_backends
         || registry.is_passive()
         || registry.write_refusal().is_some()
         || volume.follower.is_some()

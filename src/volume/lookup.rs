@@ -1,9 +1,9 @@
-//! Resolves the paths and backend ids that a request names.
+//! Resolves the paths and backend ids that a request names, and finds withheld backends.
 
 use rustix::io::Errno;
 
 use super::handle::Volume;
-use crate::backends::ErrorKind;
+use crate::backends::{ErrorKind, Withheld};
 use crate::metadata::{InodeFlags, MetadataError};
 use crate::replication::ReplicationError;
 use crate::types::error::{Error, ErrorCode, PathError, Result, usage};
@@ -69,6 +69,16 @@ pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId> {
     let specs = volume.registry.specs();
     let known = specs.iter().find(|spec| spec.id.as_str() == id).map(|spec| spec.id.clone());
     known.ok_or_else(|| unknown_backend(id, specs.iter().map(|spec| spec.id.as_str())))
+}
+
+/// Returns the backends that get no writes only because they are withheld. One that the owner has
+/// also made read-only is left out, because nothing is meant to go there.
+pub(crate) fn withheld_backends(volume: &Volume) -> Vec<Withheld> {
+    let mut withheld: Vec<_> = volume.registry.specs().iter().filter_map(Withheld::of).collect();
+    for status in volume.registry.statuses().iter().filter(|status| status.read_only) {
+        withheld.retain(|backend| backend.id != status.id);
+    }
+    withheld
 }
 
 /// Returns the failure for an id that is not among the `known` ones.

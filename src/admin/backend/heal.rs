@@ -15,7 +15,7 @@ use crate::admin::backup::interruption::Interruption;
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::admin::pin::batch::abbreviated_list;
-use crate::backends::Withheld;
+use crate::backends::{BackendSpec, Withheld};
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
@@ -27,7 +27,7 @@ use crate::replication::BackendState;
 use crate::replication::machine::{SurveyCounts, VerificationCounts};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{BackendId, ByteSize, Cid, Ino, Suggestion, counted, grouped};
-use crate::volume::lookup::{known_backend, resolve};
+use crate::volume::lookup::{known_backend, resolve, withheld_backends};
 use crate::volume::open::RECONCILE_DEADLINE;
 use crate::volume::workers::recovery_check::RecoveryCheck;
 use crate::volume::{Volume, record_event};
@@ -269,7 +269,45 @@ fn heal_scope(
             format!("{}; {} remaining", counted(initial.due, "file", "files"), grouped(latest.due));
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
-    build_report(volume, scope, &initial, &latest, wait.is_some())
+
+    let mut hint = None;
+    if let Some(backend) = withheld_cause(volume, scope)? {
+        let cause = backend.as_cause(&volume.dir);
+        if !latest.explain_lack_of_locations(cause.clone()) {
+            hint = Some(cause);
+        }
+    }
+    build_report(volume, scope, &initial, &latest, wait.is_some()).map_err(|error| match hint {
+        Some(hint) => error.with_hint(hint),
+        None => error,
+    })
+}
+
+/// Returns a withheld backend that could otherwise take a missing copy of a pin in `scope`.
+fn withheld_cause(volume: &Volume, scope: &Scope) -> Result<Option<Withheld>> {
+    let withheld = withheld_backends(volume);
+    if withheld.is_empty() {
+        return Ok(None);
+    }
+
+    let mut cause = None;
+    scope.for_each_page(volume, &mut |roots| {
+        for root in roots {
+            let Some(record) = volume.namespace.content(root).map_err(failed)? else { continue };
+            if cause.is_some() || !matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
+            {
+                continue;
+            }
+
+            let policy = volume.replicator.machine().policy_of(&record);
+            cause = withheld.iter().find(|backend| {
+                let has_copy = record.copies.iter().any(|copy| copy.backend == backend.id);
+                !has_copy && !policy.exclude.contains(&backend.id)
+            });
+        }
+        Ok(())
+    })?;
+    Ok(cause.cloned())
 }
 
 /// Builds the report from the counts before and after the heal. Fails if files are below their
@@ -489,11 +527,8 @@ impl Operation for SetReadOnly {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<ReadOnlyState> {
         let id = known_backend(volume, &self.id)?;
         let off = self.off;
-        let mut withheld =
-            volume.registry.specs().into_iter().filter_map(|spec| Withheld::of(&spec));
-        if off && let Some(backend) = withheld.find(|backend| backend.id == id) {
-            let remedy = Withheld::remedy(id.as_str(), Some(&volume.dir));
-            return Err(usage(backend.problem()).with_hint(remedy));
+        if off && let Some(spec) = volume.registry.specs().iter().find(|spec| spec.id == id) {
+            require_writable_url(volume, spec)?;
         }
 
         volume.replicator.set_read_only(&id, !off).map_err(failed)?;
@@ -502,6 +537,26 @@ impl Operation for SetReadOnly {
         record_event(volume, kind, id.as_str(), detail);
         Ok(ReadOnlyState { state: backend_state(volume, &id), id, read_only: !off })
     }
+}
+
+/// Fails if the URL keeps the backend read-only, whatever the owner's switch says.
+fn require_writable_url(volume: &Volume, spec: &BackendSpec) -> Result<()> {
+    let id = &spec.id;
+    if let Some(backend) = Withheld::of(spec) {
+        let remedy = Withheld::remedy(id.as_str(), Some(&volume.dir));
+        return Err(usage(backend.problem()).with_hint(remedy));
+    }
+
+    let options = spec.options();
+    if options.as_is {
+        return Err(usage(format!("backend \"{id}\" is always read-only: its URL has as_is=1")));
+    }
+    if options.read_only {
+        let set = Suggestion::cairn("backend set").arg(id).words("read_only=0").on(&volume.dir);
+        return Err(usage(format!("backend \"{id}\" stays read-only: its URL has read_only=1"))
+            .with_hint(format!("run {set}")));
+    }
+    Ok(())
 }
 
 fn backend_state(volume: &Volume, id: &BackendId) -> Option<BackendState> {

@@ -85,6 +85,14 @@ impl VerificationCounts {
 }
 
 impl SurveyCounts {
+    /// Gives the contents that lack only a further location this `reason` instead, which makes them
+    /// count as blocked. Returns whether there are any.
+    pub(crate) fn explain_lack_of_locations(&mut self, reason: String) -> bool {
+        let Some(stuck) = self.stuck.remove(NO_FURTHER_LOCATION) else { return false };
+        self.stuck.insert(reason, stuck);
+        true
+    }
+
     /// Returns the number of contents that are expected to stay below their minimum.
     #[must_use]
     pub fn stays_below_min(&self) -> u64 {

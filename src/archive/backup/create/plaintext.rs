@@ -40,7 +40,13 @@ impl PlannedTarget {
     /// Parses a path or URL with its settings. `has_keys` says whether its backups get a key or a
     /// passphrase.
     pub fn parse(text: &str, has_keys: bool) -> Result<Self> {
-        Self::new(Location::parse(text)?, Location::encryption_choice(text, has_keys)?)
+        let mut target =
+            Self::new(Location::parse(text)?, Location::encryption_choice(text, has_keys)?)?;
+
+        // The location of a directory has lost the settings of its URL, such as `host=`.
+        let spec = BackendSpec::parse(text, &[]).map_err(usage)?;
+        target.destination.is_remote = spec.settings().is_off_machine();
+        Ok(target)
     }
 
     /// Fails if the target would publish plaintext without `public=1`. Makes no request.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::{CheckpointKind, Checkpointer, POLL_INTERVAL};
 use crate::replication::backend::registry::WaitProgress;
+use crate::replication::backend::status::BackendState;
 use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::{Candidate, Decision, DomainSet, Requirement, domains_of};
 use crate::replication::policy::{Domain, Level, Policy, WriteResult};
@@ -204,13 +205,18 @@ impl Checkpointer {
         let held = domains_of(&locations, holders, policy.distinct);
         let devices = domains_of(&locations, holders, Domain::Device);
         let wanted = self.metadata_copies(policy);
+
+        // A backend that is down may return during the wait, but a read-only one takes no copy.
+        let mut backends = locations.all.iter().filter(|location| !location.id.is_local());
+        let is_all_read_only = backends.all(|backend| backend.state == BackendState::ReadOnly);
+        let reachable = if is_all_read_only { devices.len() } else { wanted };
         Requirements {
             level: Requirement::new(
                 held.len(),
                 self.data_copies(policy),
                 locations.reachable(&held, 0, policy),
             ),
-            quorum: Requirement::new(devices.len(), wanted, wanted),
+            quorum: Requirement::new(devices.len(), wanted, reachable),
         }
     }
 

@@ -82,7 +82,7 @@ impl BackendTable {
     /// how long the replicas on an unreachable backend keep counting.
     #[must_use]
     pub fn new(local_domain: String, grace: Duration) -> Self {
-        let this_host = || "this-host".to_owned();
+        let this_host = || PlaceSettings::THIS_HOST.to_owned();
         Self {
             local_domains: [local_domain, this_host(), this_host(), this_host()],
             grace,

@@ -239,6 +239,8 @@ fn terminal_proposes_to_encrypt_a_new_remote_target() {
     assert!(is_asked(&at_terminal(create, &url("one"), r"n\n").ok()));
     assert!(!is_asked(&at_terminal(create, &url("one"), "").ok()));
     assert!(!is_asked(&at_terminal(create, &world.text("near"), "").ok()));
+    let declared = format!("file://{}?host=far", world.text("declared"));
+    assert!(is_asked(&at_terminal(create, &declared, r"n\n").ok()));
     back_up(&volume, &url("scripted"), &[]).ok();
 
     let run = at_terminal(create, &url("two"), r"\nseven grey herons\nseven grey herons\n").ok();

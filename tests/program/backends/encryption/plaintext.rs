@@ -154,6 +154,32 @@ fn terminal_proposes_to_encrypt_remote_backend() {
     assert!(url_of("two", "near").contains("encrypt=0"));
 }
 
+#[test]
+fn terminal_proposes_to_encrypt_backend_with_host() {
+    let world = World::new();
+    let init = format!(r#"init --volume one --backend "{}&host=nas""#, world.backend_url("b"));
+    let declined = at_terminal(&world, "unused", &init, r"n\n").ok();
+    assert!(declined.stdout.contains("Encrypt it? [Y/n]"), "{declined:?}");
+}
+
+#[test]
+fn backend_with_read_only_url_is_not_switched_on() {
+    let world = World::mountable();
+    let volume = world.volume(&["b", "c"], POLICY);
+    volume.cairn(&["backend", "set", "c", "read_only=1"]).ok();
+    let switch_off = ["backend", "read-only", "c", "--off"];
+    volume.cairn(&switch_off).fails(2, &["cairn backend set c read_only=0"]);
+
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let body = json!({ "read_only": false }).to_string();
+    let refused = site.by(&admin, Method::PUT, "/api/replication/backends/c", &body);
+    assert!(refused.status == 400 && refused.body.contains("read_only=1"), "{}", refused.body);
+
+    volume.cairn(&["backend", "set", "c", "read_only=0"]).ok();
+    volume.cairn(&switch_off).ok();
+}
+
 /// Mounts a volume whose only backend is a Kubo node without `public=1`, as an earlier release
 /// leaves it. The node has the files `kept` and `deleted`.
 fn mount_withheld<'w>(world: &'w World, kubo: &KuboDaemon<'_>) -> (Volume<'w>, Mount<'w>) {
@@ -194,7 +220,8 @@ fn existing_publishing_backend_is_withheld_until_accepted() {
         volume.cairn(words).may_fail();
     }
     volume.cairn(&["backend", "read-only", "node", "--off"]).fails(2, &["public=1"]);
-    mount.umount().may_fail();
+    volume.cairn(&["umount", "--force"]).ok();
+    mount.forget();
     assert_eq!(holdings(&kubo), before);
 
     let mount = volume.mount();
@@ -208,13 +235,58 @@ fn existing_publishing_backend_is_withheld_until_accepted() {
     volume.cairn(&["backend", "set", "node", "public=0"]).ok();
     wait_until("the alarm is back", || public_alarm(&volume).is_some());
     fs::write(mount.path("private"), "never published").unwrap();
-    mount.umount().may_fail();
+    volume.cairn(&["umount", "--force"]).ok();
+    mount.forget();
 
     let recovered = world.folder("recovered");
     recovered.cairn(&["recover", "--from", &node_url(&kubo)]).ok();
     let mount = recovered.mount();
     assert_eq!(fs::read_to_string(mount.path("new")).unwrap(), "written afterwards");
     assert!(!mount.path("private").exists());
+}
+
+#[test]
+fn changes_that_only_a_withheld_backend_could_take_fail_commands() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    let (volume, mount) = mount_withheld(&world, &kubo);
+    volume.cairn(&["heal", "--wait"]).ok();
+    mount.umount().ok();
+
+    let mount = volume.mount();
+    fs::write(mount.path("new"), "written afterwards").unwrap();
+    for words in [&["checkpoint", "--now"][..], &["heal", "--wait"], &["umount"]] {
+        volume.cairn(words).fails(4, &WAYS_OUT);
+    }
+    assert!(mount.path("new").exists(), "it stays mounted");
+    let forced = volume.cairn(&["umount", "--force"]).ok();
+    mount.forget();
+    assert!(forced.stderr.contains(WAYS_OUT[0]), "{forced:?}");
+
+    // The changes of an earlier mount count too, until another backend has them.
+    let mount = volume.mount();
+    volume.cairn(&["umount"]).fails(4, &WAYS_OUT);
+    volume.cairn(&["backend", "add", &world.backend_url("b")]).ok();
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["checkpoint", "--now"]).ok();
+    mount.umount().ok();
+}
+
+#[test]
+fn cache_does_not_wait_for_withheld_backend() {
+    let world = World::mountable();
+    let kubo = KuboDaemon::start(&world);
+    let volume = world.volume_on(&[node_url(&kubo) + "&public=1"], "min=1,target=1");
+    // A wait for this deadline would outlast the test.
+    volume.cairn(&["config", "set", "replication.level_deadline_s=3600"]).ok();
+    let mount = volume.mount_with(&["--local-role", "cache"]);
+    volume.cairn(&["sync"]).ok();
+    volume.cairn(&["backend", "set", "node", "public=0"]).ok();
+
+    fs::write(mount.path("new"), "written afterwards").unwrap();
+    for words in [&["sync"][..], &["checkpoint", "--now"], &["heal", "--wait"], &["umount"]] {
+        volume.cairn(words).fails(4, &WAYS_OUT);
+    }
 }
 
 #[test]
@@ -255,6 +327,6 @@ fn volume_is_recovered_from_withheld_backend() {
     let mount = recovered.mount();
     assert!(public_alarm(&recovered).is_some());
     assert_eq!(fs::read_to_string(mount.path("kept")).unwrap(), "published before");
-    mount.umount().may_fail();
+    mount.umount().ok();
     assert_eq!(holdings(&kubo), before);
 }
