@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::{Mount, Volume, World, data_files, find_stored, wait_until};
+use crate::support::{Mount, Random, Volume, World, data_files, find_stored, wait_until};
 
 const FILES: usize = 12;
 
@@ -276,9 +276,11 @@ fn replacement_resumes_after_kill() {
     let mount = volume.mount();
     write(&mount, 0);
     write_large(&mount, "large", 10);
+    fs::write(mount.path("largest"), Random::new(1).bytes(24 << 20)).unwrap();
     wait_until("all replicas are verified", || settled(&volume));
     let new = world.backend_url("new");
-    // Slow enough that it cannot finish until the limit is lifted below.
+    // Each mount sends its first batch of 4 MiB at once, whatever the limit. The largest file takes
+    // several batches, so the job cannot finish until the limit is lifted below.
     let slow = format!("{new}&bandwidth=20kB");
     let begun = volume.cairn(&["--json", "backend", "replace", "b", &slow]).ok().json();
     assert_eq!((&begun["kind"], &begun["to"]), (&"replace".into(), &"new".into()), "{begun}");
@@ -304,8 +306,8 @@ fn replacement_resumes_after_kill() {
 
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(!list.contains("file://") || !list.contains("/b?"), "{list}");
-    assert_eq!(copies_at(&volume, "new"), FILES as u64 + 10);
-    assert_eq!(volume.status()["pins"]["at_target"], FILES + 10);
+    assert_eq!(copies_at(&volume, "new"), FILES as u64 + 11);
+    assert_eq!(volume.status()["pins"]["at_target"], FILES + 11);
     all_read(&mount, FILES);
     mount.umount().ok();
 
