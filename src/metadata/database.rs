@@ -26,6 +26,7 @@ use super::engine::traits::{Commit, Engine, Reader, Transaction};
 use super::error::{MetadataError, Result};
 use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
+use super::namespace::checks::Checks;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{ContentRecord, InodeRecord, Stored, decode, encode};
 use super::restore_points::records::Points;
@@ -150,6 +151,8 @@ pub(crate) struct Tx<'t> {
     pub(super) delta: StatsDelta,
     /// The change to quota usage.
     pub(super) charges: Charges,
+    /// The checks that the changes must pass; see [`Database::run_with`].
+    pub(super) checks: Checks,
     /// The keys of the rows that the commit marks dirty.
     pub(super) marked: Vec<Vec<u8>>,
     pub(super) journal: JournalEffects,
@@ -330,6 +333,19 @@ impl Database {
         self.run_locked(&mut commit_state, self.begin()?, body)
     }
 
+    /// Like [`Self::run`], for changes that must pass only the given `checks`.
+    pub(super) fn run_with<T>(
+        &self,
+        checks: Checks,
+        mut body: impl FnMut(&mut Tx<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.run(|tx| {
+            tx.checks = checks;
+            tx.charges.forced = !checks.enforces_quotas();
+            body(tx)
+        })
+    }
+
     /// Runs `body` once, in a transaction that began under the commit lock.
     pub(super) fn run_locked<T>(
         &self,
@@ -384,6 +400,7 @@ impl Database {
             inner: transaction.inner.as_mut(),
             delta: StatsDelta::default(),
             charges: Charges::default(),
+            checks: Checks::All,
             marked: Vec::new(),
             journal: JournalEffects::default(),
             is_repair: false,

@@ -18,6 +18,16 @@ impl<T, E> Step<T, E> {
     }
 }
 
+impl<T, E> Step<Step<T, E>, E> {
+    /// Merges two nested steps. The result is done only if both are.
+    pub(crate) fn flatten(self) -> Step<T, E> {
+        match self {
+            Self::Done(inner) => inner,
+            Self::Wait(wait) => Step::Wait(wait),
+        }
+    }
+}
+
 impl<T, E> std::fmt::Debug for Step<T, E> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {

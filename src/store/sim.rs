@@ -80,6 +80,8 @@ struct State {
     fails_syncs: bool,
     /// Writes fail with `StorageFull`.
     is_full: bool,
+    /// The space that other programs use.
+    occupied_bytes: u64,
     /// The start offset of each `uncache` call.
     uncached: Vec<u64>,
     /// The threads that closed unlinked files.
@@ -236,6 +238,12 @@ impl SimDisk {
         self.state.lock().is_full = full;
     }
 
+    /// Sets the space that other programs use. It lowers the reported free space, but fails no
+    /// write.
+    pub fn occupy(&self, bytes: u64) {
+        self.state.lock().occupied_bytes = bytes;
+    }
+
     pub fn exists(&self, path: &Path) -> bool {
         self.state.lock().names.contains_key(path)
     }
@@ -351,7 +359,8 @@ impl Disk for SimDisk {
     }
 
     fn space(&self, _: &Path) -> io::Result<DiskSpace> {
-        Ok(DiskSpace { capacity: 1 << 40, available: 1 << 39 })
+        let available = (1_u64 << 39).saturating_sub(self.state.lock().occupied_bytes);
+        Ok(DiskSpace { capacity: 1 << 40, available })
     }
 }
 

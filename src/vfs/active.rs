@@ -38,7 +38,7 @@ use super::ops::graft::HIDDEN;
 use super::ops::orphans::ReferencedInode;
 use super::ops::xattr::VIRTUAL_PREFIX;
 use super::read::fetched_blocks::FetchedBlocks;
-use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags};
+use crate::metadata::{Checks, InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags};
 use crate::runtime::{Step, buffers};
 use crate::types::{Acl, Ino, Name, Timestamp, acl};
 
@@ -242,14 +242,14 @@ impl ActiveVfs {
         ino: Ino,
         change: impl Fn(&Vfs) -> Result<InodeRecord> + Send + 'static,
     ) -> Response<Entry> {
-        let version = self.get().seen();
+        let version = self.get().cache_version();
         let times = self.cache_times();
         self.retrying(move |vfs| {
             let record = change(vfs)?;
             Ok(Entry {
                 ino,
                 record,
-                times: times.only_if(vfs.may_keep(ino, version)),
+                times: times.only_if(vfs.may_cache(ino, version)),
                 prefers_large_io: false,
             })
         })
@@ -266,7 +266,7 @@ impl ActiveVfs {
     /// which the next lookup reports. `.` and `..` get no reference.
     pub fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
         let vfs = self.get();
-        let version = vfs.seen();
+        let version = vfs.cache_version();
         let ino = listed.ino;
         let record = if listed.is_dot() {
             vfs.attributes(ino).ok()?
@@ -274,7 +274,7 @@ impl ActiveVfs {
             vfs.orphans.reference(ino).ok()??
         };
 
-        let may_cache = is_name_cacheable(directory, &listed.name) && vfs.may_keep(ino, version);
+        let may_cache = is_name_cacheable(directory, &listed.name) && vfs.may_cache(ino, version);
         Some(self.entry(ino, record, may_cache))
     }
 
@@ -314,19 +314,164 @@ fn lookup_referenced(vfs: &Vfs, parent: Ino, name: &[u8]) -> Result<ReferencedIn
     Ok(ReferencedInode { ino, record })
 }
 
-/// Makes one attempt of a write, after clearing setuid and setgid if `mode` requires that.
-fn apply_write(vfs: &Vfs, position: Position, data: &[u8], mode: WriteMode) -> Result<()> {
+/// Makes one attempt of a write, after clearing setuid and setgid if `mode` requires that. Returns
+/// a wait if a cache must free disk space first.
+fn apply_write(
+    vfs: &Vfs,
+    position: Position,
+    data: &[u8],
+    mode: WriteMode,
+    checks: Checks,
+) -> Result<Step<(), VfsError>> {
     let Position { ino, handle, offset } = position;
     if mode.revokes_privileges {
-        vfs.revoke_privileges(ino)?;
+        vfs.attributes.revoke_privileges(ino, checks)?;
     }
 
     if mode.is_mapped {
-        vfs.write_mapped(handle, offset, data)?;
+        vfs.writer.write_mapped_step(handle, offset, data, checks)
     } else {
-        vfs.writer.write_in_mode(handle, offset, data, mode.appends)?;
+        debug_assert_eq!(checks, Checks::All, "a replay must write at a fixed offset");
+        vfs.writer.write_step(handle, offset, data, mode.appends)
     }
-    Ok(())
+}
+
+/// The [`Operations`] that a cluster's leader may replay, each with the checks that it must pass.
+impl ActiveVfs {
+    pub(super) fn open_with(
+        &self,
+        ino: Ino,
+        options: OpenOptions,
+        checks: Checks,
+    ) -> Response<Opened> {
+        let vfs = self.get();
+        if !vfs.deltas.opens_by_rebuilding(ino) {
+            let id = vfs.files.open_file(ino, options, checks);
+            return Response::Ready(id.map(|id| self.opened(id)));
+        }
+
+        // The file is in a restore point that stores it as deltas. Its blocks must be rebuilt from
+        // those first, which may have to wait for a download.
+        let mut open = vfs.files.open_rebuilt_steps(ino, options);
+        Response::start(move || {
+            Ok(match open()? {
+                Step::Done(id) => Step::Done(Opened {
+                    id,
+                    keeps_pages: false,
+                    needs_flush: false,
+                    is_direct: false,
+                }),
+                Step::Wait(wait) => Step::Wait(wait),
+            })
+        })
+    }
+
+    pub(super) fn write_with(
+        &self,
+        position: Position,
+        data: &[u8],
+        mode: WriteMode,
+        checks: Checks,
+    ) -> Response<()> {
+        if let Some(appends) = &self.appends {
+            // A memory mapping must not overwrite an append-only file.
+            if mode.is_mapped && self.get().files.may_only_append(position.handle) {
+                return Response::Ready(Err(Errno::PERM.into()));
+            }
+            appends.note_write(position.ino, position.offset, data.len());
+        }
+
+        let vfs = Arc::clone(&self.get());
+        let fetched = FetchedBlocks::default();
+        let attempt = move |vfs: &Vfs, data: &[u8]| {
+            let write = || apply_write(vfs, position, data, mode, checks);
+            vfs.base.fetch.with_fetched(&fetched, write).map(Step::flatten)
+        };
+
+        let wait = match attempt(&vfs, data) {
+            Ok(Step::Wait(wait)) => wait,
+            result => return Response::Ready(result.map(drop)),
+        };
+
+        // `data` borrows the request buffer, so a write that has to wait needs its own copy.
+        let buffered = match vfs.base.budget.buffer_write(data) {
+            Ok(buffered) => buffered,
+            Err(error) => return Response::Ready(Err(error)),
+        };
+        let retry = move || {
+            let data = buffered.bytes().map_err(|error| VfsError::Replication(error.into()))?;
+            attempt(&vfs, &data)
+        };
+        Response::Waiting(wait, Box::new(retry))
+    }
+
+    pub(super) fn fallocate_with(
+        &self,
+        position: Position,
+        len: u64,
+        mode: i32,
+        caller: &Caller,
+        checks: Checks,
+    ) -> Response<()> {
+        let Position { ino, handle, offset } = position;
+        let must_revoke = self.revokes_privileges(ino, caller);
+        self.retrying(move |vfs| {
+            if must_revoke {
+                vfs.attributes.revoke_privileges(ino, checks)?;
+            }
+            vfs.writer.fallocate(handle, offset..offset.saturating_add(len), mode, checks)
+        })
+    }
+
+    pub(super) fn set_attributes_with(
+        &self,
+        ino: Ino,
+        mut set: SetAttr,
+        checks: Checks,
+    ) -> Response<Entry> {
+        // A truncation needs to clear setuid and setgid only if the file has them.
+        if set.no_privileges && set.size.is_some() {
+            // If the record cannot be read, the change itself fails.
+            set.no_privileges = self.get().has_privileges(ino).unwrap_or(false);
+        }
+        self.change_inode(ino, move |vfs| vfs.attributes.set_attributes(ino, &set, checks))
+    }
+
+    pub(super) fn set_xattr_with(
+        &self,
+        ino: Ino,
+        name: Vec<u8>,
+        value: Vec<u8>,
+        flags: i32,
+        caller: Caller,
+        checks: Checks,
+    ) -> Response<()> {
+        let flags = XattrFlags {
+            create: flags & libc::XATTR_CREATE != 0,
+            replace: flags & libc::XATTR_REPLACE != 0,
+        };
+        self.retrying(move |vfs| {
+            if name != acl::ACCESS && name != acl::DEFAULT {
+                return vfs.xattrs.set_xattr(ino, &name, &value, flags, checks);
+            }
+            let list = Acl::parse(&value).ok_or(Errno::INVAL)?;
+            // Only root and members of the file's group keep its setgid bit.
+            let group = vfs.attributes(ino)?.gid;
+            let is_member =
+                caller.is_root() || caller.gid == Some(group) || caller.groups().contains(&group);
+            let clears_setgid = !is_member;
+            vfs.xattrs.set_acl(ino, &name, &list, clears_setgid, checks)
+        })
+    }
+
+    pub(super) fn remove_xattr_with(
+        &self,
+        ino: Ino,
+        name: Vec<u8>,
+        checks: Checks,
+    ) -> Response<()> {
+        self.retrying(move |vfs| vfs.xattrs.remove_xattr(ino, &name, checks))
+    }
 }
 
 impl Operations for ActiveVfs {
@@ -340,13 +485,13 @@ impl Operations for ActiveVfs {
 
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
         let vfs = self.get();
-        let version = vfs.seen();
+        let version = vfs.cache_version();
         let found = lookup_referenced(&vfs, parent, name);
 
         let is_cacheable = is_name_cacheable(parent, name);
         let result = match found {
             Ok(ReferencedInode { ino, record }) => {
-                let may_cache = is_cacheable && vfs.may_keep(ino, version);
+                let may_cache = is_cacheable && vfs.may_cache(ino, version);
                 Ok(Lookup::Found(self.entry(ino, record, may_cache)))
             }
             Err(error)
@@ -354,7 +499,7 @@ impl Operations for ActiveVfs {
             {
                 // If a lease is granted, the kernel may cache for that long that the name does not
                 // exist. Otherwise it gets the plain error.
-                vfs.lease_absence(parent, name, version).map(Lookup::Absent).ok_or(error)
+                vfs.negative_lease(parent, name, version).map(Lookup::Absent).ok_or(error)
             }
             Err(error) => Err(error),
         };
@@ -371,9 +516,9 @@ impl Operations for ActiveVfs {
 
     fn attributes(&self, ino: Ino) -> Response<Entry> {
         let vfs = self.get();
-        let version = vfs.seen();
+        let version = vfs.cache_version();
         Response::Ready(
-            vfs.attributes(ino).map(|record| self.entry(ino, record, vfs.may_keep(ino, version))),
+            vfs.attributes(ino).map(|record| self.entry(ino, record, vfs.may_cache(ino, version))),
         )
     }
 
@@ -389,13 +534,8 @@ impl Operations for ActiveVfs {
         }
     }
 
-    fn set_attributes(&self, ino: Ino, mut set: SetAttr) -> Response<Entry> {
-        // A truncation needs to clear setuid and setgid only if the file has them.
-        if set.no_privileges && set.size.is_some() {
-            // If the record cannot be read, the change itself fails.
-            set.no_privileges = self.get().has_privileges(ino).unwrap_or(false);
-        }
-        self.change_inode(ino, move |vfs| vfs.set_attributes(ino, &set))
+    fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry> {
+        self.set_attributes_with(ino, set, Checks::All)
     }
 
     fn flags(&self, ino: Ino) -> Response<InodeFlags> {
@@ -474,25 +614,7 @@ impl Operations for ActiveVfs {
     }
 
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
-        let vfs = self.get();
-        if !vfs.deltas.opens_by_rebuilding(ino) {
-            return Response::Ready(vfs.open_file(ino, options).map(|id| self.opened(id)));
-        }
-
-        // The file is in a restore point that stores it as deltas. Its blocks must be rebuilt from
-        // those first, which may have to wait for a download.
-        let mut open = vfs.files.open_rebuilt_steps(ino, options);
-        Response::start(move || {
-            Ok(match open()? {
-                Step::Done(id) => Step::Done(Opened {
-                    id,
-                    keeps_pages: false,
-                    needs_flush: false,
-                    is_direct: false,
-                }),
-                Step::Wait(wait) => Step::Wait(wait),
-            })
-        })
+        self.open_with(ino, options, Checks::All)
     }
 
     fn lend(&self, ino: Ino, accept: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()> {
@@ -511,46 +633,11 @@ impl Operations for ActiveVfs {
     }
 
     fn write(&self, position: Position, data: &[u8], mode: WriteMode) -> Response<()> {
-        if let Some(appends) = &self.appends {
-            // A memory mapping must not overwrite an append-only file.
-            if mode.is_mapped && self.get().files.may_only_append(position.handle) {
-                return Response::Ready(Err(Errno::PERM.into()));
-            }
-            appends.note_write(position.ino, position.offset, data.len());
-        }
-
-        let vfs = Arc::clone(&self.get());
-        let fetched = FetchedBlocks::default();
-        let attempt = move |vfs: &Vfs, data: &[u8]| {
-            vfs.base.fetch.with_fetched(&fetched, || apply_write(vfs, position, data, mode))
-        };
-
-        let wait = match attempt(&vfs, data) {
-            Ok(Step::Wait(wait)) => wait,
-            result => return Response::Ready(result.map(drop)),
-        };
-
-        // `data` borrows the request buffer, so a write that has to wait needs its own copy.
-        let buffered = match vfs.base.budget.buffer_write(data) {
-            Ok(buffered) => buffered,
-            Err(error) => return Response::Ready(Err(error)),
-        };
-        let retry = move || {
-            let data = buffered.bytes().map_err(|error| VfsError::Replication(error.into()))?;
-            attempt(&vfs, &data)
-        };
-        Response::Waiting(wait, Box::new(retry))
+        self.write_with(position, data, mode, Checks::All)
     }
 
     fn fallocate(&self, position: Position, len: u64, mode: i32, caller: Caller) -> Response<()> {
-        let Position { ino, handle, offset } = position;
-        let must_revoke = self.revokes_privileges(ino, &caller);
-        self.retrying(move |vfs| {
-            if must_revoke {
-                vfs.revoke_privileges(ino)?;
-            }
-            vfs.fallocate(handle, offset..offset.saturating_add(len), mode)
-        })
+        self.fallocate_with(position, len, mode, &caller, Checks::All)
     }
 
     fn seek(&self, from: Position, to_hole: bool) -> Response<u64> {
@@ -564,7 +651,7 @@ impl Operations for ActiveVfs {
         Response::Blocking(Box::new(move || {
             // This closure runs again after each wait, but the bits are cleared only once.
             if std::mem::take(&mut must_revoke) {
-                vfs.revoke_privileges(to.ino)?;
+                vfs.attributes.revoke_privileges(to.ino, Checks::All)?;
             }
             copy()
         }))
@@ -617,22 +704,7 @@ impl Operations for ActiveVfs {
         flags: i32,
         caller: Caller,
     ) -> Response<()> {
-        let flags = XattrFlags {
-            create: flags & libc::XATTR_CREATE != 0,
-            replace: flags & libc::XATTR_REPLACE != 0,
-        };
-        self.retrying(move |vfs| {
-            if name != acl::ACCESS && name != acl::DEFAULT {
-                return vfs.xattrs.set_xattr(ino, &name, &value, flags);
-            }
-            let list = Acl::parse(&value).ok_or(Errno::INVAL)?;
-            // Only root and members of the file's group keep its setgid bit.
-            let group = vfs.attributes(ino)?.gid;
-            let is_member =
-                caller.is_root() || caller.gid == Some(group) || caller.groups().contains(&group);
-            let clears_setgid = !is_member;
-            vfs.set_acl(ino, &name, &list, clears_setgid)
-        })
+        self.set_xattr_with(ino, name, value, flags, caller, Checks::All)
     }
 
     fn list_xattrs(&self, ino: Ino) -> Response<Vec<Vec<u8>>> {
@@ -640,6 +712,6 @@ impl Operations for ActiveVfs {
     }
 
     fn remove_xattr(&self, ino: Ino, name: Vec<u8>) -> Response<()> {
-        self.retrying(move |vfs| vfs.remove_xattr(ino, &name))
+        self.remove_xattr_with(ino, name, Checks::All)
     }
 }

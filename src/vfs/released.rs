@@ -1,8 +1,7 @@
 //! The public methods of [`Vfs`] that one component implements.
 //!
 //! The components are private to this layer, so each method here passes its call on to the one that
-//! owns the state. `forward!` generates those whose name and arguments are the same in both. The
-//! signatures are part of the released interface, and stay as they are when a component changes.
+//! owns the state. `forward!` generates those whose name and arguments are the same in both.
 //!
 //! # Terms
 //!
@@ -22,7 +21,6 @@
 //! future. The caller awaits that future, and then calls the closure again.
 
 use std::fs::File;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,15 +34,14 @@ use super::ops::graft::Making;
 use super::ops::snapshots::Progress;
 use super::ops::sync::SyncStep;
 use super::read::fetched_blocks::FetchedBlocks;
-use crate::content::Link;
 use crate::metadata::{
-    Created, EntryName, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode, SetAttributes,
-    SnapshotNote, XattrFlags,
+    Checks, Created, EntryName, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode,
+    SetAttributes, SnapshotNote, XattrFlags,
 };
 use crate::replication::Policy;
-use crate::runtime::{Held, Step};
+use crate::runtime::Step;
 use crate::types::macros::forward;
-use crate::types::{AccessTimes, Acl, FileKind, Ino, Name};
+use crate::types::{AccessTimes, FileKind, Ino, Name};
 
 forward! {
     Vfs => base.kernel;
@@ -65,9 +62,6 @@ forward! {
 
 forward! {
     Vfs => base.inodes;
-    /// Invalidates all cached directory CIDs. The next request recomputes a CID and stores its DAG
-    /// nodes again, since no record keeps those in the store.
-    fn forget_directory_cids(&self);
     /// Looks up a linked inode by its number.
     ///
     /// # Errors
@@ -121,12 +115,6 @@ forward! {
 }
 
 forward! {
-    Vfs => write.builder;
-    /// Returns the bytes of leaves and DAG nodes hashed since the filesystem was opened.
-    fn hashed_bytes(&self) -> u64;
-}
-
-forward! {
     Vfs => write.committer;
     /// Commits all dirty files, and makes their data and metadata durable locally.
     ///
@@ -160,18 +148,6 @@ forward! {
     /// # Errors
     /// `ENOSPC`, `EFBIG` or `EIO`. The failure of an earlier commit is reported once.
     fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError>;
-    /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
-    /// mapped handle, so append mode is ignored, and a latched failure is left for a system call to
-    /// report. The immutable flag is ignored too, because the pages may be older than it.
-    ///
-    /// # Errors
-    /// `ENOSPC`, `EFBIG` or `EIO`.
-    fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64, VfsError>;
-    /// Implements `fallocate`: preallocates, punches a hole (keeping the size) or zeroes a range.
-    ///
-    /// # Errors
-    /// `EOPNOTSUPP` for other modes, `ENOSPC` or `EFBIG`.
-    fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<(), VfsError>;
 }
 
 forward! {
@@ -182,24 +158,11 @@ forward! {
     /// # Errors
     /// `NotFound` if the directory does not exist.
     fn set_times(&self, ino: Ino, times: &SetAttributes) -> Result<(), VfsError>;
-    /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
-    /// permissions.
-    ///
-    /// # Errors
-    /// `EISDIR` or `EINVAL` for a size change of anything but a regular file; `ENOSPC` or `EFBIG`
-    /// if the file cannot grow.
-    fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError>;
     /// Returns whether a write or a change of owner would clear setuid or setgid.
     ///
     /// # Errors
     /// `NotFound` if the inode does not exist.
     fn has_privileges(&self, ino: Ino) -> Result<bool, VfsError>;
-    /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
-    /// attributes.
-    ///
-    /// # Errors
-    /// Fails if the metadata cannot be updated.
-    fn revoke_privileges(&self, ino: Ino) -> Result<(), VfsError>;
     /// Returns the space at an inode: that of the local disk, or of the smallest enclosing quota if
     /// that is smaller. Never contacts a backend.
     ///
@@ -227,18 +190,6 @@ forward! {
     /// # Errors
     /// `NotFound` if the inode does not exist.
     fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>, VfsError>;
-    /// Removes an extended attribute. Removing `user.cairn.policy` clears the inode's override.
-    ///
-    /// # Errors
-    /// `NoAttribute`, or `EPERM` for another virtual attribute.
-    fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError>;
-    /// Sets the ACL called `name`, either `acl::ACCESS` or `acl::DEFAULT`. An empty list
-    /// removes it. `drop_setgid` says that the caller may not keep the setgid bit.
-    ///
-    /// # Errors
-    /// `EACCES` for a default ACL on a non-directory, or `EOPNOTSUPP` for a symlink.
-    fn set_acl(&self, ino: Ino, name: &[u8], list: &Acl, drop_setgid: bool)
-        -> Result<(), VfsError>;
 }
 
 forward! {
@@ -263,21 +214,6 @@ forward! {
     /// # Errors
     /// `EINVAL` if the inode is not a symlink.
     fn read_link(&self, ino: Ino) -> Result<Vec<u8>, VfsError>;
-    /// Creates a hard link.
-    ///
-    /// # Errors
-    /// `Exists`, `NotPermitted` or `TooManyLinks`.
-    fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError>;
-    /// Removes a directory entry that is not a directory.
-    ///
-    /// # Errors
-    /// `NotFound` or `IsADirectory`.
-    fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError>;
-    /// Removes an empty directory.
-    ///
-    /// # Errors
-    /// `NotFound`, `NotADirectory`, `NotEmpty`.
-    fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError>;
     /// Passes the entries after `cookie` to the callback `is_full`, one at a time. The listing ends
     /// when the callback returns true, which means that it has no space for more.
     ///
@@ -295,11 +231,6 @@ forward! {
 
 forward! {
     Vfs => files;
-    /// Opens a regular file.
-    ///
-    /// # Errors
-    /// `NotFound`, `EISDIR` or `EROFS`.
-    fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError>;
     /// Reads up to `buf.len()` bytes and returns the count, which is smaller at the end of the
     /// file.
     ///
@@ -330,39 +261,26 @@ forward! {
 }
 
 impl Vfs {
-    /// Invalidates the attributes that the kernel has cached for `ino`.
-    pub fn changed_behind(&self, ino: Ino) {
-        self.base.kernel.invalidate_attributes(ino);
-    }
-
     /// Invalidates the listing that the kernel has cached for `directory`.
-    pub fn names_changed_behind(&self, directory: Ino) {
+    pub fn invalidate_listing(&self, directory: Ino) {
         self.base.kernel.invalidate_listing(directory);
     }
 
     /// Returns a version number with which a reply can be checked for staleness. Take it before
-    /// reading attributes or looking up a name, and pass it to [`Vfs::may_keep`] or
-    /// [`Vfs::lease_absence`] afterwards.
-    pub fn seen(&self) -> u64 {
+    /// reading attributes or looking up a name, and pass it to [`Vfs::may_cache`] or
+    /// [`Vfs::negative_lease`] afterwards.
+    pub fn cache_version(&self) -> u64 {
         self.base.kernel.version()
     }
 
     /// Returns whether the kernel may cache attributes that were read after version `seen`.
-    pub fn may_keep(&self, ino: Ino, seen: u64) -> bool {
+    pub fn may_cache(&self, ino: Ino, seen: u64) -> bool {
         self.base.kernel.may_cache(ino, seen)
     }
 
     /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
-    pub fn lease_absence(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+    pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
         self.base.kernel.negative_lease(directory, name, seen)
-    }
-
-    /// Buffers the data of a write that has to wait, in memory or on disk.
-    ///
-    /// # Errors
-    /// `NoSpace`, or an I/O error of the local disk.
-    pub fn hold(&self, bytes: &[u8]) -> Result<Held, VfsError> {
-        self.base.budget.buffer_write(bytes)
     }
 
     /// Runs `work`, which reads content, without waiting for a backend. If blocks are missing,
@@ -371,7 +289,7 @@ impl Vfs {
     ///
     /// # Errors
     /// Returns the error of `work`, or `NoSpace` if there is no space to keep a fetched block.
-    pub fn near<T>(
+    pub fn with_fetched<T>(
         &self,
         fetched: &FetchedBlocks,
         work: impl FnOnce() -> Result<T, VfsError>,
@@ -393,14 +311,6 @@ impl Vfs {
         self.base.reader.lend(ino, accept)
     }
 
-    /// The non-blocking steps of [`Vfs::link_of`].
-    pub fn link_steps(
-        self: &Arc<Self>,
-        ino: Ino,
-    ) -> impl FnMut() -> Result<Step<Link, VfsError>, VfsError> + Send + use<> {
-        self.cids.link_steps(ino)
-    }
-
     /// Returns the attributes as readers see them, including uncommitted changes.
     ///
     /// # Errors
@@ -409,19 +319,76 @@ impl Vfs {
         self.attributes.get(ino)
     }
 
-    /// The steps that read a virtual attribute. For some of them, dirty data is committed first.
-    pub fn get_xattr_steps(
-        self: &Arc<Self>,
-        ino: Ino,
-        name: &[u8],
-    ) -> impl FnMut() -> Result<Step<Vec<u8>, VfsError>, VfsError> + Send + use<> {
-        self.xattrs.get_xattr_steps(ino, name)
+    /// Opens a regular file.
+    ///
+    /// # Errors
+    /// `NotFound`, `EISDIR` or `EROFS`.
+    pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId, VfsError> {
+        self.files.open_file(ino, options, Checks::All)
+    }
+
+    /// Implements `fallocate`: preallocates, punches a hole (keeping the size) or zeroes a range.
+    ///
+    /// # Errors
+    /// `EOPNOTSUPP` for other modes, `ENOSPC` or `EFBIG`.
+    #[cfg(test)]
+    pub(crate) fn fallocate(
+        &self,
+        id: HandleId,
+        range: std::ops::Range<u64>,
+        mode: i32,
+    ) -> Result<(), VfsError> {
+        self.writer.fallocate(id, range, mode, Checks::All)
+    }
+
+    /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
+    /// permissions.
+    ///
+    /// # Errors
+    /// `EISDIR` or `EINVAL` for a size change of anything but a regular file; `ENOSPC` or `EFBIG`
+    /// if the file cannot grow.
+    pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord, VfsError> {
+        self.attributes.set_attributes(ino, set, Checks::All)
+    }
+
+    /// Removes an extended attribute. Removing `user.cairn.policy` clears the inode's override.
+    ///
+    /// # Errors
+    /// `NoAttribute`, or `EPERM` for another virtual attribute.
+    pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<(), VfsError> {
+        self.xattrs.remove_xattr(ino, name, Checks::All)
+    }
+
+    /// Creates a hard link.
+    ///
+    /// # Errors
+    /// `Exists`, `NotPermitted` or `TooManyLinks`.
+    pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError> {
+        self.directories.link(ino, parent, name, Checks::All)
+    }
+
+    /// Removes a directory entry that is not a directory.
+    ///
+    /// # Errors
+    /// `NotFound` or `IsADirectory`.
+    pub fn unlink(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+        self.directories.unlink(parent, name, Checks::All)
+    }
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotADirectory`, `NotEmpty`.
+    pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<(), VfsError> {
+        self.directories.remove_directory(parent, name, Checks::All)
     }
 
     /// Implements `renameat2`.
     ///
     /// # Errors
-    /// The POSIX errors of [`crate::metadata::Namespace::rename`].
+    /// `NotFound`, `Exists` (for `NoReplace`), `NotADirectory`, `IsADirectory`, `NotEmpty`,
+    /// `Invalid` (moving a directory into itself), `TooManyLinks`, `CrossesQuota` or
+    /// `QuotaExceeded`.
     pub fn rename(
         &self,
         from: (Ino, &Name),
@@ -432,7 +399,7 @@ impl Vfs {
         let (new_parent, new_name) = to;
         let from = EntryName { parent: old_parent, name: old_name };
         let to = EntryName { parent: new_parent, name: new_name };
-        self.directories.rename(from, to, mode)
+        self.directories.rename(from, to, mode, Checks::All)
     }
 
     /// Sets an extended attribute.
@@ -447,7 +414,7 @@ impl Vfs {
         value: &[u8],
         (create, replace): (bool, bool),
     ) -> Result<(), VfsError> {
-        self.xattrs.set_xattr(ino, name, value, XattrFlags { create, replace })
+        self.xattrs.set_xattr(ino, name, value, XattrFlags { create, replace }, Checks::All)
     }
 
     /// Creates an inode with the current time and exactly the given mode.

@@ -21,7 +21,8 @@ use super::write::commit_timer::CommitIntervals;
 use super::write::crash_recovery::Rollback;
 use crate::content::Link;
 use crate::metadata::{
-    Chain, InodeFlags, InodeRecord, PointKind, RestorePoint, Sources, TreeNode, TreeView,
+    Chain, Checks, EntryName, InodeFlags, InodeRecord, PointKind, RenameMode, RestorePoint,
+    Sources, TreeNode, TreeView,
 };
 use crate::replication::{Policy, SavedPatches, TreeReader, WriteResult};
 use crate::runtime::Shutdown;
@@ -56,8 +57,31 @@ impl Vfs {
     }
 
     /// Removes a file or an empty directory without a request from the kernel.
-    pub(crate) fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
-        self.directories.remove_unannounced(parent, name)
+    pub(crate) fn remove_unannounced(
+        &self,
+        parent: Ino,
+        name: &Name,
+        checks: Checks,
+    ) -> Result<()> {
+        self.directories.remove_unannounced(parent, name, checks)
+    }
+
+    /// Like [`Self::link`], but ignores the immutable and append-only flags.
+    pub(crate) fn link_ignoring_flags(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: &Name,
+    ) -> Result<InodeRecord> {
+        self.directories.link(ino, parent, name, Checks::IgnoreFlags)
+    }
+
+    /// Renames `from` to `to`, which must not exist, and ignores the immutable and append-only
+    /// flags. Both names are in `parent`.
+    pub(crate) fn rename_ignoring_flags(&self, parent: Ino, from: &Name, to: &Name) -> Result<()> {
+        let from = EntryName { parent, name: from };
+        let to = EntryName { parent, name: to };
+        self.directories.rename(from, to, RenameMode::NoReplace, Checks::IgnoreFlags)
     }
 
     /// Returns the policy that the rules in `view` give an inode.

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::handle::Volume;
 use super::lookup::vfs_failure;
-use crate::metadata::{MetadataError, overriding_flags};
+use crate::metadata::{Checks, MetadataError};
 use crate::runtime::if_exists;
 use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name};
@@ -120,28 +120,28 @@ impl Volume {
     /// Durably removes the tree of a failed import, so that no part of it reappears after a power
     /// failure.
     pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<()> {
-        overriding_flags(|| self.remove_tree(parent, name))?;
+        self.remove_tree(parent, name, Checks::IgnoreFlags)?;
         // The removal has bypassed the kernel, so its cached listing of `parent` is stale.
-        self.vfs.names_changed_behind(parent);
+        self.vfs.invalidate_listing(parent);
         self.namespace.engine().persist().map_err(failed)
     }
 
     /// Recursively removes a file or directory that the kernel has never looked up.
-    pub(crate) fn remove_tree(&self, parent: Ino, name: &Name) -> Result<()> {
+    pub(crate) fn remove_tree(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
         let fs_error = |error| vfs_failure(error, "clean-up of an import");
         let (top, record) = match self.vfs.lookup(parent, name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(()),
             found => found.map_err(fs_error)?,
         };
         if record.kind != FileKind::Directory {
-            return self.vfs.remove_unannounced(parent, name).map_err(fs_error);
+            return self.vfs.remove_unannounced(parent, name, checks).map_err(fs_error);
         }
 
         let mut stack = vec![PendingRemoval { parent, name: name.clone(), ino: top }];
         while let Some(PendingRemoval { parent, name, ino }) = stack.pop() {
             let page = self.namespace.read_directory(ino, 0, PAGE_ENTRIES).map_err(failed)?;
             if page.entries.is_empty() {
-                self.vfs.remove_unannounced(parent, &name).map_err(fs_error)?;
+                self.vfs.remove_unannounced(parent, &name, checks).map_err(fs_error)?;
                 continue;
             }
 
@@ -151,7 +151,7 @@ impl Volume {
                 if dentry.kind == FileKind::Directory {
                     stack.push(PendingRemoval { parent: ino, name: child, ino: dentry.ino });
                 } else {
-                    self.vfs.remove_unannounced(ino, &child).map_err(fs_error)?;
+                    self.vfs.remove_unannounced(ino, &child, checks).map_err(fs_error)?;
                 }
             }
         }

@@ -18,7 +18,7 @@ use super::folder::{Folder, if_present};
 use super::ledger::Ledger;
 use super::originals::volume_name;
 use super::report::{Findings, cannot};
-use crate::metadata::Departure;
+use crate::metadata::{Checks, Departure};
 use crate::runtime::{failpoint, if_exists, replace_file};
 use crate::types::error::{Result, failed};
 use crate::types::{FileKind, Ino, Name, Timestamp, printable};
@@ -197,7 +197,9 @@ pub(super) fn clear_superseded_files(volume: &Volume, folder: &Folder) -> Result
     let is_replacing = marker.exists();
     if is_replacing {
         Ledger::delete(&volume.dir)?;
-        for_each_difference(volume, folder, |entry| volume.remove_tree(entry.parent, entry.name))?;
+        for_each_difference(volume, folder, |entry| {
+            volume.remove_tree(entry.parent, entry.name, Checks::All)
+        })?;
         failpoint::reach("readopt.cleared");
     }
 

@@ -26,7 +26,7 @@ use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::manifest::Entry;
 use crate::archive::backup::repository::Repository;
 use crate::content::unescape_name;
-use crate::metadata::{NewNode, QuotaLimits, SetAttributes, overriding_flags};
+use crate::metadata::{Checks, NewNode, QuotaLimits, SetAttributes};
 use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use crate::protocol::operations::pins::What;
 use crate::types::error::{Error, Result, failed};
@@ -151,7 +151,7 @@ impl TreeBuilder<'_, '_> {
         let fail = |error| entry_failure(path, &error);
         let volume = self.volume;
         if let Some(existing) = entry.link.and_then(|link| self.links.get(&link)) {
-            overriding_flags(|| volume.vfs.link(*existing, parent, name)).map_err(fail)?;
+            volume.vfs.link_ignoring_flags(*existing, parent, name).map_err(fail)?;
             return Ok(*existing);
         }
 
@@ -174,7 +174,7 @@ impl TreeBuilder<'_, '_> {
             && entry.size > 0
             && let Err(error) = self.copy(ino, entry, Role::Data(attributes), progress)
         {
-            overriding_flags(|| volume.remove_tree(parent, name)).map_err(volume_failure)?;
+            volume.remove_tree(parent, name, Checks::IgnoreFlags).map_err(volume_failure)?;
             return Err(error);
         }
 

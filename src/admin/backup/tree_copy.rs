@@ -9,9 +9,7 @@ use std::collections::HashMap;
 use super::intake::{Intake, Role};
 use super::interruption::Interruption;
 use crate::content::ContentError;
-use crate::metadata::{
-    Compared, Comparison, NewNode, SetAttributes, TreeNode, TreeView, overriding_flags,
-};
+use crate::metadata::{Compared, Comparison, NewNode, SetAttributes, TreeNode, TreeView};
 use crate::types::error::{Result, damaged, failed};
 use crate::types::{Cid, Ino, Name, acl, printable_path};
 use crate::vfs::Making;
@@ -103,7 +101,7 @@ impl<'c> TreeCopy<'c> {
     ) -> Result<Ino> {
         let vfs = &self.volume.vfs;
         if let Some(&first_copy) = self.links.get(&node.ino) {
-            overriding_flags(|| vfs.link(first_copy, parent, name)).map_err(failed)?;
+            vfs.link_ignoring_flags(first_copy, parent, name).map_err(failed)?;
             vfs.invalidate_attributes(first_copy).map_err(failed)?;
             return Ok(first_copy);
         }

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, RenameFlags};
 use rustix::io::Errno;
 
-use crate::metadata::{InodeRecord, MetadataError, RenameMode, overriding_flags};
+use crate::metadata::{Checks, InodeRecord, MetadataError, RenameMode};
 use crate::node::Found;
 use crate::protocol::handler::Expected;
 use crate::replication::ContentName;
@@ -87,7 +87,7 @@ impl EntryPath {
     }
 
     /// Renames `name` in the directory `parent` to this entry, without going through the mount.
-    pub fn rename_from(
+    fn rename_from(
         &self,
         volume: &Volume,
         parent: Ino,
@@ -201,8 +201,8 @@ impl NameEditor {
         // directory that is not writable or whose path is too long. The only loss is that programs
         // which watch the directory get no notification.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
-        overriding_flags(|| entry.rename_from(volume, entry.parent, from, RenameMode::NoReplace))
-            .map_err(|e| vfs_failure(e, &entry.display_path))
+        let renamed = volume.vfs.rename_ignoring_flags(entry.parent, from, &entry.name);
+        renamed.map_err(|e| vfs_failure(e, &entry.display_path))
     }
 
     /// Moves `from` to `to`, which must not exist.
@@ -225,7 +225,7 @@ impl NameEditor {
             return self.remove(volume, entry, kind);
         }
         let Some(mounted) = self.mounted_entry(volume, entry, &entry.name) else {
-            return volume.remove_tree(entry.parent, &entry.name);
+            return volume.remove_tree(entry.parent, &entry.name, Checks::All);
         };
         mounted.remove_tree().map_err(|error| failed(format!("{}: {error}", entry.display_path)))
     }

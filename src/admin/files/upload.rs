@@ -12,7 +12,6 @@ use super::info::{describe, sync};
 use super::names::{EntryPath, ExistingEntry, NameEditor, describe_inode};
 use crate::admin::backup::car_import::{Unpacking, import};
 use crate::admin::backup::transfer::resolve_new_entry;
-use crate::metadata::{RenameMode, overriding_flags};
 use crate::protocol::auth::Access;
 use crate::protocol::handler::{Expected, Upload, Written};
 use crate::protocol::request::{decode, encode};
@@ -156,14 +155,7 @@ impl FileUpload {
         let is_new = existing.is_none();
         if is_new {
             // An append-only directory accepts a new file.
-            let result = overriding_flags(|| {
-                entry.rename_from(
-                    &self.volume,
-                    entry.parent,
-                    &self.hidden_name,
-                    RenameMode::NoReplace,
-                )
-            });
+            let result = vfs.rename_ignoring_flags(entry.parent, &self.hidden_name, &entry.name);
             if let Err(error) = result {
                 // A process may have created the name through the mount first.
                 entry.check(&self.volume, &Expected::Nothing)?;

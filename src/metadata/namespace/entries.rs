@@ -14,7 +14,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::flags::{flags_of, overriding_flags};
+use super::checks::Checks;
+use super::flags::flags_of;
 use super::inodes::reap;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::quota::charge::{Limits, charge_move, charge_new, charge_orphan, quotas_in, quotas_of};
@@ -257,10 +258,16 @@ component! {
     /// Creates and removes directory entries.
     pub(crate) struct Entries(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
+        checks: Checks = Checks::All,
     }
 }
 
 impl Entries {
+    /// Returns an editor whose changes must pass only the given `checks`.
+    pub fn with_checks(&self, checks: Checks) -> Self {
+        Self { db: Arc::clone(&self.db), checks }
+    }
+
     /// Creates an inode, and links it into `parent` as `name`.
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.create_as(self.db.next_ino()?, parent, name, node)
@@ -268,7 +275,7 @@ impl Entries {
 
     /// Like [`Self::create`], with a number from [`Database::next_ino`].
     pub fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let mut directory = directory_without(tx, parent, name)?;
             let is_directory = node.kind == FileKind::Directory;
             if is_directory && directory.nlink >= MAX_LINKS {
@@ -287,9 +294,10 @@ impl Entries {
 
     /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
     /// charged to any quota.
+    #[cfg(test)]
     pub fn create_orphan(&self, node: &NewNode) -> Result<Created> {
         let ino = self.db.next_ino()?;
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let inode = InodeRecord { nlink: 0, ..new_inode(node) };
             tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &orphan_row(&[]));
             tx.put_inode(ino, &inode);
@@ -300,7 +308,7 @@ impl Entries {
 
     /// Creates a hard link to an inode, and returns the inode's updated record.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name, now: Timestamp) -> Result<InodeRecord> {
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let mut inode = tx.inode(ino)?;
             if inode.kind == FileKind::Directory {
                 return Err(MetadataError::NotPermitted("cannot hard-link a directory"));
@@ -345,8 +353,8 @@ impl Entries {
     /// Removes a directory entry that does not refer to a directory. Immutable and append-only
     /// flags do not prevent this, so that a recovery can drop a lost file.
     pub fn unlink(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
-        let (removed, _) =
-            overriding_flags(|| self.unlink_unused(parent, name, now, &mut |_| false))?;
+        let entries = self.with_checks(Checks::IgnoreFlags);
+        let (removed, _) = entries.unlink_unused(parent, name, now, &mut |_| false)?;
         Ok(removed)
     }
 
@@ -363,7 +371,7 @@ impl Entries {
         now: Timestamp,
         is_unused: &mut dyn FnMut(Ino) -> bool,
     ) -> Result<(Removed, bool)> {
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
@@ -386,7 +394,7 @@ impl Entries {
 
     /// Removes an empty directory.
     pub fn rmdir(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
                 tx.get(&dentry_key(parent, name))?.ok_or(MetadataError::NotFound)?;
@@ -410,7 +418,7 @@ impl Entries {
 
     /// [`Self::create_unnamed`] with an inode number that the caller has allocated.
     pub fn create_unnamed_as(&self, ino: Ino, parent: Ino, node: &NewNode) -> Result<Created> {
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let directory = tx.directory(parent)?;
             let mut inode = inherit(tx, parent, &directory, ino, node)?;
             inode.nlink = 0;
@@ -444,7 +452,7 @@ impl Entries {
             return Ok(());
         }
 
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let inode = match tx.inode(ino) {
                 Ok(inode) if inode.nlink == 0 => inode,
                 Ok(_) | Err(MetadataError::NotFound) => return Ok(()),

@@ -4,37 +4,17 @@
 //! them, and an inode without attributes needs no lookup. The kernel does not enforce them for
 //! FUSE, so Cairn checks them itself.
 
-use std::cell::Cell;
 use std::fs::File;
 
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde::{Deserialize, Serialize};
 
-use super::replay::is_replaying;
+use super::checks::Checks;
 use crate::metadata::database::Tx;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::Ino;
-
-thread_local! {
-    /// Whether this thread is inside [`overriding_flags`].
-    static OVERRIDDEN: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs `work`, in which this thread may change names regardless of flags. It is for repairs, and
-/// for imports and restores, which build a hidden copy of a tree and then name or discard it.
-pub(crate) fn overriding_flags<T>(work: impl FnOnce() -> T) -> T {
-    struct Reset(bool);
-    impl Drop for Reset {
-        fn drop(&mut self) {
-            OVERRIDDEN.set(self.0);
-        }
-    }
-
-    let _reset = Reset(OVERRIDDEN.replace(true));
-    work()
-}
 
 /// The flags of a file or directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +75,11 @@ impl InodeFlags {
         Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::from_bits_retain(self.bits()))?)
     }
 
+    /// Returns the flags that restrict a change with these `checks`: all of them, or none.
+    pub fn in_force(self, checks: Checks) -> Self {
+        if checks.enforces_flags() { self } else { Self::default() }
+    }
+
     /// Fails with `NotPermitted` if the flags forbid a change that only adds: bytes at the end of a
     /// file, or a name in a directory. Only the immutable flag does.
     pub fn permit_addition(self) -> Result<()> {
@@ -102,9 +87,9 @@ impl InodeFlags {
     }
 
     /// Fails with `NotPermitted` if the flags forbid a change that is not an addition, which either
-    /// flag does. A change that is being replayed is always permitted.
+    /// flag does.
     pub fn permit_change(self) -> Result<()> {
-        if self.is_empty() || is_replaying() {
+        if self.is_empty() {
             return Ok(());
         }
         Err(MetadataError::NotPermitted(Self::REASON))
@@ -115,10 +100,10 @@ pub(super) fn flags_key(ino: Ino) -> Vec<u8> {
     keys::under(keys::XATTR, ino, InodeFlags::ATTRIBUTE.as_bytes())
 }
 
-/// Returns the flags of an inode, or no flags if this thread is inside [`overriding_flags`].
+/// Returns the flags of an inode, or no flags if the transaction is exempt from them.
 #[inline]
 pub(super) fn flags_of(tx: &Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<InodeFlags> {
-    if !inode.has_xattrs || OVERRIDDEN.get() {
+    if !inode.has_xattrs || !tx.checks.enforces_flags() {
         return Ok(InodeFlags::default());
     }
     Ok(InodeFlags::from_letters(&tx.inner.get(&flags_key(ino))?.unwrap_or_default()))

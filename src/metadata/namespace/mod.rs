@@ -3,6 +3,7 @@
 //! The POSIX rules are implemented here once, for every engine.
 
 mod acl;
+pub(super) mod checks;
 pub(super) mod compare;
 mod cut;
 pub(super) mod directory;
@@ -16,7 +17,6 @@ pub(super) mod path_finder;
 pub(super) mod permissions;
 pub(super) mod quota;
 pub(super) mod rename;
-pub(super) mod replay;
 pub(super) mod rule_transfer;
 pub(super) mod snapshots;
 pub(super) mod tree_copy;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::checks::Checks;
 use super::entries::{
     NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
@@ -68,10 +69,16 @@ component! {
     /// Moves and exchanges directory entries.
     pub(crate) struct Renamer(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
+        checks: Checks = Checks::All,
     }
 }
 
 impl Renamer {
+    /// Returns a renamer whose changes must pass only the given `checks`.
+    pub fn with_checks(&self, checks: Checks) -> Self {
+        Self { db: Arc::clone(&self.db), checks }
+    }
+
     /// Moves the entry `from` to `to`, and returns the inode that was replaced, if any.
     pub fn rename(
         &self,
@@ -88,7 +95,7 @@ impl Renamer {
             _ => None,
         };
 
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             let Some(mut rename) = Rename::load(tx, from, to, mode, now)? else { return Ok(None) };
             rename.check_flags(tx)?;
             rename.check_loops(tx)?;
@@ -133,7 +140,7 @@ impl Renamer {
 
     /// Applies `transfer` to an inode without renaming it, and returns the inode's new record.
     pub fn transfer_rule(&self, ino: Ino, transfer: &RuleTransfer) -> Result<InodeRecord> {
-        self.db.run(|tx| {
+        self.db.run_with(self.checks, |tx| {
             transfer.apply(tx, ino)?;
             tx.inode(ino)
         })

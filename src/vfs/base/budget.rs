@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::metadata::QuotaMeter;
+use crate::metadata::{Checks, QuotaMeter};
 use crate::replication::Replicator;
 use crate::runtime::{Held, Spool};
 use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
@@ -106,9 +106,16 @@ impl DirtyBudget {
         StagingOptions { memory_limit: self.options.memory_file_bytes.min(leaf_size), leaf_size }
     }
 
-    /// Charges quotas for a file that is about to be `len` bytes long. Fails if that exceeds one.
-    pub fn reserve_growth(&self, ino: Ino, state: &NodeState, len: u64) -> Result<()> {
-        let forced = false;
+    /// Charges quotas for a file that is about to be `len` bytes long. Fails if that exceeds one,
+    /// unless `checks` exempts the change.
+    pub fn reserve_growth(
+        &self,
+        ino: Ino,
+        state: &NodeState,
+        len: u64,
+        checks: Checks,
+    ) -> Result<()> {
+        let forced = !checks.enforces_quotas();
         Ok(self.quota_meter.stage_growth(ino, growth_to(state, len), forced)?)
     }
 

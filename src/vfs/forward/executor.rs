@@ -20,7 +20,7 @@ use super::lock_table::{Lock, LockMode, RELEASE_DELAY, session_of_client};
 use super::resume::durability::TemporaryHandle;
 use super::resume::term::Term;
 use super::task::resolve;
-use crate::metadata::{ClientId, InodeRecord, NewNode};
+use crate::metadata::{Checks, ClientId, InodeRecord, NewNode};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::error::{Result, VfsError};
@@ -179,11 +179,12 @@ impl Executor {
         }
     }
 
-    /// Writes at the given offset, even if the file permits only appends. `at` has the leader's
-    /// handle.
+    /// Replays a write at the given offset, even if the file permits only appends. `at` has the
+    /// leader's handle.
     pub async fn overwrite(&self, at: Position, data: &Data, mode: WriteMode) -> Result<()> {
         // The write-back of a memory mapping is never turned into an append.
-        resolve(self.fs.write(at, data.bytes(), WriteMode { is_mapped: true, ..mode })).await
+        let mode = WriteMode { is_mapped: true, ..mode };
+        resolve(self.fs.write_with(at, data.bytes(), mode, Checks::Replay)).await
     }
 
     /// Returns whether the filesystem refuses changes, as it does once this node no longer leads.
@@ -273,14 +274,20 @@ impl Executor {
         }
 
         let target = target_inode(&call);
-        self.stale_if_deleted(target, self.dispatch(call).await)
+        self.stale_if_deleted(target, self.dispatch(call, Checks::All).await)
+    }
+
+    /// Opens a file that the node had open in an earlier session, whatever its flags are now.
+    pub async fn reopen(&self, id: HandleId, ino: Ino, options: OpenOptions) -> Result<Reply> {
+        let opened = self.open(id, OpenTarget::Existing(ino), options, Checks::Replay).await;
+        self.stale_if_deleted(Some(ino), opened)
     }
 
     /// Like [`Self::run`], but leaves it to the caller to make an edit durable.
     pub async fn run_without_sync(&self, call: Call) -> Result<Reply> {
         let Call::Edit { ino, edit, .. } = call else { return self.run(call).await };
         self.vfs().base.access.refuse_fenced()?;
-        self.stale_if_deleted(Some(ino), self.edit(ino, edit).await)
+        self.stale_if_deleted(Some(ino), self.edit(ino, edit, Checks::All).await)
     }
 
     /// Fails with `ESTALE` if the inode that the node's kernel had found is deleted, which makes
@@ -295,16 +302,17 @@ impl Executor {
         }
     }
 
-    /// Runs a call that names the leader's own handles.
-    pub async fn dispatch(&self, call: Call) -> Result<Reply> {
+    /// Runs a call that names the leader's own handles. Only an allocation and an edit that can be
+    /// replayed honour `checks`. Any other call must pass all checks.
+    pub async fn dispatch(&self, call: Call, checks: Checks) -> Result<Reply> {
         let fs = &self.fs;
         match call {
             Call::Query(query) => return Box::pin(self.query(query)).await,
             Call::Edit { ino, edit, writer } => {
-                return Box::pin(self.edit_durably(ino, edit, writer)).await;
+                return Box::pin(self.edit_durably(ino, edit, writer, checks)).await;
             }
             Call::Open { id, target, options } => {
-                return Box::pin(self.open(id, target, options)).await;
+                return Box::pin(self.open(id, target, options, Checks::All)).await;
             }
             Call::Release(id) => {
                 let handle = self.handles.lock().remove(&id);
@@ -319,7 +327,7 @@ impl Executor {
                 resolve(fs.write(at, data.bytes(), mode)).await?;
             }
             Call::Allocate { at, len, mode, caller } => {
-                resolve(fs.fallocate(at, len, mode, caller)).await?;
+                resolve(fs.fallocate_with(at, len, mode, &caller, checks)).await?;
             }
             Call::Copy { from, to, len, caller } => {
                 return resolve(fs.copy(from, to, len, caller)).await.map(Reply::Number);
@@ -443,12 +451,14 @@ impl Executor {
         })
     }
 
-    async fn edit(&self, ino: Ino, edit: Edit) -> Result<Reply> {
+    async fn edit(&self, ino: Ino, edit: Edit, checks: Checks) -> Result<Reply> {
+        debug_assert!(checks == Checks::All || edit.can_be_replayed(), "the edit has no replay");
         let fs = &self.fs;
         let entry_answer = |entry| Reply::Entry(self.hold_reference(entry));
         let response = match edit {
             Edit::SetAttributes(set) => {
-                return Ok(Reply::Entry(Box::new(resolve(fs.set_attributes(ino, set)).await?)));
+                let entry = resolve(fs.set_attributes_with(ino, set, checks)).await?;
+                return Ok(Reply::Entry(Box::new(entry)));
             }
             Edit::Make { name, node } => {
                 return resolve(fs.make(ino, &name, node)).await.map(entry_answer);
@@ -458,9 +468,9 @@ impl Executor {
             }
             Edit::SetFlags { flags, caller } => fs.set_flags(ino, flags, caller),
             Edit::SetXattr { name, value, flags, caller } => {
-                fs.set_xattr(ino, name, value, flags, caller)
+                fs.set_xattr_with(ino, name, value, flags, caller, checks)
             }
-            Edit::RemoveXattr(name) => fs.remove_xattr(ino, name),
+            Edit::RemoveXattr(name) => fs.remove_xattr_with(ino, name, checks),
             Edit::Unlink(name) => fs.unlink(ino, name),
             Edit::RemoveDirectory(name) => fs.remove_directory(ino, &name),
             Edit::Rename { old_parent, old_name, name, mode } => {
@@ -473,18 +483,24 @@ impl Executor {
     /// Applies an edit and waits until it is durable, or leaves that to the close of `writer`. The
     /// calling program outlives this leader, so it must not build on a change that a failover would
     /// undo.
-    async fn edit_durably(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Result<Reply> {
+    async fn edit_durably(
+        &self,
+        ino: Ino,
+        edit: Edit,
+        writer: Option<HandleId>,
+        checks: Checks,
+    ) -> Result<Reply> {
         let vfs = self.vfs();
         let truncates = matches!(&edit, Edit::SetAttributes(set) if set.size.is_some());
         // An edit waits for durability only where the file's policy makes a close wait for it.
         let must_sync = writer.is_none() && vfs.syncs.journals_on_close(ino)?;
-        let answer = self.edit(ino, edit).await?;
+        let answer = self.edit(ino, edit, checks).await?;
         let sync = async {
             if let Some(id) = writer {
                 vfs.shared.handles.get(id)?.note_write();
             } else if must_sync && truncates {
                 let options = OpenOptions { write: true, ..OpenOptions::default() };
-                TemporaryHandle::open(Arc::clone(&vfs), ino, options)?.fsync().await?;
+                TemporaryHandle::open(Arc::clone(&vfs), ino, options, checks)?.fsync().await?;
             } else if must_sync {
                 resolve(self.fs.sync_directory(ino)).await?;
             }
@@ -528,8 +544,15 @@ impl Executor {
         Err(Errno::STALE.into())
     }
 
-    /// Opens or creates a file under the node's handle number `id`.
-    async fn open(&self, id: HandleId, target: OpenTarget, options: OpenOptions) -> Result<Reply> {
+    /// Opens or creates a file under the node's handle number `id`. `checks` applies to an existing
+    /// `target`.
+    async fn open(
+        &self,
+        id: HandleId,
+        target: OpenTarget,
+        options: OpenOptions,
+        checks: Checks,
+    ) -> Result<Reply> {
         if self.handles.lock().len() >= MAX_HANDLES {
             return Err(Errno::NFILE.into());
         }
@@ -538,7 +561,7 @@ impl Executor {
         let creates = matches!(target, OpenTarget::New { .. });
         let mut is_new = creates;
         let (ino, opened) = match target {
-            OpenTarget::Existing(ino) => (ino, resolve(fs.open(ino, options)).await?),
+            OpenTarget::Existing(ino) => (ino, resolve(fs.open_with(ino, options, checks)).await?),
             OpenTarget::New { parent, name: None, node, is_exclusive } => {
                 let OpenedEntry { entry, opened } =
                     resolve(fs.create_unnamed(parent, node, options, !is_exclusive)).await?;

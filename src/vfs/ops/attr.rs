@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::write::FileWriter;
 use crate::metadata::{
-    Chains, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
+    Chains, Checks, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
     QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor, XattrFlags,
 };
 use crate::replication::Replicator;
@@ -235,9 +235,9 @@ impl Attributes {
 
     /// Implements `chmod`, `chown`, `truncate` and `utimens`. The kernel has already checked
     /// permissions.
-    pub fn set_attributes(&self, ino: Ino, set: &SetAttr) -> Result<InodeRecord> {
+    pub fn set_attributes(&self, ino: Ino, set: &SetAttr, checks: Checks) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino])?;
-        let flags = self.inodes.flags(ino)?;
+        let flags = self.inodes.flags(ino)?.in_force(checks);
         if set.is_touch() {
             flags.permit_addition()?;
         } else {
@@ -245,13 +245,19 @@ impl Attributes {
         }
 
         if let Some(size) = set.size {
-            self.set_size(ino, size, set.handle)?;
+            self.set_size(ino, size, set.handle, checks)?;
         }
         self.update_record(ino, set)?;
         self.get(ino)
     }
 
-    fn set_size(&self, ino: Ino, size: u64, handle: Option<HandleId>) -> Result<()> {
+    fn set_size(
+        &self,
+        ino: Ino,
+        size: u64,
+        handle: Option<HandleId>,
+        checks: Checks,
+    ) -> Result<()> {
         let node = self.inodes.node(ino)?;
         match node.row().kind {
             FileKind::File => {}
@@ -259,7 +265,7 @@ impl Attributes {
             _ => return Err(rustix::io::Errno::INVAL.into()),
         }
 
-        self.writer.truncate_node(&node, size, None)?;
+        self.writer.truncate_node(&node, size, None, checks)?;
         if let Some(id) = handle {
             self.handles.get(id)?.note_write();
         }
@@ -341,9 +347,10 @@ impl Attributes {
 
     /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
     /// attributes.
-    pub fn revoke_privileges(&self, ino: Ino) -> Result<()> {
+    pub fn revoke_privileges(&self, ino: Ino, checks: Checks) -> Result<()> {
         if self.has_privileges(ino)? {
-            self.set_attributes(ino, &SetAttr { no_privileges: true, ..SetAttr::default() })?;
+            let set = SetAttr { no_privileges: true, ..SetAttr::default() };
+            self.set_attributes(ino, &set, checks)?;
             self.kernel.invalidate_attributes(ino);
         }
         Ok(())

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::attr::Attributes;
 use super::orphans::Orphans;
 use crate::metadata::{
-    Created, Database, DentryRecord, Entries, EntryName, InodeRecord, MetadataError, NewNode,
-    PolicyEffects, RenameMode, Renamer, Tree,
+    Checks, Created, Database, DentryRecord, Entries, EntryName, InodeRecord, MetadataError,
+    NewNode, PolicyEffects, RenameMode, Renamer, Tree,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -121,11 +121,11 @@ impl Directories {
     /// Creates a file, directory, symlink or special file under a new inode number.
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
-        self.create_as(self.db.next_ino()?, parent, name, node)
+        self.create_as(self.db.next_ino()?, parent, name, node, Checks::All)
     }
 
     /// Repeats a creation that the cluster's previous leader had not replicated, under the same
-    /// inode number. `name` is `None` for a file from `O_TMPFILE`.
+    /// inode number. `name` is `None` for a file from `O_TMPFILE`. No flag or quota refuses it.
     pub fn create_again(
         &self,
         ino: Ino,
@@ -136,22 +136,29 @@ impl Directories {
         self.access.refuse_read_only(&[parent])?;
         self.db.reserve_ino(ino)?;
         if let Some(name) = name {
-            return self.create_as(ino, parent, name, node);
+            return self.create_as(ino, parent, name, node, Checks::Replay);
         }
 
         // A file without a name does not keep its directory from being removed, so the directory
         // may be gone. The root then takes its place.
         let has_parent = self.tree.linked_inode(parent)?.is_some();
         let parent = if has_parent { parent } else { Ino::ROOT };
-        Ok(self.entries.create_unnamed_as(ino, parent, node)?)
+        Ok(self.entries.with_checks(Checks::Replay).create_unnamed_as(ino, parent, node)?)
     }
 
-    fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
+    fn create_as(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: &Name,
+        node: &NewNode,
+        checks: Checks,
+    ) -> Result<Created> {
         let _directory_lock = self.inodes.lock_directory(parent);
         // Read the cache's versions first, so that a record is not cached if it changes meanwhile.
         let parent_version = self.inode_cache.version(parent);
         let child_version = self.inode_cache.version(ino);
-        let mut created = self.entries.create_as(ino, parent, name, node)?;
+        let mut created = self.entries.with_checks(checks).create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             self.bursts.note_new_file();
             // Cache the record, because an open usually follows.
@@ -185,12 +192,12 @@ impl Directories {
     }
 
     /// Gives an inode another name, and returns its new attributes.
-    pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
+    pub fn link(&self, ino: Ino, parent: Ino, name: &Name, checks: Checks) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
         let _directory_lock = self.inodes.lock_directory(parent);
         let old_parent = self.inodes.record(ino)?.parent;
-        self.entries.link(ino, parent, name, self.clock.now())?;
+        self.entries.with_checks(checks).link(ino, parent, name, self.clock.now())?;
         self.inodes.reload(&[ino, parent])?;
 
         // A file from `O_TMPFILE` that was closed without a name has not been committed.
@@ -208,7 +215,7 @@ impl Directories {
     }
 
     /// Removes a name that is not a directory's. An inode that is left unused is deleted with it.
-    pub fn unlink(&self, parent: Ino, name: &Name) -> Result<()> {
+    pub fn unlink(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
         self.access.refuse_read_only(&[parent])?;
         self.locks.refuse_busy_name(parent, name)?;
         self.orphans.release_reserve_if_full();
@@ -225,7 +232,8 @@ impl Directories {
             version_guard = Some(self.inode_cache.lock(ino));
             self.nodes.get(ino).is_none() && !self.orphans.has_ever_had_references()
         };
-        let unlinked = self.entries.unlink_unused(parent, name, self.clock.now(), is_unused);
+        let entries = self.entries.with_checks(checks);
+        let unlinked = entries.unlink_unused(parent, name, self.clock.now(), is_unused);
         if let Some(mut guard) = version_guard.take()
             && let Ok((removed, _)) = &unlinked
         {
@@ -241,12 +249,12 @@ impl Directories {
         self.orphans.after_unlink(removed)
     }
 
-    pub fn remove_directory(&self, parent: Ino, name: &Name) -> Result<()> {
+    pub fn remove_directory(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
         self.access.refuse_read_only(&[parent])?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
         let _directory_lock = self.inodes.lock_directory(parent);
-        let removed = self.entries.rmdir(parent, name, self.clock.now())?;
+        let removed = self.entries.with_checks(checks).rmdir(parent, name, self.clock.now())?;
         self.inodes.reload(&[parent])?;
         self.inodes.invalidate_directory_cids(parent)?;
         self.directory_cids.remove(removed.ino);
@@ -254,7 +262,13 @@ impl Directories {
     }
 
     /// Implements `renameat2`.
-    pub fn rename(&self, from: EntryName<'_>, to: EntryName<'_>, mode: RenameMode) -> Result<()> {
+    pub fn rename(
+        &self,
+        from: EntryName<'_>,
+        to: EntryName<'_>,
+        mode: RenameMode,
+        checks: Checks,
+    ) -> Result<()> {
         let EntryName { parent: old_parent, name: old_name } = from;
         let EntryName { parent: new_parent, name: new_name } = to;
         self.access.refuse_read_only(&[old_parent, new_parent])?;
@@ -272,7 +286,8 @@ impl Directories {
             walk: self.policies.have_different_rules(old_parent, new_parent)?,
             transfer: self.rule_transfers.plan(from, to, mode)?,
         };
-        let removed = self.renamer.rename(from, to, mode, self.clock.now(), &effects)?;
+        let renamer = self.renamer.with_checks(checks);
+        let removed = renamer.rename(from, to, mode, self.clock.now(), &effects)?;
 
         // An exchange has moved two inodes, and any other rename one.
         let at_old_name = self.find(old_parent, old_name)?;
@@ -384,11 +399,11 @@ impl Directories {
     /// Removes a file or an empty directory without a kernel request. The kernel's references to
     /// the inode are dropped too. It would otherwise keep them, and with them the inode, until it
     /// needs the memory.
-    pub fn remove_unannounced(&self, parent: Ino, name: &Name) -> Result<()> {
+    pub fn remove_unannounced(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
         let entry = self.tree.lookup(parent, name)?;
         match entry.kind {
-            FileKind::Directory => self.remove_directory(parent, name)?,
-            _ => self.unlink(parent, name)?,
+            FileKind::Directory => self.remove_directory(parent, name, checks)?,
+            _ => self.unlink(parent, name, checks)?,
         }
         self.orphans.forget(entry.ino, u64::MAX);
         Ok(())

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::orphans::Orphans;
 use super::write::FileWriter;
 use crate::content::Link;
-use crate::metadata::{Database, Entries, InodeRecord, MetadataError, NewNode, Tree};
+use crate::metadata::{Checks, Database, Entries, InodeRecord, MetadataError, NewNode, Tree};
 use crate::runtime::{Clock, Step, Worker};
 use crate::store::RetainedBlocks;
 use crate::types::Ino;
@@ -95,10 +95,10 @@ component! {
 
 impl OpenFiles {
     /// Opens a regular file, after checking that the mount and the file's flags permit `options`.
-    pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId> {
+    pub fn open_file(&self, ino: Ino, options: OpenOptions, checks: Checks) -> Result<HandleId> {
         if options.write || options.truncate {
             self.access.refuse_read_only(&[ino])?;
-            let flags = self.inodes.flags(ino)?;
+            let flags = self.inodes.flags(ino)?.in_force(checks);
             if options.append && !options.truncate {
                 flags.permit_addition()?;
             } else {
@@ -109,7 +109,7 @@ impl OpenFiles {
         // A file in a restore point may be stored as deltas, from which its blocks must be rebuilt.
         let never_cancelled = || false;
         let rebuilt = self.deltas.rebuild_browsed(ino, &never_cancelled)?;
-        self.create_handle(ino, options, rebuilt)
+        self.create_handle(ino, options, rebuilt, checks)
     }
 
     /// Creates the handle. It keeps the `rebuilt` blocks in the store for as long as it is open.
@@ -118,6 +118,7 @@ impl OpenFiles {
         ino: Ino,
         options: OpenOptions,
         rebuilt: Option<RetainedBlocks>,
+        checks: Checks,
     ) -> Result<HandleId> {
         // After a crash or a recovery, a file cannot be opened while its latest data may be only on
         // an unreachable backend.
@@ -145,7 +146,7 @@ impl OpenFiles {
         let id = self.handles.insert(Arc::clone(&handle));
         if options.truncate {
             if let Err(error) =
-                self.writer.truncate_node(&handle.node, 0, Some(&handle.failures_seen))
+                self.writer.truncate_node(&handle.node, 0, Some(&handle.failures_seen), checks)
             {
                 self.release(id)?;
                 return Err(error);
@@ -253,8 +254,8 @@ impl OpenFiles {
         found.ok_or_else(|| Errno::NXIO.into())
     }
 
-    /// Copies up to [`MAX_COPY_BYTES`]. An error or a missing block after the first chunk causes a
-    /// short copy, and the caller's next request encounters it.
+    /// Copies up to [`MAX_COPY_BYTES`]. An error, a missing block or a wait for disk space after
+    /// the first chunk causes a short copy, and the caller's next request encounters it.
     fn copy_range(
         &self,
         from: HandleId,
@@ -262,7 +263,7 @@ impl OpenFiles {
         to: HandleId,
         to_offset: u64,
         len: u64,
-    ) -> Result<u64> {
+    ) -> Result<Step<u64, VfsError>> {
         let source = self.handles.get(from)?;
         let target = self.handles.get(to)?;
         if !target.options.write || target.options.append {
@@ -279,7 +280,7 @@ impl OpenFiles {
             && let Some(copied) = self.writer.share_content(&source.node, &target.node, len)?
         {
             target.note_change();
-            return Ok(copied);
+            return Ok(Step::Done(copied));
         }
 
         let len = len.min(MAX_COPY_BYTES);
@@ -290,20 +291,21 @@ impl OpenFiles {
             let chunk_len = buffer.len().min((len - total) as usize);
             let chunk = &mut buffer[..chunk_len];
             match self.copy_chunk(from, from_offset + total, to, to_offset + total, chunk) {
-                Ok(0) => break,
-                Ok(copied) => total += copied,
+                Ok(Step::Done(0)) => break,
+                Ok(Step::Done(copied)) => total += copied,
                 // The stored failure of an earlier commit is reported only once, so it must not be
                 // dropped.
                 Err(error @ VfsError::Latched(..)) => return Err(error),
-                Err(_) if total > 0 => break,
-                Err(error) => return Err(error),
+                Ok(Step::Wait(_)) | Err(_) if total > 0 => break,
+                unfinished => return unfinished,
             }
         }
 
-        Ok(total)
+        Ok(Step::Done(total))
     }
 
-    /// Copies at most as many bytes as `buffer` holds, and returns their number.
+    /// Copies at most as many bytes as `buffer` holds, and returns their number, or the wait for
+    /// disk space.
     fn copy_chunk(
         &self,
         from: HandleId,
@@ -311,12 +313,16 @@ impl OpenFiles {
         to: HandleId,
         to_offset: u64,
         buffer: &mut [u8],
-    ) -> Result<u64> {
+    ) -> Result<Step<u64, VfsError>> {
         let len = self.read(from, from_offset, buffer)?;
-        if len > 0 {
-            self.writer.write(to, to_offset, &buffer[..len])?;
+        if len == 0 {
+            return Ok(Step::Done(0));
         }
-        Ok(len as u64)
+
+        Ok(match self.writer.write_step(to, to_offset, &buffer[..len], None)? {
+            Step::Done(()) => Step::Done(len as u64),
+            Step::Wait(wait) => Step::Wait(wait),
+        })
     }
 
     /// Releases a handle. The file's last release queues its commit, or frees it if it has no name.
@@ -404,7 +410,7 @@ impl OpenFiles {
         let rebuilt = Arc::new(Mutex::new(None));
         move || {
             if let Some(retained) = rebuilt.lock().take() {
-                return files.create_handle(ino, options, retained).map(Step::Done);
+                return files.create_handle(ino, options, retained, Checks::All).map(Step::Done);
             }
 
             if options.write || options.truncate {
@@ -452,7 +458,7 @@ impl OpenFiles {
         let created = self.entries.create_unnamed(parent, &node)?;
         let ino = created.ino;
         let id = self
-            .open_file(ino, options)
+            .open_file(ino, options, Checks::All)
             .inspect_err(|_| self.orphans.release_orphan_or_log(ino))?;
         self.handles.get(id)?.node.linkable.store(linkable, Ordering::Release);
         self.orphans.add_reference(ino);
@@ -472,7 +478,7 @@ impl OpenFiles {
         let fetched = FetchedBlocks::default();
         move || {
             let copy = || files.copy_range(from, from_offset, to, to_offset, len);
-            files.fetch.with_fetched(&fetched, copy)
+            files.fetch.with_fetched(&fetched, copy).map(Step::flatten)
         }
     }
 }

@@ -13,9 +13,10 @@ use std::sync::atomic::AtomicU64;
 
 use rustix::io::Errno;
 
-use crate::metadata::{Catalog, ContentCommit, ContentRecord, Tree};
+use crate::metadata::{Catalog, Checks, ContentCommit, ContentRecord, Tree};
 use crate::replication::Replicator;
-use crate::runtime::Clock;
+use crate::runtime::lock_order::OrderedWriteGuard;
+use crate::runtime::{Clock, Step};
 use crate::store::{LocalStore, Staging};
 use crate::types::FileKind;
 use crate::types::macros::component;
@@ -28,7 +29,7 @@ use crate::vfs::base::policies::Policies;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cut::bursts::Bursts;
 use crate::vfs::cut::restore_point::PointMaker;
-use crate::vfs::error::Result;
+use crate::vfs::error::{Result, VfsError};
 use crate::vfs::handle::{Handle, HandleId, HandleTable};
 use crate::vfs::node::Node;
 use crate::vfs::node_state::NodeState;
@@ -72,47 +73,101 @@ component! {
     }
 }
 
+/// A write whose offset and cost have been determined under the file's state lock.
+struct PlannedWrite<'d> {
+    offset: u64,
+    data: &'d [u8],
+    /// The disk space that the write and its commit need.
+    cost: u64,
+}
+
 impl FileWriter {
     /// Writes `data` at `offset`, or at the end if the handle is in append mode. Returns the new
-    /// file size.
+    /// file size. It does not wait for a cache to free disk space.
     pub fn write(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64> {
-        self.write_in_mode(id, offset, data, None)
+        let handle = self.handles.get(id)?;
+        let mut state = self.lock_for_write(&handle)?;
+        let offset = self.permitted_offset(&handle, &mut state, offset, None)?;
+
+        let write = self.plan(&state, offset, data);
+        self.write_locked(&handle, &mut state, &write, Checks::All)
     }
 
-    /// Like [`Self::write`], but `appends` overrides the handle's mode.
-    pub fn write_in_mode(
+    /// Like [`Self::write`], but if a cache must free disk space first, it writes nothing and
+    /// returns the wait for that. `appends` overrides the handle's mode.
+    pub fn write_step(
         &self,
         id: HandleId,
         offset: u64,
         data: &[u8],
         appends: Option<bool>,
-    ) -> Result<u64> {
+    ) -> Result<Step<(), VfsError>> {
         let handle = self.handles.get(id)?;
-        handle.check_failures()?;
-        self.access.refuse_fenced()?;
-
-        let mut state = self.locks.write_node(&handle.node)?;
-        let flags = self.inodes.flags_of_locked(&handle.node, &mut state)?;
-        flags.permit_addition()?;
-
-        // The kernel does not know that a file is append-only, so it lets `fcntl` end append mode.
-        let must_append = handle.options.append && flags.append_only;
-        let is_append = must_append || appends.unwrap_or(handle.options.append);
-        let offset = if is_append { state.record().size } else { offset };
-        self.write_locked(&handle, &mut state, offset, data)
+        let mut state = self.lock_for_write(&handle)?;
+        let offset = self.permitted_offset(&handle, &mut state, offset, appends)?;
+        self.write_or_wait(&handle, &mut state, offset, data, Checks::All)
     }
 
     /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
     /// mapped handle, so append mode is ignored, and the failure of an earlier commit is left for a
     /// system call to report. The immutable flag is ignored too, because the pages may have been
-    /// modified before it was set.
-    pub fn write_mapped(&self, id: HandleId, offset: u64, data: &[u8]) -> Result<u64> {
+    /// modified before it was set. It waits for disk space like [`Self::write_step`].
+    pub fn write_mapped_step(
+        &self,
+        id: HandleId,
+        offset: u64,
+        data: &[u8],
+        checks: Checks,
+    ) -> Result<Step<(), VfsError>> {
         let handle = self.handles.get(id)?;
         if handle.is_revoked {
             return Err(Errno::ROFS.into());
         }
         let mut state = self.locks.write_node(&handle.node)?;
-        self.write_locked(&handle, &mut state, offset, data)
+        self.write_or_wait(&handle, &mut state, offset, data, checks)
+    }
+
+    /// Locks the state of the handle's file, unless the handle or the mount refuses writes.
+    fn lock_for_write<'h>(&self, handle: &'h Handle) -> Result<OrderedWriteGuard<'h, NodeState>> {
+        handle.check_failures()?;
+        self.access.refuse_fenced()?;
+        self.locks.write_node(&handle.node)
+    }
+
+    /// Returns where a write for `offset` goes, which in append mode is the end of the file. Fails
+    /// if the file is immutable.
+    fn permitted_offset(
+        &self,
+        handle: &Handle,
+        state: &mut NodeState,
+        offset: u64,
+        appends: Option<bool>,
+    ) -> Result<u64> {
+        let flags = self.inodes.flags_of_locked(&handle.node, state)?;
+        flags.permit_addition()?;
+
+        // The kernel does not know that a file is append-only, so it lets `fcntl` end append mode.
+        let must_append = handle.options.append && flags.append_only;
+        let is_append = must_append || appends.unwrap_or(handle.options.append);
+        Ok(if is_append { state.record().size } else { offset })
+    }
+
+    fn plan<'d>(&self, state: &NodeState, offset: u64, data: &'d [u8]) -> PlannedWrite<'d> {
+        PlannedWrite { offset, data, cost: self.budget.cost_of(state, offset, data.len() as u64) }
+    }
+
+    /// Writes to a file whose `state` the caller has locked, or returns the wait for disk space.
+    fn write_or_wait(
+        &self,
+        handle: &Handle,
+        state: &mut NodeState,
+        offset: u64,
+        data: &[u8],
+        checks: Checks,
+    ) -> Result<Step<(), VfsError>> {
+        let write = self.plan(state, offset, data);
+        let apply = || self.write_locked(handle, state, &write, checks).map(drop);
+        self.backpressure.throttle(write.cost, apply)
     }
 
     /// Writes to a file whose `state` the caller has locked, and returns its new size.
@@ -120,17 +175,15 @@ impl FileWriter {
         &self,
         handle: &Handle,
         state: &mut NodeState,
-        offset: u64,
-        data: &[u8],
+        write: &PlannedWrite<'_>,
+        checks: Checks,
     ) -> Result<u64> {
-        let space_needed = self.budget.cost_of(state, offset, data.len() as u64);
-        // If the cache must free space first, this aborts the write, which is repeated later.
-        self.backpressure.refuse_until_evicted(space_needed)?;
-        self.budget.admit(space_needed)?;
+        let PlannedWrite { offset, data, cost } = *write;
+        self.budget.admit(cost)?;
 
         let end = offset.saturating_add(data.len() as u64);
         let len = end.max(state.record().size);
-        self.change_staging(&handle.node, state, len, |staging, base| {
+        self.change_staging(&handle.node, state, len, checks, |staging, base| {
             staging.write_at(offset, data, base)
         })?;
 
@@ -148,6 +201,7 @@ impl FileWriter {
         node: &Arc<Node>,
         state: &mut NodeState,
         len: u64,
+        checks: Checks,
         apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
     ) -> Result<()> {
         if state.record().kind != FileKind::File {
@@ -158,7 +212,7 @@ impl FileWriter {
         let record = state.record().clone();
         let is_resized = len != record.size;
         if is_resized {
-            self.budget.reserve_growth(node.ino, state, len)?;
+            self.budget.reserve_growth(node.ino, state, len, checks)?;
         }
 
         let is_new_staging = state.staging().is_none();
@@ -227,6 +281,7 @@ impl FileWriter {
         node: &Arc<Node>,
         size: u64,
         failures_seen: Option<&AtomicU64>,
+        checks: Checks,
     ) -> Result<()> {
         // Fail if the file's latest changes may be only on an unreachable backend.
         self.awaited.refuse(node.ino)?;
@@ -246,7 +301,9 @@ impl FileWriter {
         {
             return Ok(());
         }
-        self.change_staging(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
+        self.change_staging(node, &mut state, size, checks, |staging, base| {
+            staging.set_len(size, base)
+        })?;
         state.unjournaled_mut().note_truncation(size);
 
         // Truncating to zero discards the data whose commit has failed, so the failure is dropped
@@ -259,7 +316,13 @@ impl FileWriter {
     }
 
     /// Implements `fallocate`: preallocates, punches a hole or zeroes a range.
-    pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<()> {
+    pub fn fallocate(
+        &self,
+        id: HandleId,
+        range: Range<u64>,
+        mode: i32,
+        checks: Checks,
+    ) -> Result<()> {
         use rustix::fs::FallocateFlags as Flags;
 
         let flags = Flags::from_bits_retain(mode.cast_unsigned());
@@ -276,7 +339,7 @@ impl FileWriter {
         let only_allocates = operation.is_empty();
 
         let mut state = self.locks.write_node(&handle.node)?;
-        let inode_flags = self.inodes.flags_of_locked(&handle.node, &mut state)?;
+        let inode_flags = self.inodes.flags_of_locked(&handle.node, &mut state)?.in_force(checks);
         if only_allocates {
             inode_flags.permit_addition()?;
             let len = range.end.saturating_sub(range.start);
@@ -289,17 +352,21 @@ impl FileWriter {
         let len = if keep_size || range.is_empty() { size } else { size.max(range.end) };
         let node = &handle.node;
         let changed = match operation {
-            _ if only_allocates => self.change_staging(node, &mut state, len, |staging, base| {
-                staging.allocate(range, keep_size, base)
-            }),
+            _ if only_allocates => {
+                self.change_staging(node, &mut state, len, checks, |staging, base| {
+                    staging.allocate(range, keep_size, base)
+                })
+            }
             Flags::PUNCH_HOLE if keep_size => {
-                self.change_staging(node, &mut state, len, |staging, base| {
+                self.change_staging(node, &mut state, len, checks, |staging, base| {
                     staging.zero_range(range, keep_size, base)
                 })
             }
-            Flags::ZERO_RANGE => self.change_staging(node, &mut state, len, |staging, base| {
-                staging.zero_range(range, keep_size, base)
-            }),
+            Flags::ZERO_RANGE => {
+                self.change_staging(node, &mut state, len, checks, |staging, base| {
+                    staging.zero_range(range, keep_size, base)
+                })
+            }
             _ => Err(Errno::OPNOTSUPP.into()),
         };
 

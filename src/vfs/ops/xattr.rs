@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::directory_cid::CidCalculator;
 use crate::metadata::{
-    Catalog, CopyRecord, InodeFlags, PinState, Principal, Tree, TreeCheck, VerifyMethod,
+    Catalog, Checks, CopyRecord, InodeFlags, PinState, Principal, Tree, TreeCheck, VerifyMethod,
     XattrEditor, XattrFlags,
 };
 use crate::replication::{CopyStates, Replicator};
@@ -207,9 +207,16 @@ impl Xattrs {
     }
 
     /// Sets an extended attribute. `flags` do not apply to ACLs or to the policy.
-    pub fn set_xattr(&self, ino: Ino, name: &[u8], value: &[u8], flags: XattrFlags) -> Result<()> {
+    pub fn set_xattr(
+        &self,
+        ino: Ino,
+        name: &[u8],
+        value: &[u8],
+        flags: XattrFlags,
+        checks: Checks,
+    ) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
-        self.inodes.flags(ino)?.permit_change()?;
+        self.inodes.flags(ino)?.in_force(checks).permit_change()?;
         if value.len() > MAX_VALUE_BYTES {
             return Err(Errno::TOOBIG.into());
         }
@@ -219,7 +226,7 @@ impl Xattrs {
         if name == acl::ACCESS || name == acl::DEFAULT {
             let list = Acl::parse(value).ok_or(Errno::INVAL)?;
             let drop_setgid = false;
-            return self.set_acl(ino, name, &list, drop_setgid);
+            return self.set_acl(ino, name, &list, drop_setgid, checks);
         }
 
         // Other `system.` attributes belong to the kernel or are undefined.
@@ -250,9 +257,9 @@ impl Xattrs {
     }
 
     /// Removes a stored attribute. Removing `user.cairn.policy` clears the inode's rule.
-    pub fn remove_xattr(&self, ino: Ino, name: &[u8]) -> Result<()> {
+    pub fn remove_xattr(&self, ino: Ino, name: &[u8], checks: Checks) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
-        self.inodes.flags(ino)?.permit_change()?;
+        self.inodes.flags(ino)?.in_force(checks).permit_change()?;
         if name == b"user.cairn.policy" {
             return self.policies.set_policy_text(ino, b"");
         }
@@ -267,9 +274,16 @@ impl Xattrs {
 
     /// Sets the ACL called `name`, either [`acl::ACCESS`] or [`acl::DEFAULT`]. An empty list
     /// removes it. `drop_setgid` says that the caller may not keep the setgid bit.
-    pub fn set_acl(&self, ino: Ino, name: &[u8], list: &Acl, drop_setgid: bool) -> Result<()> {
+    pub fn set_acl(
+        &self,
+        ino: Ino,
+        name: &[u8],
+        list: &Acl,
+        drop_setgid: bool,
+        checks: Checks,
+    ) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
-        self.inodes.flags(ino)?.permit_change()?;
+        self.inodes.flags(ino)?.in_force(checks).permit_change()?;
         match self.inodes.record(ino)?.kind {
             FileKind::Symlink => return Err(Errno::OPNOTSUPP.into()),
             FileKind::Directory => {}

@@ -3,8 +3,7 @@
 //! Requests read content while holding an inode's state lock, on threads that serve other requests
 //! too. An unresponsive backend must block neither. Inside [`DemandFetch::with_fetched`], a block
 //! that is missing locally therefore aborts the work immediately. The request waits for the block
-//! with no locks held, and is then retried. The same mechanism lets a request wait for a commit or
-//! for disk space.
+//! with no locks held, and is then retried. The same mechanism lets a request wait for a commit.
 //!
 //! One such attempt is called a *scope*. Its state is thread-local, so that it also reaches reads
 //! that the store makes through a callback.
@@ -36,8 +35,6 @@ struct Scope {
 
 /// Maximum number of blocks that one request waits for at a time.
 const MAX_MISSING_BLOCKS: usize = 64;
-/// The pause before a write checks again whether the cache has freed disk space.
-const SPACE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(25);
 
 /// What the aborted work of a scope must wait for before it is retried.
 pub(crate) enum Missing {
@@ -45,8 +42,6 @@ pub(crate) enum Missing {
     Blocks(Vec<Wanted>),
     /// The file is being committed. The receiver fires when a commit ends.
     Commit(watch::Receiver<u64>),
-    /// A write waits for the cache to free disk space.
-    Space,
 }
 
 thread_local! {
@@ -131,12 +126,6 @@ impl DemandFetch {
             (Ok(value), _) => return Ok(Step::Done(value)),
             (Err(error), None) => return Err(error),
             (Err(_), Some(Missing::Blocks(missing_blocks))) => missing_blocks,
-            (Err(_), Some(Missing::Space)) => {
-                return Ok(Step::wait(async {
-                    tokio::time::sleep(SPACE_POLL_INTERVAL).await;
-                    Ok(())
-                }));
-            }
             (Err(_), Some(Missing::Commit(mut ended))) => {
                 return Ok(Step::wait(async move {
                     // An error means that the volume is closed, which the retry reports.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::{keys, transact};
+use crate::metadata::{Checks, keys, transact};
 use crate::runtime::Shutdown;
 use crate::types::Ino;
 use crate::vfs::{HandleId, OpenOptions};
@@ -145,7 +145,7 @@ fn mmap_writeback_is_kept_and_defers_error() {
     assert!(vfs.fsync(first).is_err());
 
     volume.disk().unwrap().fill(false);
-    vfs.write_mapped(mapped, 0, b"S").unwrap();
+    vfs.finish(|| vfs.writer.write_mapped_step(mapped, 0, b"S", Checks::All)).unwrap();
     assert!(vfs.fsync(mapped).is_err());
     vfs.fsync(mapped).unwrap();
     assert_eq!(contents(&volume, ino), b"Small");

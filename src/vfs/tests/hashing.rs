@@ -5,8 +5,11 @@ use std::sync::Arc;
 use super::support::volume::{SMALL, Storage, TestVolume, wait_until};
 use crate::backends::MemoryBackend;
 use crate::content::{Profile, import_file};
+use crate::runtime::Step;
 use crate::store::Staging;
 use crate::types::Ino;
+use crate::vfs::active::ActiveVfs;
+use crate::vfs::interface::{Operations, Position, Response, WriteMode};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
 
 const MIB: u64 = 1 << 20;
@@ -28,14 +31,14 @@ fn resize(volume: &TestVolume, ino: Ino, size: u64) {
 
 /// Returns the bytes hashed to apply and commit `change`.
 fn bytes_hashed_by(volume: &TestVolume, ino: Ino, change: impl FnOnce()) -> u64 {
-    let before = volume.vfs().hashed_bytes();
+    let before = volume.vfs().write.builder.hashed_bytes();
     change();
     volume.vfs().link_of(ino).unwrap();
-    volume.vfs().hashed_bytes() - before
+    volume.vfs().write.builder.hashed_bytes() - before
 }
 
 fn wait_for_hashes(volume: &TestVolume, bytes: u64) {
-    wait_until(|| volume.vfs().hashed_bytes() >= bytes);
+    wait_until(|| volume.vfs().write.builder.hashed_bytes() >= bytes);
 }
 
 #[test]
@@ -149,39 +152,44 @@ fn repeated_local_sync_skips_hashing() {
     vfs.link_of(large).unwrap();
 
     let mut random = fastrand::Rng::with_seed(2);
-    let before = vfs.hashed_bytes();
+    let before = vfs.write.builder.hashed_bytes();
     for _ in 0..30 {
         vfs.write(handle, random.u64(0..1000) * MIB + 300, &[7; 8192]).unwrap();
         vfs.fsync(handle).unwrap();
     }
-    assert_eq!(vfs.hashed_bytes(), before);
+    assert_eq!(vfs.write.builder.hashed_bytes(), before);
 
     // All synced changes are hashed by one final commit.
     vfs.link_of(large).unwrap();
-    assert!(vfs.hashed_bytes() - before <= 30 * MIB + NODE_BYTES);
+    assert!(vfs.write.builder.hashed_bytes() - before <= 30 * MIB + NODE_BYTES);
 
     let (_, handle) = create_and_open(&volume, "small");
     vfs.write(handle, 0, &vec![1; 60_000]).unwrap();
     vfs.fsync(handle).unwrap();
-    let before = vfs.hashed_bytes();
+    let before = vfs.write.builder.hashed_bytes();
     for n in 0..30 {
         vfs.write(handle, n * 1000, &[2; 500]).unwrap();
         vfs.fsync(handle).unwrap();
     }
-    assert_eq!(vfs.hashed_bytes(), before, "only the first sync of a small file commits");
+    assert_eq!(
+        vfs.write.builder.hashed_bytes(),
+        before,
+        "only the first sync of a small file commits"
+    );
 
     let (tiny, handle) = create_and_open(&volume, "tiny");
     vfs.write(handle, 0, &[3; 100]).unwrap();
     vfs.fsync(handle).unwrap();
     vfs.link_of(tiny).unwrap();
-    let before = vfs.hashed_bytes();
+    let before = vfs.write.builder.hashed_bytes();
     for n in 1..30 {
         vfs.write(handle, n * 100, &[3; 100]).unwrap();
         vfs.fsync(handle).unwrap();
-        let row = volume.namespace().staged_page(tiny, Staging::BYTES_LEAF).unwrap().unwrap();
+        let row =
+            volume.namespace().staging.staged_page(tiny, Staging::BYTES_LEAF).unwrap().unwrap();
         assert_eq!(row.len() as u64, 8 + (n + 1) * 100, "all data is in the log");
     }
-    assert_eq!(vfs.hashed_bytes(), before);
+    assert_eq!(vfs.write.builder.hashed_bytes(), before);
 }
 
 #[test]
@@ -214,4 +222,51 @@ fn wait_for_eviction_outlasts_a_commit_that_starts_late() {
 
     drop(commit_blocker);
     wait_until(|| !node.state.read().is_dirty());
+}
+
+/// Returns a volume whose store is a cache, on a simulated disk.
+fn cache_volume() -> TestVolume {
+    let mut volume =
+        TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20);
+    volume.cache_budget = Some(64 * MIB);
+    volume.reopen();
+    volume
+}
+
+#[test]
+fn write_to_a_full_cache_waits_for_space() {
+    for is_mapped in [false, true] {
+        let volume = cache_volume();
+        let vfs = volume.vfs();
+        let (ino, handle) = create_and_open(&volume, "file");
+        let position = Position { ino, handle, offset: 0 };
+        let mode = WriteMode { is_mapped, revokes_privileges: false, appends: None };
+
+        volume.disk().unwrap().occupy(u64::MAX);
+        let response = ActiveVfs::new(Arc::clone(vfs), false).write(position, b"data", mode);
+        let Response::Waiting(_, steps) = response else { panic!("the write does not wait") };
+        assert_eq!(vfs.attributes(ino).unwrap().size, 0);
+
+        volume.disk().unwrap().occupy(0);
+        vfs.finish(steps).unwrap();
+        assert_eq!(vfs.attributes(ino).unwrap().size, 4);
+    }
+}
+
+#[test]
+fn copy_to_a_full_cache_waits_for_space() {
+    let volume = cache_volume();
+    let vfs = volume.vfs();
+    let (_, source) = create_and_open(&volume, "source");
+    let (_, target) = create_and_open(&volume, "target");
+    vfs.write(source, 0, b"data").unwrap();
+    vfs.commit_all().unwrap();
+
+    // Only a part of the file is copied, so its content cannot be shared.
+    let mut steps = vfs.files.copy_steps(source, 1, target, 0, 3);
+    volume.disk().unwrap().occupy(u64::MAX);
+    assert!(matches!(steps(), Ok(Step::Wait(_))));
+
+    volume.disk().unwrap().occupy(0);
+    assert_eq!(vfs.finish(steps).unwrap(), 3);
 }

@@ -1,6 +1,7 @@
 //! Kernel references to inodes that lose their name.
 
 use super::support::volume::{Storage, TestVolume};
+use crate::metadata::Checks;
 use crate::types::{FileKind, Ino, Name};
 
 #[test]
@@ -16,7 +17,7 @@ fn reference_survives_unlink_not_removal_or_unmount() {
     let unlinked = create_referenced();
     vfs.unlink(Ino::ROOT, &name).unwrap();
     create_referenced();
-    vfs.directories.remove_unannounced(Ino::ROOT, &name).unwrap();
+    vfs.directories.remove_unannounced(Ino::ROOT, &name, Checks::All).unwrap();
 
     assert_eq!(volume.namespace().orphans().unwrap(), [unlinked]);
     assert_eq!(vfs.attributes(unlinked).unwrap().nlink, 0);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustix::io::Errno;
 
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::{QuotaLimits, RenameMode};
+use crate::metadata::{Checks, InodeFlags, QuotaLimits, RenameMode};
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 
@@ -256,5 +256,27 @@ fn concurrent_writers_fill_quota_exactly() {
 
     vfs.commit_all().unwrap();
     assert_eq!(used_bytes(vfs, top), SHARED_LIMIT);
+    assert_consistent(&volume);
+}
+
+#[test]
+fn import_overrides_the_flags_of_names() {
+    let volume = new_volume();
+    let vfs = volume.vfs();
+    let top = create(vfs, Ino::ROOT, "top", FileKind::Directory);
+    let file = create(vfs, top, "file", FileKind::File);
+    let directory = create(vfs, top, "directory", FileKind::Directory);
+    for ino in [top, file, directory] {
+        vfs.set_inode_flags(ino, InodeFlags { immutable: true, append_only: false }).unwrap();
+    }
+
+    assert_eq!(errno(vfs.link(file, top, &name("link"))), Errno::PERM);
+    vfs.link_ignoring_flags(file, top, &name("link")).unwrap();
+    vfs.rename_ignoring_flags(top, &name("link"), &name("renamed")).unwrap();
+
+    for entry in ["renamed", "file", "directory"].map(name) {
+        assert_eq!(errno(vfs.remove_unannounced(top, &entry, Checks::All)), Errno::PERM);
+        vfs.remove_unannounced(top, &entry, Checks::IgnoreFlags).unwrap();
+    }
     assert_consistent(&volume);
 }

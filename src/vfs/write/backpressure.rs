@@ -19,7 +19,8 @@ use tokio::sync::oneshot::{self, Receiver};
 use super::commit_queue::{CommitOutcome, CommitQueue};
 use crate::metadata::{Database, Tree};
 use crate::replication::Replicator;
-use crate::store::{LocalStore, StoreError};
+use crate::runtime::Step;
+use crate::store::LocalStore;
 use crate::types::Cid;
 use crate::types::macros::component;
 use crate::vfs::base::Base;
@@ -27,7 +28,6 @@ use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::locks::FileLocks;
 use crate::vfs::error::VfsError;
 use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
 use crate::vfs::shared::Shared;
 
 /// The number of rounds that may free nothing before writes go on. It is enough to commit, upload,
@@ -39,6 +39,8 @@ const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
 const STALL_PAUSE: Duration = Duration::from_secs(30);
 /// The time for which writes wait for a failing backend to return. They do so once per outage.
 const OUTAGE_TIMEOUT: Duration = Duration::from_mins(1);
+/// The pause before a write checks again whether the cache has freed disk space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 #[derive(Default)]
 struct State {
@@ -203,14 +205,19 @@ impl Backpressure {
         self.nodes.all().iter().filter(is_dirty).map(commit).collect()
     }
 
-    /// Makes a write of `bytes` wait for eviction without blocking its thread. The error aborts the
-    /// work that `DemandFetch::with_fetched` is running, which is repeated after a wait. Outside
-    /// that function, work cannot be repeated, so this does nothing.
-    pub fn refuse_until_evicted(&self, bytes: u64) -> Result<(), VfsError> {
-        if !can_defer() || !self.awaits_eviction(bytes)? {
-            return Ok(());
+    /// Runs `write`, which needs `bytes` of disk space, unless it should wait for eviction. In that
+    /// case, returns the wait after which the caller tries again.
+    pub fn throttle<T>(
+        &self,
+        bytes: u64,
+        write: impl FnOnce() -> Result<T, VfsError>,
+    ) -> Result<Step<T, VfsError>, VfsError> {
+        if self.awaits_eviction(bytes)? {
+            return Ok(Step::wait(async {
+                tokio::time::sleep(SPACE_POLL_INTERVAL).await;
+                Ok(())
+            }));
         }
-        defer(Missing::Space);
-        Err(StoreError::NoSpace.into())
+        write().map(Step::Done)
     }
 }

@@ -13,9 +13,9 @@ use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
+use crate::metadata::namespace::checks::Checks;
 use crate::metadata::namespace::directory::Tree;
 use crate::metadata::namespace::entries::{Entries, NewNode, add_entry};
-use crate::metadata::namespace::flags::overriding_flags;
 use crate::metadata::namespace::quota::manage::QuotaManager;
 use crate::metadata::records::{
     ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode,
@@ -226,7 +226,7 @@ impl Repairer {
             target: Vec::new(),
             now: root.mtime,
         };
-        Ok(overriding_flags(|| self.entries.create(Ino::ROOT, name, &node))?.ino)
+        Ok(self.entries.with_checks(Checks::IgnoreFlags).create(Ino::ROOT, name, &node)?.ino)
     }
 
     /// Recomputes the volume-wide counters from the rows, and stores them.

@@ -20,7 +20,6 @@ use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::namespace::limits::MAX_DEPTH;
-use crate::metadata::namespace::replay::is_replaying;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
 
@@ -79,10 +78,7 @@ impl Quota {
                 && limit.is_some_and(|limit| i128::from(used) + i128::from(added) > limit.into())
         };
 
-        // A thread that replays changes after a failover is exempt, because the previous leader has
-        // already permitted them.
-        let is_enforced = self.counted && !is_replaying();
-        is_enforced
+        self.counted
             && (exceeds(self.limits.bytes, self.used.bytes + self.staged, bytes)
                 || exceeds(self.limits.inodes, self.used.inodes, inodes))
     }
@@ -272,7 +268,7 @@ pub(crate) struct Charges {
     /// The change in usage, by the directory of the quota.
     amounts: BTreeMap<Ino, Amount>,
     /// The change cannot be refused, so limits are not checked.
-    pub(super) forced: bool,
+    pub forced: bool,
     /// Files whose staged growth was committed or discarded.
     pub(super) unstaged: Vec<Ino>,
     /// Files whose charge moved to a different chain.

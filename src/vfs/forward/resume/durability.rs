@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::shared_files::FilePermit;
 use super::term::Term;
 use super::unfinished::Stage;
-use crate::metadata::{ClientId, Receipt, WriteMark};
+use crate::metadata::{Checks, ClientId, Receipt, WriteMark};
 use crate::types::Ino;
 use crate::vfs::error::Result;
 use crate::vfs::filesystem::Vfs;
@@ -29,8 +29,9 @@ pub(in crate::vfs::forward) struct TemporaryHandle {
 }
 
 impl TemporaryHandle {
-    pub fn open(vfs: Arc<Vfs>, ino: Ino, options: OpenOptions) -> Result<Self> {
-        let id = vfs.open_file(ino, OpenOptions { no_access_time: true, ..options })?;
+    pub fn open(vfs: Arc<Vfs>, ino: Ino, options: OpenOptions, checks: Checks) -> Result<Self> {
+        let options = OpenOptions { no_access_time: true, ..options };
+        let id = vfs.files.open_file(ino, options, checks)?;
         Ok(Self { vfs, id })
     }
 
@@ -57,7 +58,7 @@ pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Resu
     let vfs = term.writable_vfs()?;
     let tenure_before = term.files.tenure(ino);
     let is_nameless = vfs.attributes(ino)?.nlink == 0;
-    let file = TemporaryHandle::open(vfs, ino, OpenOptions::default())?;
+    let file = TemporaryHandle::open(vfs, ino, OpenOptions::default(), Checks::All)?;
 
     // The journal has no patches of nameless files, so the data is committed as blocks. A new
     // leader would delete such a file, unless it is recorded as one to keep.
@@ -84,7 +85,12 @@ pub(in crate::vfs::forward) async fn keep_without_name(
     term: &Term,
     permit: &FilePermit<'_>,
 ) -> Result<()> {
-    let file = TemporaryHandle::open(term.writable_vfs()?, permit.ino, OpenOptions::default())?;
+    let file = TemporaryHandle::open(
+        term.writable_vfs()?,
+        permit.ino,
+        OpenOptions::default(),
+        Checks::All,
+    )?;
     file.commit_blocks().await?;
 
     term.client_rows()?.keep(permit.ino)?;

@@ -40,7 +40,7 @@ use super::shared_files::FilePermit;
 use super::term::Term;
 use super::unfinished::{Change, ClientSlot, Stage};
 use crate::metadata::{
-    ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, RenameMode, WriteMark, replaying,
+    Checks, ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, RenameMode, WriteMark,
 };
 use crate::types::{FileKind, Ino, Name};
 use crate::vfs::error::Result;
@@ -137,13 +137,6 @@ pub(in crate::vfs::forward) struct Sequencer {
 fn has_no_recoverable_content(record: &InodeRecord) -> bool {
     let fallback_content = record.former.as_ref();
     record.content.is_none() && fallback_content.is_none() && record.size == 0 && record.nlink > 0
-}
-
-/// Runs `work` exempt from quotas and from inode flags (immutable and append-only, as set by
-/// `chattr`), on whichever threads poll it. They may have been set after the change was accepted.
-async fn as_replay<T>(work: impl Future<Output = T>) -> T {
-    let mut work = Box::pin(work);
-    poll_fn(|context| replaying(|| work.as_mut().poll(context))).await
 }
 
 impl Sequencer {
@@ -324,7 +317,7 @@ impl Sequencer {
         rewrite_at: Option<u64>,
     ) -> Result<Reply> {
         let result = if matches!(attempt, Attempt::Replay { .. }) || rewrite_at.is_some() {
-            as_replay(self.apply_again(ino, call, rewrite_at)).await
+            Box::pin(self.apply_again(ino, call, rewrite_at)).await
         } else {
             self.executor.run(call).await
         };
@@ -338,10 +331,11 @@ impl Sequencer {
         }
     }
 
-    /// Applies a change that was permitted before. The handle that it came through may be closed.
+    /// Applies a change that was permitted before, so no flag or quota refuses it. The handle that
+    /// it came through may be closed.
     async fn apply_again(&self, ino: Ino, call: Call, offset: Option<u64>) -> Result<Reply> {
         let options = OpenOptions { write: true, append: true, ..OpenOptions::default() };
-        let file = TemporaryHandle::open(self.term.writable_vfs()?, ino, options)?;
+        let file = TemporaryHandle::open(self.term.writable_vfs()?, ino, options, Checks::Replay)?;
 
         let call = match call {
             Call::Write { at, data, mode } => {
@@ -354,7 +348,7 @@ impl Sequencer {
             Call::Edit { ino, edit, .. } => Call::Edit { ino, edit, writer: Some(file.id) },
             _ => return Err(Errno::INVAL.into()),
         };
-        self.executor.dispatch(call).await
+        self.executor.dispatch(call, Checks::Replay).await
     }
 
     /// Builds the answer to a call that has taken effect already.
@@ -704,9 +698,8 @@ impl Sequencer {
             Reclaim::Begin(_) => Err(Errno::INVAL.into()),
             Reclaim::File { id, ino, options, creation } => {
                 let permit = self.term.files.acquire(ino).await;
-                let serial = replaying(|| self.create_again(client, &permit, creation))?;
-                let target = OpenTarget::Existing(ino);
-                as_replay(self.executor.run(Call::Open { id, target, options })).await?;
+                let serial = self.create_again(client, &permit, creation)?;
+                Box::pin(self.executor.reopen(id, ino, options)).await?;
                 if let Some(serial) = serial {
                     permit.note_change(client, serial);
                 }

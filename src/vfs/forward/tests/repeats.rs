@@ -1,4 +1,5 @@
-//! A truncation or a copy that was in flight never undoes what another node did after it.
+//! A truncation or a copy that was in flight never undoes what another node did after it,
+//! and nothing that was set later refuses a replay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,19 +8,19 @@ use futures_util::FutureExt;
 use rustix::io::Errno;
 
 use crate::backends::MemoryBackend;
-use crate::metadata::{ClientId, Receipt};
-use crate::types::Ino;
+use crate::metadata::{ClientId, InodeFlags, NewNode, QuotaLimits, Receipt};
+use crate::types::{FileKind, Ino, Name, Timestamp};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::caller::Caller;
 use crate::vfs::forward::call::{
-    Attempt, Call, CallNumber, Data, Edit, Outcome, Query, Reclaim, Reply, Request,
+    Attempt, Call, CallNumber, Creation, Data, Edit, Outcome, Query, Reclaim, Reply, Request,
 };
 use crate::vfs::forward::task::off_runtime;
 use crate::vfs::forward::{Applicant, Host, Leadership, Session};
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::{Position, WriteMode};
 use crate::vfs::ops::attr::SetAttr;
-use crate::vfs::tests::support::volume::{TIMEOUT, TestVolume};
+use crate::vfs::tests::support::volume::{TIMEOUT, TestVolume, directory};
 
 /// A leader with two files, which every mount has open under their inode numbers.
 struct Leader {
@@ -208,4 +209,46 @@ fn call_that_loses_its_connection_is_applied_once() {
         run(&first.session, numbered(call, 2, Attempt::Repeat)).unwrap();
         assert_eq!(second.read(leader.target) == b"later", is_applied);
     }
+}
+
+#[test]
+fn replay_is_exempt_from_flags_and_quotas() {
+    let leader = Leader::new();
+    let vfs = leader.volume.vfs();
+    let ino = leader.target;
+    vfs.set_quota(Ino::ROOT, QuotaLimits { bytes: Some(1), inodes: Some(2) }).unwrap();
+    for ino in [Ino::ROOT, ino] {
+        vfs.set_inode_flags(ino, InodeFlags { immutable: true, append_only: false }).unwrap();
+    }
+
+    // The mount reopens the immutable file for writing, and creates two more files.
+    let mount = leader.connect("node", None);
+    for (number, name) in [(1000, Some(Name::new("new").unwrap())), (1001, None)] {
+        let node = NewNode { kind: FileKind::File, ..directory(Timestamp::from_nanos(1)) };
+        let creation = Some(Box::new(Creation { serial: 1, parent: Ino::ROOT, name, node }));
+        let options = OpenOptions { write: true, ..OpenOptions::default() };
+        let step = Reclaim::File { id: HandleId(number), ino: Ino(number), options, creation };
+        run(&mount.session, Call::Reclaim(step)).unwrap();
+    }
+
+    let mode = WriteMode { is_mapped: false, revokes_privileges: false, appends: None };
+    let write = Call::Write { at: start_of(ino), data: Data::copy_of(b"abc"), mode };
+    let caller = Caller::new(Some(0), Some(0), 0).resolved();
+    let edit = |edit| Call::Edit { ino, edit, writer: Some(HandleId(ino.0)) };
+    let name = b"user.note".to_vec();
+    let changes = [
+        write.clone(),
+        Call::Allocate { at: start_of(ino), len: 4, mode: 0, caller: caller.clone() },
+        edit(Edit::SetAttributes(SetAttr { size: Some(5), ..SetAttr::default() })),
+        edit(Edit::SetXattr { name: name.clone(), value: vec![1], flags: 0, caller }),
+        edit(Edit::RemoveXattr(name)),
+    ];
+    for (serial, call) in (2..).zip(changes) {
+        run(&mount.session, numbered(call, serial, Attempt::Replay { min_size: 0 })).unwrap();
+    }
+    vfs.commit_all().unwrap();
+    assert_eq!(mount.read(ino), b"abc\0\0");
+
+    let outcome = run(&mount.session, numbered(write, 7, Attempt::First));
+    assert_eq!(outcome.err(), Some(Errno::PERM.into()), "only a replay is exempt");
 }
