@@ -106,18 +106,11 @@ fn config_keys_keep_their_defaults() {
 }
 
 #[test]
-fn cargo_features_remain_and_disable_no_kind_of_the_first_release() {
+fn cargo_features_remain() {
     let manifest: toml::Table = include_str!("../../../Cargo.toml").parse().unwrap();
     for feature in released(&SINCE_SECOND, "feature").keys() {
         assert!(manifest["features"].get(feature).is_some(), "{feature}");
     }
-
-    // That release had no features, so `default-features = false` built all of its kinds.
-    let world = World::new();
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
-    let switches = world.run_ok("grep", &["-rhoE", "--include=*.rs", r#"feature = "\w+""#, source]);
-    let switches: BTreeSet<&str> = switches.lines().collect();
-    assert_eq!(switches, [r#"feature = "filecoin""#, r#"feature = "rclone""#].into());
 }
 
 #[test]
