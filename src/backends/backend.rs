@@ -6,9 +6,8 @@
 //! Each kind of storage implements the required methods. The provided methods are optimisations
 //! and optional features, and their defaults suit a store that keeps one object per block.
 //!
-//! Several of them concern *packs*, which are objects that store many blocks, and *leaves*, which
-//! are the blocks that hold a file's data. The *journal* is a log of recent changes that is
-//! replicated to a backend.
+//! What only some backends have is in separate traits, each of which [`Backend`] returns from one
+//! accessor: [`JournalStore`], [`PackLayout`] and [`ObjectService`].
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -20,6 +19,8 @@ use uuid::Uuid;
 
 use super::error::Result;
 use super::journal::JournalStore;
+use super::layout::pack_layout::PackLayout;
+use super::layout::second_copies::SecondCopies;
 use super::leaves::Leaves;
 use super::notice::Notice;
 use crate::types::{Block, Cid};
@@ -98,7 +99,7 @@ pub struct ListPage {
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trial {
-    /// An upload of this many bytes. The pack layout replaces 0 with the size of its largest pack.
+    /// An upload of this many bytes. The trial does not apply if that is 0.
     FullPack(usize),
     /// A batch deletion with keys that do not exist.
     BatchDelete,
@@ -214,97 +215,48 @@ pub trait Backend: Send + Sync + 'static {
         self.presence(cids).await
     }
 
-    /// Like `get` of a whole block, for a reader that may want the blocks stored beside it next.
+    /// Returns the operations on packs, if the backend has the pack layout.
+    ///
+    /// A wrapper must not return the inner backend's, because those calls would bypass it.
     #[doc(hidden)]
-    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
-        self.get(cid, None).await
+    fn pack_layout(&self) -> Option<&dyn PackLayout> {
+        None
     }
 
-    /// Returns the bytes of all blocks and packs, garbage included, without a request. Returns
-    /// `estimate` if nothing better is known.
+    /// Returns the object storage service at the bottom of this backend, if there is one.
     #[doc(hidden)]
-    fn stored_bytes(&self, estimate: u64) -> u64 {
-        estimate
+    fn object_service(&self) -> Option<&dyn ObjectService> {
+        None
+    }
+}
+
+impl dyn Backend {
+    /// Returns the warnings of the [`ObjectService`], if there is one. Makes no request.
+    pub(crate) fn notices(&self) -> Vec<Notice> {
+        self.object_service().map(ObjectService::notices).unwrap_or_default()
     }
 
-    /// Returns whether the store has confirmed a checksum of the uploads so far.
-    #[doc(hidden)]
-    fn confirms_checksums(&self) -> bool {
-        false
+    /// Returns the second copies of the [`PackLayout`], if there is one and it keeps them.
+    pub(crate) fn second_copies(&self) -> Option<&dyn SecondCopies> {
+        self.pack_layout()?.second_copies()
     }
+}
 
-    /// Returns the warnings that the backend has collected for its operator. Makes no request.
-    #[doc(hidden)]
-    fn notices(&self) -> Vec<Notice> {
-        Vec::new()
-    }
+/// Diagnostics of an object storage service, such as S3.
+///
+/// No method touches a volume's data, so layouts and middleware pass the service on unchanged.
+#[async_trait]
+pub trait ObjectService: Send + Sync {
+    /// Returns whether the service has confirmed a checksum of the uploads so far.
+    fn confirms_checksums(&self) -> bool;
+
+    /// Returns the warnings that have been collected for the operator. Makes no request.
+    fn notices(&self) -> Vec<Notice>;
 
     /// Returns when the earliest S3 Object Lock on its objects ends, if that is known. Makes no
     /// request.
-    #[doc(hidden)]
-    fn locked_until(&self) -> Option<SystemTime> {
-        None
-    }
+    fn locked_until(&self) -> Option<SystemTime>;
 
-    /// Runs a trial on scratch objects. Returns `false` if it does not apply to this backend.
-    #[doc(hidden)]
-    async fn run_trial(&self, _trial: Trial) -> Result<bool> {
-        Ok(false)
-    }
-
-    /// Returns the name of the pack that holds a block, if it is known. Makes no request.
-    #[doc(hidden)]
-    fn pack_of(&self, _cid: &Cid) -> Option<String> {
-        None
-    }
-
-    /// Makes a newly opened handle index only this pack, or none, instead of every pack.
-    #[doc(hidden)]
-    fn index_only(&self, _pack: Option<String>) {}
-
-    /// Makes `presence` rely on the first listing of the packs, for a short-lived reader.
-    #[doc(hidden)]
-    fn trust_listing(&self) {}
-
-    /// Returns intact blocks that `is_wanted` selects, from the part of a pack that holds `cid`. It
-    /// may return none, and need not include `cid`.
-    #[doc(hidden)]
-    async fn get_neighbours(
-        &self,
-        _cid: &Cid,
-        _is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
-    ) -> Result<Vec<Block>> {
-        Ok(Vec::new())
-    }
-
-    /// Returns whether [`Backend::maintain`] has work to do. Makes no request.
-    #[doc(hidden)]
-    fn needs_maintenance(&self) -> bool {
-        false
-    }
-
-    /// Deletes the packs that were replaced long enough ago, and takes one step to update the
-    /// stored index.
-    #[doc(hidden)]
-    async fn maintain(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Returns the interface for keeping a second copy of a block on this backend, if it has one.
-    #[doc(hidden)]
-    fn second_copies(&self) -> Option<&dyn super::layout::second_copies::SecondCopies> {
-        None
-    }
-
-    /// Rewrites the pack layout's one mutable object, its *head*, if that is damaged.
-    #[doc(hidden)]
-    async fn repair_head(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Gives access to the pack layout, on which compression and encryption are built.
-    #[doc(hidden)]
-    fn as_any(&self) -> Option<&dyn std::any::Any> {
-        None
-    }
+    /// Runs a trial on scratch objects. Returns `false` if it does not apply to this service.
+    async fn run_trial(&self, trial: Trial) -> Result<bool>;
 }

@@ -397,7 +397,9 @@ impl Discovered {
     /// Makes each backend rely on its first listing, which saves requests in a short-lived reader.
     fn trust_listings(&self) {
         for surveyed in &self.survey.backends {
-            surveyed.backend.trust_listing();
+            if let Some(layout) = surveyed.backend.pack_layout() {
+                layout.trust_listing();
+            }
         }
     }
 

@@ -68,7 +68,8 @@ impl Steps {
 
     /// Runs a [`Trial`] as a step, and keeps its record only if the trial applies to the backend.
     fn trial(&mut self, name: &str, backend: &dyn Backend, trial: Trial) -> Result<()> {
-        let is_applicable = self.step(name, backend.run_trial(trial))?;
+        let Some(service) = backend.object_service() else { return Ok(()) };
+        let is_applicable = self.step(name, service.run_trial(trial))?;
         if !is_applicable {
             self.completed.pop();
         }
@@ -221,7 +222,11 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
         journal_test(journal, steps)?;
     }
 
-    steps.trial("full pack", backend, Trial::FullPack(0))?;
+    let pack_bytes = match backend.pack_layout() {
+        Some(layout) => layout.largest_object().unwrap_or(0),
+        None => 0,
+    };
+    steps.trial("full pack", backend, Trial::FullPack(pack_bytes))?;
     steps.trial("batch delete", backend, Trial::BatchDelete)?;
     steps.trial("wrong checksum", backend, Trial::WrongChecksum)?;
     steps.step("usage", backend.usage()).map(drop)

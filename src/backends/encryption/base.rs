@@ -13,7 +13,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -24,13 +23,12 @@ use super::head::AuthenticatedStore;
 use super::journal::{self, EnvelopeWriter};
 use super::names;
 use super::session::Session;
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
 use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
 use crate::backends::layout::pack::encoded::encoding::PackEncryption;
-use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
 
 /// Names that one step of a conversion rewrites.
@@ -256,20 +254,8 @@ impl Backend for EncryptedBase {
         self.base().journal().map(|_| self as &dyn JournalStore)
     }
 
-    fn confirms_checksums(&self) -> bool {
-        self.base().confirms_checksums()
-    }
-
-    fn notices(&self) -> Vec<Notice> {
-        self.base().notices()
-    }
-
-    fn locked_until(&self) -> Option<SystemTime> {
-        self.base().locked_until()
-    }
-
-    async fn run_trial(&self, trial: Trial) -> Result<bool> {
-        self.base().run_trial(trial).await
+    fn object_service(&self) -> Option<&dyn ObjectService> {
+        self.base().object_service()
     }
 }
 

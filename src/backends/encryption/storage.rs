@@ -4,6 +4,7 @@
 //! *names* are small mutable entries that point to CIDs. Most kinds of backend store packs and
 //! names directly. On IPFS, both go through a [`UnixfsStore`].
 
+use std::any::Any;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -37,7 +38,10 @@ impl Storage {
             let packs = Arc::clone(&store) as Arc<dyn PackStore>;
             return Some(Self { base, packs, pack_size: pack::BYTES, id, ipfs: Some(store) });
         }
-        let (base, packs, pack_size) = plain.as_any()?.downcast_ref::<PackBackend>()?.storage();
+
+        // The downcast fails for a wrapped layout, whose middleware must not be bypassed.
+        let layout: &dyn Any = plain.pack_layout()?;
+        let (base, packs, pack_size) = layout.downcast_ref::<PackBackend>()?.storage();
         Some(Self { base, packs, pack_size, id, ipfs: None })
     }
 

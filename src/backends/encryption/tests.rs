@@ -552,7 +552,7 @@ async fn rotation_replaces_the_stored_index() {
         backend.put(block).await.unwrap();
     }
 
-    backend.maintain().await.unwrap();
+    backend.pack_layout().unwrap().maintain().await.unwrap();
     let old_epoch_id = fixture.keys.load().unwrap().unwrap().epochs[0].id.clone();
     let index_files = || {
         let mut paths = fixture.packs();

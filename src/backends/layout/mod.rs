@@ -8,6 +8,7 @@ pub(super) mod as_is;
 pub(super) mod blocks;
 pub(super) mod bundle;
 pub(super) mod pack;
+pub(super) mod pack_layout;
 pub(super) mod page_header;
 pub(super) mod plain_folder;
 pub(crate) mod second_copies;

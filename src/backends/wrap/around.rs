@@ -7,26 +7,22 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
+use crate::backends::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Usage};
 use crate::backends::error::Result;
 use crate::backends::journal::JournalStore;
-use crate::backends::layout::second_copies::SecondCopies;
+use crate::backends::layout::pack_layout::PackLayout;
 use crate::backends::leaves::Leaves;
-use crate::backends::notice::Notice;
 use crate::backends::operation::Operation;
 use crate::types::{Block, Cid};
 
 /// The size of a call that transfers no block data.
-const NO_DATA: u64 = 0;
-/// The size that the middleware is given for a `get_neighbours` response, which has many blocks.
-const NEIGHBOURS_BYTES: u64 = 2 * Block::MAX_LEN as u64;
+pub(super) const NO_DATA: u64 = 0;
 
 /// Starts one attempt of the wrapped call.
 pub type Attempt<'a, T> = &'a (dyn Fn() -> BoxFuture<'a, Result<T>> + Send + Sync);
@@ -112,8 +108,12 @@ impl<A: Around> Backend for Wrapped<A> {
         self.inner.journal().map(|_| self as &dyn JournalStore)
     }
 
-    fn second_copies(&self) -> Option<&dyn SecondCopies> {
-        self.inner.second_copies().map(|_| self as &dyn SecondCopies)
+    fn pack_layout(&self) -> Option<&dyn PackLayout> {
+        self.inner.pack_layout().map(|_| self as &dyn PackLayout)
+    }
+
+    fn object_service(&self) -> Option<&dyn ObjectService> {
+        self.inner.object_service()
     }
 
     async fn put(&self, block: &Block) -> Result<()> {
@@ -203,66 +203,5 @@ impl<A: Around> Backend for Wrapped<A> {
         self.around
             .around(Operation::Presence, NO_DATA, &|| self.inner.presence_for_upload(cids))
             .await
-    }
-
-    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
-        let attempt = || self.inner.get_with_neighbours(cid);
-        let data = self.around.around(Operation::Get, Block::MAX_LEN as u64, &attempt).await?;
-        Ok(self.around.received(data))
-    }
-
-    fn stored_bytes(&self, estimate: u64) -> u64 {
-        self.inner.stored_bytes(estimate)
-    }
-
-    fn confirms_checksums(&self) -> bool {
-        self.inner.confirms_checksums()
-    }
-
-    fn pack_of(&self, cid: &Cid) -> Option<String> {
-        self.inner.pack_of(cid)
-    }
-
-    fn index_only(&self, pack: Option<String>) {
-        self.inner.index_only(pack);
-    }
-
-    fn trust_listing(&self) {
-        self.inner.trust_listing();
-    }
-
-    async fn get_neighbours(
-        &self,
-        cid: &Cid,
-        is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
-    ) -> Result<Vec<Block>> {
-        let attempt = || self.inner.get_neighbours(cid, is_wanted);
-        let blocks = self.around.around(Operation::Get, NEIGHBOURS_BYTES, &attempt).await?;
-        let received = |Block { cid, data }| Block { cid, data: self.around.received(data) };
-        Ok(blocks.into_iter().map(received).collect())
-    }
-
-    fn needs_maintenance(&self) -> bool {
-        !self.around.is_closed() && self.inner.needs_maintenance()
-    }
-
-    async fn maintain(&self) -> Result<()> {
-        self.around.around(Operation::Compact, NO_DATA, &|| self.inner.maintain()).await
-    }
-
-    async fn repair_head(&self) -> Result<()> {
-        self.around.around(Operation::Compact, NO_DATA, &|| self.inner.repair_head()).await
-    }
-
-    fn notices(&self) -> Vec<Notice> {
-        self.inner.notices()
-    }
-
-    fn locked_until(&self) -> Option<SystemTime> {
-        self.inner.locked_until()
-    }
-
-    async fn run_trial(&self, trial: Trial) -> Result<bool> {
-        self.inner.run_trial(trial).await
     }
 }

@@ -11,6 +11,7 @@ mod fault;
 mod journal;
 mod limit;
 mod metered;
+mod pack_layout;
 mod read_only;
 mod reserve;
 mod retry;

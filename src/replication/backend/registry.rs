@@ -501,10 +501,12 @@ impl Registry {
         entries.get(id).map_or(0, |entry| entry.upload_limit.uploaded.load(Ordering::Relaxed))
     }
 
-    /// See [`Backend::stored_bytes`]. It also works for a backend that is down.
+    /// Returns the bytes that a backend with packs stores, garbage included, or else `estimate`. It
+    /// also works for a backend that is down.
     pub(crate) fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
         let backend = self.entries.read().get(id).and_then(|entry| entry.backend.clone());
-        backend.map_or(estimate, |backend| backend.stored_bytes(estimate))
+        let layout = backend.as_deref().and_then(Backend::pack_layout);
+        layout.map_or(estimate, |layout| layout.stored_bytes(estimate))
     }
 
     /// Returns the tracker that coordinates the backend's uploads with garbage collection.

@@ -93,7 +93,10 @@ async fn request(
     let slot = slot.unwrap_or_else(|| source.downloads.admit_now(wanted.bytes));
     let start = Instant::now();
     let read_guard = source.enter();
-    let result = source.backend.get_with_neighbours(&wanted.cid).await;
+    let result = match source.backend.pack_layout() {
+        Some(layout) => layout.get_with_neighbours(&wanted.cid).await,
+        None => source.backend.get(&wanted.cid, None).await,
+    };
     let latency = start.elapsed();
     drop(read_guard);
 

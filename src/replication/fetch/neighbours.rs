@@ -27,7 +27,8 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     let Some(source) = sources.first() else { return Ok(()) };
     let id = &source.id;
     let Some((backend, went_down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
-    let Some(pack) = backend.pack_of(root) else { return Ok(()) };
+    let Some(layout) = backend.pack_layout() else { return Ok(()) };
+    let Some(pack) = layout.pack_of(root) else { return Ok(()) };
 
     // Another thread may download the same pack while this one waits for the lock.
     let _lock = fetcher.pack_locks.lock(pack);
@@ -41,7 +42,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
         // Waiting for a slot is not a stall: the downloads that occupy the slots have their own
         // timeouts.
         let slot = progress::paused(source.downloads.admit(TYPICAL_BYTES)).await;
-        let blocks = backend.get_neighbours(root, &is_missing).await;
+        let blocks = layout.get_neighbours(root, &is_missing).await;
         if blocks.is_ok() {
             slot.complete();
         }

@@ -58,11 +58,13 @@ impl BackendCollector {
         // maintenance.
         let scrubbed = self.continue_scrub(id, created);
 
-        if backend.needs_maintenance() {
+        if let Some(layout) = backend.pack_layout()
+            && layout.needs_maintenance()
+        {
             self.shared.registry.activity().note();
             let source = Source { backend: &backend, bridge: &calls.bridge };
             self.checkpointer.verify_claim(id, &source)?;
-            calls.wait(backend.maintain())?;
+            calls.wait(layout.maintain())?;
         }
         scrubbed
     }

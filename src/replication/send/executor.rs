@@ -468,7 +468,9 @@ pub(in crate::replication) fn send(
     let trusts_checksums =
         || shared.registry.spec_of(id).is_some_and(|spec| !spec.reads_everything_back());
     let is_verified = |root: &Cid, skipped| {
-        let has_checksums = backend.confirms_checksums() && trusts_checksums();
+        let service = backend.object_service();
+        let has_checksums =
+            service.is_some_and(|service| service.confirms_checksums() && trusts_checksums());
         backend.capabilities().verifies
             // If that cannot be determined, the replica is read back.
             || (has_checksums && are_skipped_blocks_verified(shared, id, root, skipped).unwrap_or(false))

@@ -386,7 +386,7 @@ impl Assessor {
         let backends = self.registry.reachable().into_iter();
         backends
             .filter_map(|(id, backend)| {
-                Some(LockExpiry::new(id.to_string(), backend.locked_until()?))
+                Some(LockExpiry::new(id.to_string(), backend.object_service()?.locked_until()?))
             })
             .collect()
     }

@@ -152,8 +152,12 @@ impl RecoveryCheck {
     /// anyway.
     fn checkable_handle(&self, spec: &BackendSpec) -> Option<Arc<dyn Backend>> {
         let backend = self.registry.get(&spec.id)?;
-        let writes = self.registry.write_refusal().is_none() && !backend.capabilities().read_only;
+        let writes = self.takes_writes(&backend);
         (writes && self.checkpointer.has_checkpoint_at(&spec.id)).then_some(backend)
+    }
+
+    fn takes_writes(&self, backend: &Arc<dyn Backend>) -> bool {
+        self.registry.write_refusal().is_none() && !backend.capabilities().read_only
     }
 
     pub fn run_all(&self) {
@@ -258,13 +262,16 @@ impl RecoveryCheck {
             opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
 
+        let pack_of = |cid: &Cid| own_handle.pack_layout()?.pack_of(cid);
         let index_its_pack = |manifest: &Cid| {
             if !Arc::ptr_eq(&fresh_handle, own_handle) {
-                if own_handle.pack_of(manifest).is_none() {
+                if pack_of(manifest).is_none() {
                     // The volume's index may still be loading.
                     self.query_presence(own_handle, *manifest)?;
                 }
-                fresh_handle.index_only(own_handle.pack_of(manifest));
+                if let Some(layout) = fresh_handle.pack_layout() {
+                    layout.index_only(pack_of(manifest));
+                }
             }
             Ok(())
         };
@@ -297,10 +304,13 @@ impl RecoveryCheck {
     ) -> Result<(), ReplicationError> {
         if spec.is_encrypted() {
             self.collector.reencrypt_step(&spec.id)?;
-        } else {
+        } else if let Some(layout) = own_handle.pack_layout() {
             self.bridge
-                .wait_unless_stalled(CALL_DEADLINE, own_handle.repair_head())
+                .wait_unless_stalled(CALL_DEADLINE, layout.repair_head())
                 .map_err(std::io::Error::other)??;
+        } else if !self.takes_writes(own_handle) {
+            // The session was fenced, or the backend set to read-only, during the check.
+            return Err(std::io::Error::other("the backend takes no writes now").into());
         }
 
         if self.read_as_recovery(spec, own_handle).is_ok() {

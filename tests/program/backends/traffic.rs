@@ -191,7 +191,8 @@ fn root_is_read_without_the_leaves_beside_it() {
     let backend = open(&BackendSpec::parse(&site.url, &[]).unwrap(), false).unwrap();
     let bridge = Bridge::start(2).unwrap();
     bridge.block_on(backend.presence(&[root])).unwrap();
-    let read = || drop(bridge.block_on(backend.get_with_neighbours(&root)).unwrap());
+    let layout = backend.pack_layout().unwrap();
+    let read = || drop(bridge.block_on(layout.get_with_neighbours(&root)).unwrap());
     assert!(site.proxy.measure(read).down < 100_000);
 }
 

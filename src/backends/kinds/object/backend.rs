@@ -19,7 +19,9 @@ use super::capacity;
 use super::capacity::UsageCounter;
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Trial, Usage};
+use crate::backends::backend::{
+    Backend, Capabilities, ListPage, ObjectService, Presence, Trial, Usage,
+};
 use crate::backends::error::Result;
 use crate::backends::http::client;
 use crate::backends::journal::JournalStore;
@@ -207,6 +209,13 @@ impl Backend for ObjectBackend {
         Ok(presences)
     }
 
+    fn object_service(&self) -> Option<&dyn ObjectService> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl ObjectService for ObjectBackend {
     fn confirms_checksums(&self) -> bool {
         self.bucket.store.checksums.are_confirmed()
     }

@@ -122,7 +122,7 @@ pub(crate) trait Extension: Send + Sync {
         Ok(())
     }
 
-    /// See [`crate::backends::Backend::locked_until`].
+    /// See [`crate::backends::backend::ObjectService::locked_until`].
     fn locked_until(&self) -> Option<SystemTime> {
         None
     }

@@ -20,7 +20,7 @@ fn scratch_key() -> String {
 
 impl Bucket {
     /// Runs one trial, and fails if the store does not pass it. Returns `false` if the trial does
-    /// not apply to this store. See [`crate::backends::Backend::run_trial`].
+    /// not apply to this store.
     pub(super) async fn run_trial(&self, trial: Trial) -> Result<bool> {
         match trial {
             // Each write to a blockchain store costs a fee.

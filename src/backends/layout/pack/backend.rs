@@ -98,10 +98,10 @@ pub(crate) struct PackBackend {
     /// `Some` if the saved index is large. The cell is set once the newest packs have been added to
     /// it.
     pub(super) resumed: Option<OnceCell<()>>,
-    /// If set, only the named pack is indexed, or none at all. See [`Backend::index_only`].
+    /// If set, only the named pack is indexed, or none at all. See `PackLayout::index_only`.
     pub(super) only: OnceLock<Option<String>>,
     /// Whether lookups rely on the index without confirming that a pack still exists. See
-    /// [`Backend::trust_listing`].
+    /// `PackLayout::trust_listing`.
     pub(super) trusts_listing: AtomicBool,
     /// The puts that are queued for the next pack.
     pub(super) queued_puts: Mutex<Vec<QueuedPut>>,

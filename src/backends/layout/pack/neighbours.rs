@@ -24,7 +24,7 @@ const MAX_GAP: u64 = 16 << 10;
 impl PackBackend {
     /// Returns the intact, live blocks that `is_wanted` selects near the block `cid` in its pack. A
     /// small pack is read whole. Of a larger one, only the window that holds `cid` is read. See
-    /// [`crate::backends::Backend::get_neighbours`].
+    /// `PackLayout::get_neighbours`.
     pub(super) async fn read_neighbours(
         &self,
         cid: &Cid,

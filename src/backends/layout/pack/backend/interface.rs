@@ -1,5 +1,5 @@
-//! Implements [`Backend`] for [`PackBackend`]: routes each call to the packs, to the inner backend,
-//! or to both.
+//! Implements [`Backend`] and [`PackLayout`] for [`PackBackend`]: routes each call to the packs, to
+//! the inner backend, or to both.
 //!
 //! A *pack* holds many blocks, and the *inner backend* stores the other blocks as separate objects.
 //! A lookup tries the indexed packs first, then the inner backend, and finally the packs that other
@@ -8,11 +8,9 @@
 //! A file consists of *leaves*, which hold its data, and *nodes*, which link to other blocks. The
 //! *head* is the object that records which packed blocks have been deleted.
 
-use std::any::Any;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,16 +18,19 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use super::{CachedHead, PackBackend, Refresh, index_error};
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
+use crate::backends::backend::{
+    Backend, Capabilities, Layout, ListPage, ObjectService, Presence, Usage,
+};
 use crate::backends::check;
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::journal::JournalStore;
 use crate::backends::layout::pack::index::BlockLocation;
 use crate::backends::layout::pack::label::BLOCK_MAX;
+use crate::backends::layout::pack::leaf_packs::LeafPacks;
 use crate::backends::layout::pack::name::{is_encoded, is_second};
+use crate::backends::layout::pack_layout::PackLayout;
 use crate::backends::layout::second_copies::SecondCopies;
 use crate::backends::leaves::Leaves;
-use crate::backends::notice::Notice;
 use crate::types::{Block, Cid, cid};
 
 /// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
@@ -89,8 +90,12 @@ impl Backend for PackBackend {
         self.inner.journal()
     }
 
-    fn second_copies(&self) -> Option<&dyn SecondCopies> {
-        self.has_free_writes().then_some(self as &dyn SecondCopies)
+    fn pack_layout(&self) -> Option<&dyn PackLayout> {
+        Some(self)
+    }
+
+    fn object_service(&self) -> Option<&dyn ObjectService> {
+        self.inner.object_service()
     }
 
     async fn put(&self, block: &Block) -> Result<()> {
@@ -289,10 +294,6 @@ impl Backend for PackBackend {
         Ok(usage)
     }
 
-    fn stored_bytes(&self, estimate: u64) -> u64 {
-        self.unpacked.total(self.index.bytes(), estimate)
-    }
-
     async fn probe(&self) -> Result<()> {
         self.inner.probe().await
     }
@@ -315,45 +316,27 @@ impl Backend for PackBackend {
         Ok(has_more)
     }
 
-    fn needs_maintenance(&self) -> bool {
-        let cached = self.cached_head.try_lock().ok().and_then(|cached| cached.clone());
-        let is_due = |cached: Arc<CachedHead>| {
-            cached.is_damaged
-                || cached.head.has_expired_packs()
-                || self.is_stored_index_due(&cached.head)
-        };
-        let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
-        let is_index_loaded = self.opened.initialized() || is_resumed;
-        is_index_loaded && !self.capabilities().read_only && cached.is_some_and(is_due)
-    }
-
-    async fn maintain(&self) -> Result<()> {
-        let _compacting = self.compacting.lock().await;
-        self.ready().await?;
-        if self.cached_head.lock().await.as_ref().is_some_and(|cached| cached.is_damaged) {
-            self.replace_damaged_head().await?;
-        }
-        self.delete_retired().await?;
-        self.store_index().await.map(drop)
-    }
-
-    async fn get_neighbours(
-        &self,
-        cid: &Cid,
-        is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
-    ) -> Result<Vec<Block>> {
-        self.read_neighbours(cid, is_wanted).await
-    }
-
-    fn trust_listing(&self) {
-        self.trusts_listing.store(true, Ordering::Relaxed);
-    }
-
     async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         match &self.leaf_packs {
             Some(packs) => packs.presence(self, cids).await,
             None => self.presence(cids).await,
         }
+    }
+}
+
+#[async_trait]
+impl PackLayout for PackBackend {
+    fn pack_of(&self, cid: &Cid) -> Option<String> {
+        // This is only a hint for a check, which itself fails if the index is unreadable.
+        Some(self.index.find(cid).ok()??.pack)
+    }
+
+    fn index_only(&self, pack: Option<String>) {
+        self.only.get_or_init(|| pack);
+    }
+
+    fn trust_listing(&self) {
+        self.trusts_listing.store(true, Ordering::Relaxed);
     }
 
     async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
@@ -378,41 +361,49 @@ impl Backend for PackBackend {
         self.get(cid, whole_block).await
     }
 
-    fn confirms_checksums(&self) -> bool {
-        self.inner.confirms_checksums()
+    async fn get_neighbours(
+        &self,
+        cid: &Cid,
+        is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
+    ) -> Result<Vec<Block>> {
+        self.read_neighbours(cid, is_wanted).await
     }
 
-    fn pack_of(&self, cid: &Cid) -> Option<String> {
-        // This is only a hint for a check, which itself fails if the index is unreadable.
-        Some(self.index.find(cid).ok()??.pack)
+    fn stored_bytes(&self, estimate: u64) -> u64 {
+        self.unpacked.total(self.index.bytes(), estimate)
     }
 
-    fn index_only(&self, pack: Option<String>) {
-        self.only.get_or_init(|| pack);
+    fn largest_object(&self) -> Option<usize> {
+        self.leaf_packs.as_ref().map(LeafPacks::largest_object)
+    }
+
+    fn needs_maintenance(&self) -> bool {
+        let cached = self.cached_head.try_lock().ok().and_then(|cached| cached.clone());
+        let is_due = |cached: Arc<CachedHead>| {
+            cached.is_damaged
+                || cached.head.has_expired_packs()
+                || self.is_stored_index_due(&cached.head)
+        };
+        let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
+        let is_index_loaded = self.opened.initialized() || is_resumed;
+        is_index_loaded && !self.capabilities().read_only && cached.is_some_and(is_due)
+    }
+
+    async fn maintain(&self) -> Result<()> {
+        let _compacting = self.compacting.lock().await;
+        self.ready().await?;
+        if self.cached_head.lock().await.as_ref().is_some_and(|cached| cached.is_damaged) {
+            self.replace_damaged_head().await?;
+        }
+        self.delete_retired().await?;
+        self.store_index().await.map(drop)
     }
 
     async fn repair_head(&self) -> Result<()> {
         self.replace_damaged_head().await
     }
 
-    fn notices(&self) -> Vec<Notice> {
-        self.inner.notices()
-    }
-
-    fn locked_until(&self) -> Option<SystemTime> {
-        self.inner.locked_until()
-    }
-
-    async fn run_trial(&self, trial: Trial) -> Result<bool> {
-        // A size of zero asks for the largest object that this backend writes.
-        let trial = match (trial, &self.leaf_packs) {
-            (Trial::FullPack(0), Some(packs)) => Trial::FullPack(packs.largest_object()),
-            _ => trial,
-        };
-        self.inner.run_trial(trial).await
-    }
-
-    fn as_any(&self) -> Option<&dyn Any> {
-        Some(self)
+    fn second_copies(&self) -> Option<&dyn SecondCopies> {
+        self.has_free_writes().then_some(self as &dyn SecondCopies)
     }
 }

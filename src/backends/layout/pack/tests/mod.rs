@@ -28,6 +28,7 @@ use super::name::is_pack;
 use super::store::PackStore;
 use crate::backends::backend::{Backend, Presence};
 use crate::backends::error::ErrorKind;
+use crate::backends::layout::pack_layout::PackLayout;
 use crate::backends::{MemoryBackend, conformance};
 use crate::types::{Block, Cid, cid};
 

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use super::{Fixture, block};
 use crate::backends::backend::{Backend, Presence};
 use crate::backends::layout::pack::name::is_pack;
+use crate::backends::layout::pack_layout::PackLayout;
 use crate::types::Block;
 
 const PACKS: u64 = 50;

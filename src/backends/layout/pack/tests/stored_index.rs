@@ -8,6 +8,7 @@ use super::{FORMS, Fixture, block, presence_flags};
 use crate::backends::backend::Backend;
 use crate::backends::layout::pack::backend::PackBackend;
 use crate::backends::layout::pack::name::{is_index, is_pack};
+use crate::backends::layout::pack_layout::PackLayout;
 use crate::types::{Block, Cid};
 
 fn blocks(numbers: std::ops::Range<u64>) -> Vec<Block> {
