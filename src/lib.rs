@@ -39,8 +39,9 @@
 //!
 //! # Cargo features
 //!
-//! `rclone` (with Google Drive) and `filecoin` enable those backend kinds, and are on by default.
-//! The other kinds are always built: `azure`, `gcs`, `s3`, `sftp` and `webdav` have no effect.
+//! `azure`, `filecoin`, `gcs`, `rclone` (with Google Drive), `s3`, `sftp` and `webdav` each enable
+//! that backend kind, and are on by default. A URL of a kind that is not built is an error that
+//! names the feature. Directories, storage nodes and the IPFS kinds are always built.
 //!
 //! # Modules
 //!

@@ -10,8 +10,21 @@
 //! outside this crate.
 
 #![cfg_attr(
-    not(all(feature = "filecoin", feature = "rclone")),
-    allow(dead_code, reason = "some shared code is used only by the kinds that are disabled")
+    not(all(
+        feature = "azure",
+        feature = "filecoin",
+        feature = "gcs",
+        feature = "rclone",
+        feature = "s3",
+        feature = "sftp",
+        feature = "webdav"
+    )),
+    allow(
+        dead_code,
+        unused_imports,
+        unused_macros,
+        reason = "some shared code is used only by the kinds that are disabled"
+    )
 )]
 
 mod backend;
@@ -63,11 +76,11 @@ pub(crate) use self::kinds::dir::marker_at;
 pub(crate) use self::kinds::dir::removable::{Removable, disk_id, pinned_disk};
 pub use self::kinds::kubo::{KuboBackend, Publisher, Retriever};
 pub use self::kinds::memory::MemoryBackend;
+pub(crate) use self::kinds::object_lock::{ObjectLock, Renewed};
 pub use self::kinds::peer;
 pub use self::kinds::pinning::PinningBackend;
 #[cfg(feature = "rclone")]
 pub(crate) use self::kinds::rclone::login::DriveLogin;
-pub(crate) use self::kinds::s3::lock::{ObjectLock, Renewed};
 pub(crate) use self::layout::archived::{archived_error, has_encountered_archived};
 pub use self::layout::blocks::block_paths;
 pub(crate) use self::layout::pack::encoded::age_payload::{

@@ -21,8 +21,8 @@ use super::http::client;
 use super::kinds::dir::removable::{Removable, require_plugged_in};
 use super::kinds::kubo::descriptor::KuboConfig;
 use super::kinds::kubo::{Publisher, Retriever};
-use super::kinds::s3::S3Settings;
-use super::kinds::s3::lock::ObjectLock;
+use super::kinds::lock_settings;
+use super::kinds::object_lock::{LockSettings, ObjectLock};
 use super::layout::plain_folder::{PlainFolder, PlainFolderSlot};
 use super::registry::config::{BackendConfig, OpenContext};
 use super::registry::kind::BackendKind;
@@ -88,8 +88,8 @@ impl Parsed {
         Some(to_backend_id(&path.parent()?.file_name()?.to_string_lossy().to_lowercase()))
     }
 
-    fn writable_s3_settings(&self) -> Option<&S3Settings> {
-        if self.options.read_only { None } else { self.config.downcast_ref() }
+    fn writable_lock_settings(&self) -> Option<&dyn LockSettings> {
+        if self.options.read_only { None } else { lock_settings(self.config.as_ref()) }
     }
 }
 
@@ -307,9 +307,9 @@ pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> 
 }
 
 /// Returns the Object Lock that a URL asks for, unless the URL is read-only. Sends no request.
-pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<ObjectLock>, BackendError> {
+pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<Box<dyn ObjectLock>>, BackendError> {
     let parsed = parse_spec(spec)?;
-    let Some(settings) = parsed.writable_s3_settings() else { return Ok(None) };
+    let Some(settings) = parsed.writable_lock_settings() else { return Ok(None) };
     settings.object_lock()
 }
 
@@ -317,7 +317,7 @@ pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<ObjectLock>, Back
 /// and those locks have not ended. May send a request.
 pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpec>, BackendError> {
     let parsed = parse_spec(spec)?;
-    let Some(settings) = parsed.writable_s3_settings() else { return Ok(None) };
+    let Some(settings) = parsed.writable_lock_settings() else { return Ok(None) };
     let recorded = settings.recorded_lock(OPEN_DEADLINE)?;
     let Some(lock) = recorded else { return Ok(None) };
     if lock.until() <= SystemTime::now() {

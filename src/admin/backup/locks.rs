@@ -69,12 +69,12 @@ fn locked_url(target: &Location) -> Result<Option<String>> {
 /// Opens the object lock of the target at `url`, and runs `work` on a runtime of its own.
 fn with_lock<T>(
     url: &str,
-    work: impl AsyncFnOnce(&ObjectLock) -> Result<T, BackendError>,
+    work: impl AsyncFnOnce(&dyn ObjectLock) -> Result<T, BackendError>,
 ) -> Result<T> {
     let lock = object_lock(&BackendSpec::parse(url, &[]).map_err(usage)?).map_err(failed)?;
     let lock = lock.ok_or_else(|| usage(NOT_LOCKED))?;
     let threads = 1;
-    Bridge::start(threads).map_err(failed)?.block_on(work(&lock)).map_err(failed)
+    Bridge::start(threads).map_err(failed)?.block_on(work(lock.as_ref())).map_err(failed)
 }
 
 /// Fails unless the store of a target with `lock=` has a lock that works.

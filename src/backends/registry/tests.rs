@@ -82,3 +82,13 @@ fn disabled_kind_names_its_feature() {
         }
     }
 }
+
+#[test]
+fn feature_lists_every_scheme_of_its_kinds() {
+    for kind in BUILT_IN {
+        let feature = table::feature_for_scheme(kind.default_scheme());
+        for (scheme, _) in kind.schemes {
+            assert_eq!(table::feature_for_scheme(scheme), feature, "{scheme}");
+        }
+    }
+}

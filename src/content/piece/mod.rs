@@ -36,7 +36,6 @@ pub(crate) fn capacity(piece_size: u64) -> u64 {
 }
 
 /// Returns the length of the data that a version 2 piece CID commits to.
-#[cfg(any(test, feature = "filecoin"))]
 pub(crate) fn data_size(piece: &Cid) -> Option<u64> {
     if piece.hash().code() != FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE {
         return None;

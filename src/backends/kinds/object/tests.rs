@@ -1,5 +1,7 @@
 //! Tests of object store URL parsing and credential handling.
 
+#![cfg(all(feature = "azure", feature = "gcs", feature = "s3", feature = "sftp"))]
+
 use crate::backends::{BackendSpec, ErrorKind, open};
 
 fn spec(url: &str) -> BackendSpec {

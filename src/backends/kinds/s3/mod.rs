@@ -8,7 +8,7 @@
 
 mod credentials;
 pub(crate) mod descriptor;
-pub(crate) mod lock;
+mod lock;
 mod versions;
 
 use std::ops::RangeInclusive;
@@ -22,13 +22,14 @@ use reqsign_core::ProvideCredentialChain;
 use url::Url;
 
 use self::credentials::{Credentials, Keys};
-use self::lock::{Lock, LockingTransport, ObjectLock, Renewal, Renewed};
+use self::lock::{BucketLock, Lock, LockingTransport, Renewal};
 use self::versions::PastVersions;
 use super::object::adapter::store_of;
 use super::object::open::open_store;
 use super::object::settings::{CommonSettings, endpoint, flag, is_plain, object_store_config};
 use super::object::transport::Transport;
 use super::object::{Description, Store};
+use super::object_lock::{LockSettings, ObjectLock, Renewed};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::client;
@@ -91,7 +92,7 @@ enum Access {
 struct LockableStore {
     store: Store,
     /// `None` for a read-only store, and for a URL without `lock=`.
-    lock: Option<ObjectLock>,
+    lock: Option<BucketLock>,
 }
 
 /// Settings parsed from the URL of an S3 backend.
@@ -217,30 +218,6 @@ impl S3Settings {
         }
     }
 
-    /// Returns the lock of a writable URL with `lock=`. Performs blocking I/O, but sends no
-    /// request.
-    pub(crate) fn object_lock(&self) -> Result<Option<ObjectLock>, BackendError> {
-        if self.lock.is_none() || self.as_of.is_some() {
-            return Ok(None);
-        }
-        Ok(self.store_and_lock(self.keys()?.as_ref(), Access::ReadWrite)?.lock)
-    }
-
-    /// Reads the record of the last lock renewal from the bucket. Returns `None` without a request
-    /// if the URL has `lock=` or `as_of=`.
-    pub(crate) fn recorded_lock(
-        &self,
-        deadline: Duration,
-    ) -> Result<Option<Renewed>, BackendError> {
-        if self.lock.is_some() || self.as_of.is_some() {
-            return Ok(None);
-        }
-        let operator = self.store(self.keys()?.as_ref(), Access::ReadOnly)?.small;
-        let location = self.location();
-        let read = move || async move { lock::read_record(&operator, &location).await };
-        client::block_on_open(&self.location(), deadline, read)
-    }
-
     /// Checks that the bucket enforces Object Lock, if `lock=` is set. The test builds a separate
     /// store, so the backend does not reuse its connections.
     fn test_lock(&self, keys: Option<&Keys>, deadline: Duration) -> Result<(), BackendError> {
@@ -303,7 +280,7 @@ impl S3Settings {
         let default_class = None;
         let small = build_operator(default_class)?;
         let blocks = build_operator(self.storage_class.as_deref())?;
-        let lock = locking.map(|locking| ObjectLock::new(locking, small.clone(), self.location()));
+        let lock = locking.map(|locking| BucketLock::new(locking, small.clone(), self.location()));
         let store = Store {
             blocks,
             min_class_bytes: MIN_BILLED_BYTES,
@@ -468,6 +445,26 @@ fn parse_absolute_time(value: &str) -> Result<Timestamp> {
         _ => Err(usage(format!(
             "as_of={value}: write a date and time, such as 2026-12-24T18:00:00Z"
         ))),
+    }
+}
+
+impl LockSettings for S3Settings {
+    fn object_lock(&self) -> Result<Option<Box<dyn ObjectLock>>, BackendError> {
+        if self.lock.is_none() || self.as_of.is_some() {
+            return Ok(None);
+        }
+        let lock = self.store_and_lock(self.keys()?.as_ref(), Access::ReadWrite)?.lock;
+        Ok(lock.map(|lock| Box::new(lock) as Box<dyn ObjectLock>))
+    }
+
+    fn recorded_lock(&self, deadline: Duration) -> Result<Option<Renewed>, BackendError> {
+        if self.lock.is_some() || self.as_of.is_some() {
+            return Ok(None);
+        }
+        let operator = self.store(self.keys()?.as_ref(), Access::ReadOnly)?.small;
+        let location = self.location();
+        let read = move || async move { lock::read_record(&operator, &location).await };
+        client::block_on_open(&self.location(), deadline, read)
     }
 }
 

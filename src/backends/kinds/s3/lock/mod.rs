@@ -11,24 +11,24 @@
 mod renewal;
 mod transport;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use async_trait::async_trait;
 use futures_util::TryStreamExt;
 use opendal::{Entry, Operator};
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub(super) use self::renewal::Renewal;
 pub(super) use self::transport::{Lock, LockingTransport};
-use self::transport::{SCRATCH_FOLDER, request_build_error, retain_until, with_stall_timeout};
+use self::transport::{SCRATCH_FOLDER, request_build_error, with_stall_timeout};
 use super::LOCK_PERIODS;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::kinds::object::error::http_status::{
     BAD_REQUEST, FORBIDDEN, METHOD_NOT_ALLOWED, NOT_FOUND, NOT_IMPLEMENTED,
 };
 use crate::backends::kinds::object::error::{Failure, explain, failure_of, status_of};
+use crate::backends::kinds::object_lock::{ObjectLock, Renewed, retain_until, unix_time};
 
 /// The object that records the last complete renewal.
 const LAST_RENEWAL: &str = "tmp/lock-renewal";
@@ -45,10 +45,6 @@ const TEST_LOCK_DURATION: Duration = Duration::from_mins(4);
 /// The amount by which the test then extends that lock.
 const TEST_LOCK_EXTENSION: Duration = Duration::from_mins(1);
 
-fn unix_time(seconds: u64) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
-}
-
 fn unix_seconds_now() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
@@ -57,50 +53,6 @@ fn unix_seconds_now() -> u64 {
 fn was_written_before(entry: &Entry, time: SystemTime) -> bool {
     let written = entry.metadata().last_modified();
     written.is_some_and(|written| SystemTime::from(written.into_inner()) < time)
-}
-
-/// The record of the last renewal, stored as JSON in [`LAST_RENEWAL`]. Times are Unix seconds.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Renewed {
-    /// The start of the last renewal of all objects.
-    started: u64,
-    /// The value of `lock=` at that renewal, in seconds.
-    period: u64,
-    /// The start of the last renewal of the newer objects, which may have been written without
-    /// `lock=`.
-    #[serde(default)]
-    checked: u64,
-    /// Whether `lock_mode=` was `governance` instead of `compliance`.
-    #[serde(default)]
-    is_governance: bool,
-}
-
-impl Renewed {
-    /// Returns the earliest time at which a lock that this renewal set can end.
-    pub fn until(self) -> SystemTime {
-        retain_until(unix_time(self.started), Duration::from_secs(self.period))
-    }
-
-    /// Returns the URL settings `lock` and `lock_mode` that this record was written with.
-    pub fn settings(self) -> BTreeMap<String, String> {
-        let mode = if self.is_governance { "governance" } else { "compliance" };
-        [("lock".into(), format!("{}s", self.period)), ("lock_mode".into(), mode.into())].into()
-    }
-
-    /// Returns when all objects must be renewed again: after a sixth of the period, which leaves
-    /// time for retries before the extra quarter has passed.
-    pub fn due(self) -> SystemTime {
-        unix_time(self.started + self.period / 6)
-    }
-
-    /// Returns whether this renewal is recent enough that `next` may skip the objects that it
-    /// renewed. The periods must be equal, because otherwise objects may have been written with a
-    /// shorter lock.
-    fn covers(self, next: Self) -> bool {
-        self.period == next.period
-            && self.started.max(self.checked) <= next.started
-            && unix_time(next.started) < self.due()
-    }
 }
 
 /// Returns the record of the last renewal, if the store has a plausible one.
@@ -122,61 +74,15 @@ pub(super) async fn read_record(operator: &Operator, location: &str) -> Result<O
 
 /// Tests and renews the locks of the objects under one prefix.
 #[derive(Clone)]
-pub(crate) struct ObjectLock {
+pub(crate) struct BucketLock {
     transport: LockingTransport,
     operator: Operator,
     location: String,
 }
 
-impl ObjectLock {
+impl BucketLock {
     pub(super) fn new(transport: LockingTransport, operator: Operator, location: String) -> Self {
         Self { transport, operator, location }
-    }
-
-    /// Locks a scratch object, extends the lock, reads its date and content back, and tries to
-    /// delete it. A store without Object Lock may ignore these requests, or take them for uploads.
-    ///
-    /// # Errors
-    /// `Invalid` if the store rejects a locked upload, and `Unsupported` if the lock does not hold.
-    pub async fn test(&self) -> Result<()> {
-        let key = format!("{SCRATCH_FOLDER}lock-test-{}", Uuid::new_v4());
-        let fail = |error| explain(&self.location, "test Object Lock in", error);
-        let until = unix_time(unix_seconds_now()) + CLOCK_SKEW + TEST_LOCK_DURATION;
-
-        // The object's content is its own key, which `find_defect` expects to read back.
-        let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
-            let is_rejected = status_of(&error) == Some(BAD_REQUEST);
-            // `explain` gives the hint itself if the store names Object Lock.
-            let has_hint = failure_of(&error).is_some_and(Failure::is_about_object_lock);
-            let mut error = fail(error);
-            if is_rejected && !has_hint {
-                error.message = format!("{error}; {NEEDS_LOCK}");
-            }
-            error
-        })?;
-
-        let defect = self.find_defect(&key, version, until).await;
-        if let Err(error) = with_stall_timeout(self.operator.delete(&key)).await {
-            let error = explain(&self.location, "delete a test object from", error);
-            tracing::warn!(%error, "a test object is left behind");
-        }
-
-        let defect = match defect {
-            Ok(None) => return Ok(()),
-            Ok(Some(defect)) => defect,
-            Err(error)
-                if matches!(
-                    status_of(&error),
-                    Some(BAD_REQUEST | NOT_FOUND | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
-                ) =>
-            {
-                "rejects requests about locks"
-            }
-            Err(error) => return Err(fail(error)),
-        };
-        let text =
-            format!("{} {defect}; {NEEDS_LOCK}, so remove it or use another bucket", self.location);
-        Err(BackendError::new(ErrorKind::Unsupported, text))
     }
 
     /// Tests the lock of the scratch object `key`. Returns a phrase that says what the store does
@@ -214,18 +120,6 @@ impl ObjectLock {
     async fn last_renewal(&self) -> Result<Option<Renewed>> {
         let last = read_record(&self.operator, &self.location).await?;
         Ok(last.filter(|last| last.period == self.transport.lock.period.as_secs()))
-    }
-
-    /// Deletes the record of the last renewal, so that a URL without `lock=` locks nothing.
-    pub async fn forget(&self) -> Result<()> {
-        let deleted = with_stall_timeout(self.operator.delete(LAST_RENEWAL)).await;
-        deleted.map_err(|error| explain(&self.location, "end the renewals in", error))
-    }
-
-    /// Tests the store, and renews the locks: all of them if that is due, and otherwise those of
-    /// the objects that are newer than the last call.
-    pub async fn renew(&self) -> Result<Renewed> {
-        self.renew_after(self.last_renewal().await?).await
     }
 
     /// Like [`Self::renew`], given the record of the last renewal.
@@ -314,22 +208,57 @@ impl ObjectLock {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[async_trait]
+impl ObjectLock for BucketLock {
+    /// Locks a scratch object, extends the lock, reads its date and content back, and tries to
+    /// delete it. A store without Object Lock may ignore these requests, or take them for uploads.
+    async fn test(&self) -> Result<()> {
+        let key = format!("{SCRATCH_FOLDER}lock-test-{}", Uuid::new_v4());
+        let fail = |error| explain(&self.location, "test Object Lock in", error);
+        let until = unix_time(unix_seconds_now()) + CLOCK_SKEW + TEST_LOCK_DURATION;
 
-    #[test]
-    fn renewal_is_due_before_the_extra_quarter_has_passed() {
-        let on = |day: u64, days: u64| Renewed {
-            started: day * 86_400,
-            period: days * 86_400,
-            checked: 0,
-            is_governance: false,
+        // The object's content is its own key, which `find_defect` expects to read back.
+        let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
+            let is_rejected = status_of(&error) == Some(BAD_REQUEST);
+            // `explain` gives the hint itself if the store names Object Lock.
+            let has_hint = failure_of(&error).is_some_and(Failure::is_about_object_lock);
+            let mut error = fail(error);
+            if is_rejected && !has_hint {
+                error.message = format!("{error}; {NEEDS_LOCK}");
+            }
+            error
+        })?;
+
+        let defect = self.find_defect(&key, version, until).await;
+        if let Err(error) = with_stall_timeout(self.operator.delete(&key)).await {
+            let error = explain(&self.location, "delete a test object from", error);
+            tracing::warn!(%error, "a test object is left behind");
+        }
+
+        let defect = match defect {
+            Ok(None) => return Ok(()),
+            Ok(Some(defect)) => defect,
+            Err(error)
+                if matches!(
+                    status_of(&error),
+                    Some(BAD_REQUEST | NOT_FOUND | METHOD_NOT_ALLOWED | NOT_IMPLEMENTED)
+                ) =>
+            {
+                "rejects requests about locks"
+            }
+            Err(error) => return Err(fail(error)),
         };
-        assert!(on(100, 30).covers(on(104, 30)) && !on(100, 30).covers(on(105, 30)));
-        assert!(!on(100, 30).covers(on(100, 60)), "a longer lock applies at once");
-        assert!(!on(100, 30).covers(on(100, 7)), "a shorter lock ends before the next renewal");
-        assert!(!on(100, 30).covers(on(99, 30)), "a date in the future is not trusted");
-        assert_eq!(on(100, 40).until(), unix_time(150 * 86_400));
+        let text =
+            format!("{} {defect}; {NEEDS_LOCK}, so remove it or use another bucket", self.location);
+        Err(BackendError::new(ErrorKind::Unsupported, text))
+    }
+
+    async fn renew(&self) -> Result<Renewed> {
+        self.renew_after(self.last_renewal().await?).await
+    }
+
+    async fn forget(&self) -> Result<()> {
+        let deleted = with_stall_timeout(self.operator.delete(LAST_RENEWAL)).await;
+        deleted.map_err(|error| explain(&self.location, "end the renewals in", error))
     }
 }

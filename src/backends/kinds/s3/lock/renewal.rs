@@ -12,9 +12,10 @@ use opendal::OperationContext;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use super::{ObjectLock, Renewed};
+use super::BucketLock;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::kinds::object::{Extension, Space};
+use crate::backends::kinds::object_lock::{ObjectLock, Renewed};
 use crate::backends::notice::Topic;
 use crate::backends::pacing::{request_rate, with_request_rate};
 
@@ -23,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(30);
 
 /// The state that a [`Renewal`] shares with its background task.
 struct State {
-    lock: ObjectLock,
+    lock: BucketLock,
     /// The last renewal. Once this process has renewed the locks, the stored record is no longer
     /// read, because anyone with the keys can rewrite it.
     last_renewal: Mutex<Option<Renewed>>,
@@ -68,7 +69,7 @@ struct Check {
 }
 
 impl Renewal {
-    pub fn new(lock: ObjectLock) -> Self {
+    pub fn new(lock: BucketLock) -> Self {
         let state = State {
             lock,
             last_renewal: Mutex::default(),

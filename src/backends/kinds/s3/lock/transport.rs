@@ -19,6 +19,7 @@ use reqsign_core::{Context, OsEnv, Signer};
 use crate::backends::kinds::object::error::element;
 use crate::backends::kinds::object::transport::Transport;
 use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
+use crate::backends::kinds::object_lock::retain_until;
 use crate::backends::kinds::s3::credentials::Credentials;
 use crate::backends::marker::{MARKER, SECOND_MARKER};
 use crate::runtime::progress::unless_stalled;
@@ -33,12 +34,6 @@ pub(super) const SCRATCH_FOLDER: &str = "tmp/";
 pub(crate) struct Lock {
     pub period: Duration,
     pub mode: &'static str,
-}
-
-/// Returns the end of a lock that is set at `time`. It lasts a quarter longer than `period`, which
-/// leaves time to renew it.
-pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
-    time + period + period / 4
 }
 
 /// Returns whether the URL path `path` names a scratch object.
