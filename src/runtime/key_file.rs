@@ -1,7 +1,7 @@
 //! The syntax of key and token files: shell assignments, INI sections and single tokens.
 //!
-//! Users copy these files from other tools and from web pages, so the parser accepts the forms that
-//! those produce: `export`, `set` and `$env:` prefixes, typographic quotes, and trailing comments.
+//! The parser accepts the forms that `src/docs/reference/values.md` lists. It rejects the common
+//! forms of other tools that would otherwise yield a wrong value.
 //!
 //! An error gives the line and the cause, and never quotes the file.
 
@@ -10,12 +10,13 @@ use std::fmt;
 
 use crate::types::Secret;
 
-/// Opening and closing quotes, including those that word processors substitute.
-const QUOTES: [(char, char); 4] =
-    [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}'), ('\u{2018}', '\u{2019}')];
+const QUOTES: [char; 2] = ['"', '\''];
+/// The opening quotes that word processors substitute.
+const TYPOGRAPHIC_QUOTES: [char; 2] = ['\u{201c}', '\u{2018}'];
 /// The roles that precede a token in a storage node's file.
 const ROLES: [&str; 3] = ["read", "write", "admin"];
 const DEFAULT_SECTION: &str = "default";
+const ASSIGNMENT_HINT: &str = "write NAME=VALUE or export NAME=VALUE";
 
 /// The reason why a key or token file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +38,9 @@ impl fmt::Display for KeyFileError {
             Self::NoSection(name) => {
                 write!(f, " has no section [{name}]: choose one with profile=")
             }
-            Self::NoToken => f.write_str(" has only comments: add a line with the token"),
+            Self::NoToken => f.write_str(
+                " has only comments: add a line with the token, in quotes if it starts with # or ;",
+            ),
             Self::SeveralTokens(first, second) => {
                 write!(
                     f,
@@ -74,8 +77,7 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>
         if let Some(header) = line.strip_prefix('[') {
             let name = section_name(header)
                 .ok_or(KeyFileError::Line(number, "a section header must be [NAME]"))?;
-            let is_wanted =
-                name == section || section == DEFAULT_SECTION && name.eq_ignore_ascii_case(section);
+            let is_wanted = name == section;
             if is_wanted {
                 selected.get_or_insert_default();
             }
@@ -104,8 +106,7 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<ContentLine<'a>
 /// is malformed.
 fn section_name(header: &str) -> Option<&str> {
     let (name, _) = header.split_once(']').filter(|(_, rest)| is_blank_or_comment(rest))?;
-    // AWS `config` files have `[profile NAME]`, `credentials` files `[NAME]`.
-    Some(after_word(name.trim(), "profile").unwrap_or(name.trim()))
+    Some(name.trim())
 }
 
 /// If `text` starts with `word`, in upper or lower case, and then whitespace, returns the rest.
@@ -122,26 +123,17 @@ fn is_blank_or_comment(rest: &str) -> bool {
     rest.is_empty() || rest.starts_with(['#', ';']) && !has_second_assignment
 }
 
-/// Removes the command that sets a variable in `sh`, `cmd` or PowerShell. Returns `None` if the
-/// line starts with no such command.
-fn strip_set_command(line: &str) -> Option<&str> {
-    const POWERSHELL_PREFIX: &str = "$env:";
-
-    let powershell = line
-        .split_at_checked(POWERSHELL_PREFIX.len())
-        .filter(|(start, _)| start.eq_ignore_ascii_case(POWERSHELL_PREFIX));
-    after_word(line, "export")
-        .or_else(|| after_word(line, "set"))
-        .or(powershell.map(|(_, rest)| rest))
-}
-
 /// Returns the value that `text` starts with, without its quotes or a trailing comment. A comment
 /// starts after whitespace, so a `#` inside a value belongs to it.
 pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
     let text = text.trim();
-    for (open, close) in QUOTES {
-        if let Some(rest) = text.strip_prefix(open) {
-            let (inside, rest) = rest.split_once(close).ok_or("the closing quote is missing")?;
+    if text.starts_with(TYPOGRAPHIC_QUOTES) {
+        return Err("the value has typographic quotes; use straight quotes");
+    }
+
+    for quote in QUOTES {
+        if let Some(rest) = text.strip_prefix(quote) {
+            let (inside, rest) = rest.split_once(quote).ok_or("the closing quote is missing")?;
             return if is_blank_or_comment(rest) {
                 Ok(inside)
             } else {
@@ -176,7 +168,7 @@ fn assigned_value(text: &str) -> Result<&str, &'static str> {
         return Ok("");
     }
     let value = value(trimmed)?;
-    let is_quoted = QUOTES.iter().any(|(open, _)| trimmed.starts_with(*open));
+    let is_quoted = trimmed.starts_with(QUOTES);
     Ok(if is_quoted { value } else { value.strip_suffix(';').unwrap_or(value).trim_end() })
 }
 
@@ -192,9 +184,13 @@ pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret
     let mut found = BTreeMap::new();
     for ContentLine { number, line } in section_lines(text, section)? {
         let fail = |cause| KeyFileError::Line(number, cause);
-        let assignment = strip_set_command(line).unwrap_or(line).split_once('=');
-        let (name, text) = assignment.ok_or(fail("write NAME=VALUE"))?;
+        let assignment = after_word(line, "export").unwrap_or(line).split_once('=');
+        let (name, text) = assignment.ok_or(fail(ASSIGNMENT_HINT))?;
         let name = name.trim().to_ascii_lowercase();
+        if !is_name(&name) {
+            return Err(fail(ASSIGNMENT_HINT));
+        }
+
         let value = match assigned_value(text) {
             // Settings of other tools, such as `credential_process`, have their own quoting.
             Err(_) if !is_provider_key(&name) => text.trim(),
@@ -223,15 +219,14 @@ pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret
 
 /// Parses a file that holds one token, alone or as `NAME=TOKEN`, `ROLE TOKEN` or `Bearer TOKEN`.
 pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
-    let only_word = text.trim();
-    // A generated token may itself start like a comment or a header.
-    if only_word.starts_with(['#', ';', '[']) && !only_word.contains(char::is_whitespace) {
-        return Ok(Secret::new(only_word.to_owned()));
-    }
-
     let ContentLine { number, line } = token_line(text)?;
     let fail = |cause| KeyFileError::Line(number, cause);
-    let command = strip_set_command(line);
+    // A PowerShell assignment has no spaces, so the whole line would pass for a token.
+    if line.to_ascii_lowercase().starts_with("$env:") {
+        return Err(fail(ASSIGNMENT_HINT));
+    }
+
+    let command = after_word(line, "export");
     // Base64 tokens contain `=` too, so only a plausible name makes the line an assignment.
     let assignment = command.unwrap_or(line).split_once('=').filter(|(name, text)| {
         command.is_some() || is_token_name(name) && !text.trim_matches('=').is_empty()
@@ -239,7 +234,6 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
     let token = if let Some((_, text)) = assignment {
         assigned_value(text)
     } else {
-        let line = after_word(line, "authorization:").unwrap_or(line);
         let after_role = ROLES.iter().find_map(|role| after_word(line, role));
         value(after_role.unwrap_or(line))
     };
@@ -250,7 +244,9 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
     if token.is_empty() {
         Err(fail("the value is empty"))
     } else if !is_password && token.contains(char::is_whitespace) {
-        Err(fail("a token cannot contain spaces; start a comment with #"))
+        Err(fail(
+            "a token cannot contain spaces; write TOKEN or NAME=TOKEN, then # before a comment",
+        ))
     } else if !is_password && !token.is_ascii() {
         Err(fail("the token has an invisible or non-ASCII character; copy it again as plain text"))
     } else {
@@ -260,20 +256,20 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
 
 /// Returns the only content line of a token file.
 fn token_line(text: &str) -> Result<ContentLine<'_>, KeyFileError> {
-    let lines = match section_lines(text, DEFAULT_SECTION) {
-        Err(KeyFileError::NoSection(_)) => {
-            let number = content_lines(text).next().map_or(1, |(number, _)| number);
-            let cause = "a token file can only have a [default] section";
-            return Err(KeyFileError::Line(number, cause));
+    let mut lines = content_lines(text);
+    let (number, line) = lines.next().ok_or(KeyFileError::NoToken)?;
+    match lines.next() {
+        None => Ok(ContentLine { number, line }),
+        Some(_) if line.starts_with('[') => {
+            Err(KeyFileError::Line(number, "a token file has no sections; keep only the token"))
         }
-        lines => lines?,
-    };
-
-    match lines[..] {
-        [] => Err(KeyFileError::NoToken),
-        [only] => Ok(only),
-        [first, second, ..] => Err(KeyFileError::SeveralTokens(first.number, second.number)),
+        Some((second, _)) => Err(KeyFileError::SeveralTokens(number, second)),
     }
+}
+
+/// Returns whether `text` has only the characters of a variable or an INI key.
+fn is_name(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-' | b'.'))
 }
 
 /// Returns whether `name` looks like a variable that holds a token, such as `API_KEY`.
@@ -297,10 +293,7 @@ mod tests {
             "export AWS_KEY=a#b=;",
             "export\tAWS_KEY=\"a#b=\"; # mine",
             "AWS_KEY='a#b=' # it's mine",
-            "AWS_KEY=\u{201c}a#b=\u{201d}",
-            "set AWS_KEY=a#b=",
-            "$Env:AWS_KEY=\"a#b=\"",
-            "[Default] # mine\nAWS_KEY=a#b=\n[other]\nAWS_KEY=x",
+            "[default] # mine\nAWS_KEY=a#b=\n[other]\nAWS_KEY=x",
             "AWS_KEY=a#b=\n[other]\nAWS_KEY=x",
             "AWS_KEY=old\nAWS_KEY=a#b=\nAWS_SESSION_TOKEN= # none",
         ] {
@@ -315,6 +308,10 @@ mod tests {
             ("AWS_KEY=\"hidden\"; AWS_ID=hidden", "line 1: text follows"),
             ("export AWS_KEY=hidden AWS_ID=hidden", "a line of its own"),
             ("AWS_KEY: hidden", "write NAME=VALUE"),
+            ("set AWS_KEY=hidden", "write NAME=VALUE"),
+            ("$Env:AWS_KEY=\"hidden\"", "write NAME=VALUE"),
+            ("AWS_KEY=\u{201c}hidden\u{201d}", "typographic quotes"),
+            ("[profile default]\nAWS_KEY=hidden", "no section [default]"),
         ] {
             let error = named(text, "default").unwrap_err().to_string();
             assert!(error.contains(cause) && !error.contains("hidden"), "{text}: {error}");
@@ -329,15 +326,15 @@ mod tests {
             "# the NAS\n\na#b== #mine\n",
             "admin a#b==",
             "Write 'a#b==' # mine",
-            "Authorization: Bearer a#b==",
+            "Bearer a#b==",
             "PINATA_JWT=a#b==",
             "export T=\"a#b==\";",
-            "[default]\ntoken = a#b==",
+            "token = a#b==",
         ] {
             assert_eq!(token(text).unwrap().expose(), "a#b==", "{text}");
         }
 
-        for text in ["key==", "ab=cd", "#abc", "basic:me:pa#ss #1;", "basic:me:\"ü\"", "bearer:abc"]
+        for text in ["key==", "ab=cd", "[abc", "basic:me:pa#ss #1;", "basic:me:\"ü\"", "bearer:abc"]
         {
             assert_eq!(token(text).unwrap().expose(), text);
         }
@@ -349,6 +346,12 @@ mod tests {
             ("my hidden", "cannot contain spaces"),
             ("hidden\u{200b}", "invisible"),
             ("export TOKEN=", "empty"),
+            ("#hidden", "in quotes if it starts with #"),
+            ("set TOKEN=hidden", "write TOKEN or NAME=TOKEN"),
+            ("Authorization: Bearer hidden", "write TOKEN or NAME=TOKEN"),
+            ("$Env:TOKEN=\"hidden\"", "write NAME=VALUE"),
+            ("\u{2018}hidden\u{2019}", "typographic quotes"),
+            ("[default]\ntoken = hidden", "line 1: a token file has no sections"),
         ] {
             let error = token(text).unwrap_err().to_string();
             assert!(error.contains(cause) && !error.contains("hidden"), "{text}: {error}");

@@ -53,7 +53,8 @@ impl SecretSource {
         }
     }
 
-    /// Reads the secret, which may be UTF-8 or UTF-16, and trims trailing whitespace. May block.
+    /// Reads the secret, which may be UTF-8, or UTF-16 with a byte order mark, and trims trailing
+    /// whitespace. May block.
     ///
     /// # Errors
     /// Returns a message with the cause and the remedy. It never includes the secret.
@@ -191,7 +192,7 @@ fn read_from_command(text: &str) -> Result<String> {
     if !status.success() {
         return Err(usage(format!("`{text}` failed ({status}): run it by hand to see why")));
     }
-    decode_text(&bytes).map_err(|_| usage(format!("`{text}` printed invalid UTF-8")))
+    decode_text(&bytes).map_err(|cause| usage(format!("the output of `{text}`: {cause}")))
 }
 
 #[cfg(test)]
@@ -246,7 +247,7 @@ mod tests {
         assert_eq!(found["aws_access_key_id"].expose(), "one");
         assert_eq!(found["aws_secret_access_key"].expose(), "t=wo");
 
-        let sections = "[default]\naws_access_key_id = a\n[profile other]\naws_access_key_id = b\n";
+        let sections = "[default]\naws_access_key_id = a\n[other]\naws_access_key_id = b\n";
         let (_dir, keys) = file(sections, 0o400);
         assert_eq!(keys.read_named("default").unwrap()["aws_access_key_id"].expose(), "a");
         assert_eq!(keys.read_named("other").unwrap()["aws_access_key_id"].expose(), "b");
@@ -258,13 +259,20 @@ mod tests {
 
     #[test]
     fn key_files_are_read_in_every_encoding() {
-        let text = "\u{feff}[default]\r\nexport API_KEY=one; # mine\r\n";
+        let text = "\u{feff}# keys\r\nexport API_KEY=one; # mine\r\n";
         let (dir, keys) = file(text, 0o600);
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &utf16] {
             std::fs::write(dir.path().join("keys"), bytes).unwrap();
             assert_eq!(keys.read_named("default").unwrap()["api_key"].expose(), "one");
             assert_eq!(keys.read_token().unwrap().expose(), "one");
+        }
+
+        let path = dir.path().join("keys");
+        std::fs::write(&path, &utf16[2..]).unwrap();
+        for source in [keys, SecretSource::Command(format!("cat {}", path.display()))] {
+            let error = source.read().unwrap_err();
+            assert!(error.contains("UTF-16 without a byte order mark"), "{error}");
         }
     }
 

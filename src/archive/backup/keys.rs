@@ -16,7 +16,7 @@ use super::error::{BackupError, Message};
 use crate::backends::encryption::passphrase::Passphrase;
 use crate::backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
 use crate::types::error::Result;
-use crate::types::input::encoding::decode_text;
+use crate::types::input::encoding::{NUL_MESSAGE, decode_text};
 use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
@@ -227,6 +227,11 @@ impl Keys {
         }
 
         let reader = decrypted.map_err(|error| match error {
+            age::DecryptError::DecryptionFailed | age::DecryptError::KeyDecryptionFailed
+                if passphrase.has_nul() =>
+            {
+                BackupError::Usage(format!("the passphrase is wrong: {NUL_MESSAGE}").into())
+            }
             age::DecryptError::DecryptionFailed | age::DecryptError::KeyDecryptionFailed => {
                 BackupError::Usage("the passphrase is wrong; nothing was changed".into())
             }

@@ -170,9 +170,10 @@ impl Repository {
         let keys = Keys::parse(&credentials.recipients, &credentials.identities)?;
         let passphrase = credentials.parse_passphrase()?;
         let passphrase = passphrase.as_ref();
-        // A passphrase that looks like a comment line must not protect a new target. It is refused
-        // here, before the storage is created.
-        if access == Access::Write && credentials.is_comment && !Self::exists(location)? {
+        // A passphrase that looks like a comment line, or has a NUL, must not protect a new target.
+        // It is refused here, before the storage is created.
+        let is_suspect = credentials.is_comment || passphrase.is_some_and(Passphrase::has_nul);
+        if access == Access::Write && is_suspect && !Self::exists(location)? {
             credentials.check_for_new_target()?;
         }
 

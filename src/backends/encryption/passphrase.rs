@@ -9,7 +9,7 @@ use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed}
 use crate::runtime::SecretSource;
 use crate::types::Secret;
 use crate::types::error::{Result, usage};
-use crate::types::input::encoding::decode_text;
+use crate::types::input::encoding::{BYTE_ORDER_MARK, NUL_MESSAGE, decode_text};
 
 pub(crate) const BACKEND_VARIABLE: &str = "CAIRN_PASSPHRASE";
 const FILE_VARIABLE: &str = "CAIRN_PASSPHRASE_FILE";
@@ -17,14 +17,14 @@ const COMMAND_VARIABLE: &str = "CAIRN_PASSPHRASE_COMMAND";
 /// The variables that supply the passphrase of backends, in the order of their precedence.
 pub(crate) const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE, COMMAND_VARIABLE];
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
 const COMMENT_MARKS: [&str; 3] = ["#", ";", "//"];
 const EMPTY_MESSAGE: &str = "the passphrase is empty";
 
 /// A passphrase as the user has supplied it.
 #[derive(Debug, Clone)]
 pub(crate) struct Passphrase {
-    /// The text as it was given, with any trailing whitespace.
+    /// The text as it was given, with any trailing whitespace. For a file that contains a NUL, it
+    /// is the whole file (see [`Self::has_nul`]).
     given: Secret,
     /// The text looks like a comment (see [`starts_with_comment`]). It may open an existing key,
     /// but must not protect a new one.
@@ -36,6 +36,20 @@ pub(crate) fn starts_with_comment(text: &str) -> bool {
     let mut lines = text.split(['\n', '\r']).map(str::trim);
     let first = lines.next().unwrap_or_default();
     COMMENT_MARKS.iter().any(|mark| first.starts_with(mark)) && lines.any(|line| !line.is_empty())
+}
+
+/// Returns `text` without trailing whitespace, and without the lines after a lone carriage return,
+/// which is a line end in old files.
+fn trimmed(text: &str) -> &str {
+    let text = text.trim_end();
+    if text.contains('\n') {
+        return text;
+    }
+    text.split('\r').next().unwrap_or(text).trim_end()
+}
+
+fn canonical(text: &str) -> String {
+    ComposingNormalizerBorrowed::new_nfc().normalize(trimmed(text)).into_owned()
 }
 
 impl Passphrase {
@@ -58,21 +72,14 @@ impl Passphrase {
         Ok(Self { is_comment: starts_with_comment(text), ..Self::first_line(text)? })
     }
 
-    /// Takes the first line of a file's content, which is UTF-8 or UTF-16.
+    /// Takes the first line of a file's content, which is UTF-8, or UTF-16 with a byte order mark.
     pub fn of_file(bytes: &[u8]) -> Result<Self> {
-        let utf8 = std::str::from_utf8(bytes);
-        // UTF-8 bypasses `decode_text`, which would drop a carriage return that may be part of an
-        // existing passphrase. A NUL suggests that the file is UTF-16 instead.
-        if let Ok(text) = utf8
-            && !text.contains('\0')
-        {
-            return Self::of_file_text(text.trim_start_matches(BYTE_ORDER_MARK));
-        }
-
-        match decode_text(bytes) {
-            Ok(text) => Self::of_file_text(&text),
-            // The file may still be UTF-8 that really contains a NUL.
-            Err(reason) => Self::of_file_text(utf8.map_err(|_| reason)?),
+        // Valid UTF-8 bypasses `decode_text`, because a carriage return or a NUL may be part of the
+        // passphrase of an existing key.
+        match std::str::from_utf8(bytes) {
+            Ok(text) if text.contains('\0') => Self::new(text, starts_with_comment(text)),
+            Ok(text) => Self::of_file_text(text.trim_start_matches(BYTE_ORDER_MARK)),
+            Err(_) => Self::of_file_text(&decode_text(bytes)?),
         }
     }
 
@@ -103,39 +110,43 @@ impl Passphrase {
         self.is_comment
     }
 
-    /// Returns the text without trailing whitespace, and without the lines after a lone carriage
-    /// return, which is a line end in old files.
-    fn trimmed(&self) -> &str {
-        let given = self.given().trim_end();
-        if given.contains('\n') {
-            return given;
-        }
-        given.split('\r').next().unwrap_or(given).trim_end()
-    }
-
-    fn canonical(&self) -> String {
-        ComposingNormalizerBorrowed::new_nfc().normalize(self.trimmed()).into_owned()
+    /// Returns whether the text contains a NUL, so that it is probably UTF-16 without a byte order
+    /// mark. It may open an existing key, but must not protect a new one.
+    pub fn has_nul(&self) -> bool {
+        self.given().contains('\0')
     }
 
     /// Returns the text to protect a new key with.
     pub fn for_new_key(&self) -> Result<Secret> {
+        if self.has_nul() {
+            return Err(usage(format!("cannot use the passphrase: {NUL_MESSAGE}")));
+        }
         if self.is_comment {
             let problem = "the first line of the passphrase's source looks like a comment, and \
                            would become the passphrase";
             return Err(usage(problem).with_hint("keep only the passphrase there"));
         }
-        let text = self.canonical();
+        let text = canonical(self.given());
         if text.is_empty() { Err(usage(EMPTY_MESSAGE)) } else { Ok(Secret::new(text)) }
     }
 
     /// Returns the distinct texts that an existing key may be protected with, the likeliest first.
     pub fn forms(&self) -> Vec<Secret> {
-        let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(self.trimmed());
-        let canonical = self.canonical();
+        let mut texts = vec![self.given()];
+        if self.has_nul() {
+            // Releases made keys from the first line of such a file, with or without its mark.
+            let line = self.given().lines().next().unwrap_or_default();
+            texts = vec![line.trim_start_matches(BYTE_ORDER_MARK), line, self.given()];
+        }
+
         let mut forms: Vec<Secret> = Vec::new();
-        for form in [&canonical, self.given().trim_end(), self.given(), &decomposed] {
-            if !form.is_empty() && forms.iter().all(|earlier| earlier.expose() != form) {
-                forms.push(Secret::new(form.to_owned()));
+        for text in texts {
+            let composed = canonical(text);
+            let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(trimmed(text));
+            for form in [composed.as_str(), text.trim_end(), text, &*decomposed] {
+                if !form.is_empty() && forms.iter().all(|earlier| earlier.expose() != form) {
+                    forms.push(Secret::new(form.to_owned()));
+                }
             }
         }
         forms
@@ -177,6 +188,25 @@ mod tests {
         assert_eq!(forms("é".as_bytes()), ["é", "e\u{301}"]);
         assert_eq!(forms("e\u{301}".as_bytes()), ["é", "e\u{301}"]);
         assert_eq!(forms(b"nul\0\0x"), ["nul\0\0x"]);
+    }
+
+    #[test]
+    fn text_with_nul_opens_a_key_but_creates_none() {
+        for (text, released_form) in [
+            ("p\0w\0\n\0", "p\0w\0"),
+            // In UTF-16, a line of Cyrillic letters has its only NUL after the line feed.
+            ("?\u{4}0\u{4}\n\0", "?\u{4}0\u{4}"),
+            ("\u{feff}a\0b\r\n", "a\0b"),
+            ("\u{feff}a\0b\r\n", "\u{feff}a\0b"),
+        ] {
+            assert!(forms(text.as_bytes()).iter().any(|form| form == released_form), "{text:?}");
+
+            let error = Passphrase::of_file(text.as_bytes()).unwrap().for_new_key().unwrap_err();
+            assert!(error.to_string().contains("save the file as UTF-8"), "{text:?}: {error}");
+        }
+
+        let error = Passphrase::of_file(b"c\0a\0f\0\xe9\0").unwrap_err();
+        assert!(error.to_string().contains("save the file as UTF-8"), "{error}");
     }
 
     #[test]

@@ -85,6 +85,7 @@ mod tests {
             ("root 0123456789abcdef", "line 1"),
             ("read", "one token"),
             ("read short", "openssl"),
+            ("read \u{201c}0123456789abcdef\u{201d}", "typographic quotes"),
             ("read 0123456789abcdef more", "one token"),
             ("read 0123456789abcdef\nadmin 0123456789abcdef", "line 2"),
         ] {

@@ -161,15 +161,33 @@ fn paths_are_trimmed_and_expanded() {
 
 #[test]
 fn text_is_decoded_as_saved() {
-    for text in ["a=ü\nb\n", "\u{feff}a=ü\r\nb\r\n", "a=ü\rb\r"] {
-        let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-        for bytes in [text.as_bytes(), &little, &big] {
+    for text in ["a=ü\nb\n", "a=ü\r\nb\r\n", "a=ü\rb\r"] {
+        let marked = format!("\u{feff}{text}");
+        let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), marked.as_bytes(), &little, &big] {
             assert_eq!(decode_text(bytes).unwrap(), "a=ü\nb\n", "{bytes:?}");
         }
     }
-    assert!(decode_text(b"a\nb=\xfc\n").unwrap_err().to_string().starts_with("line 2:"));
-    assert!(decode_text(b"\xff\xfea\0b").unwrap_err().to_string().contains("UTF-16"));
+}
+
+#[test]
+fn malformed_text_names_the_cause() {
+    let little: Vec<u8> = "hidden".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big: Vec<u8> = "hidden ü".encode_utf16().flat_map(u16::to_be_bytes).collect();
+    let cases: [(&[u8], &str); 7] = [
+        (&little, "UTF-16 without a byte order mark"),
+        (&big, "UTF-16 without a byte order mark"),
+        (b"a\nhidden=\xfc\n", "line 2: the text is not UTF-8"),
+        (b"\xef\xbb\xbfa\nhidden=\xfc\n", "line 2: the text is not UTF-8"),
+        (b"\xff\xfea\0b", "not valid UTF-16"),
+        (b"a\r\n\xef\xbb\xbfhidden", "line 2: the line starts with a stray byte order mark"),
+        (b"\xef\xbb\xbf\xef\xbb\xbfhidden", "line 1: the line starts with a stray byte order mark"),
+    ];
+    for (bytes, cause) in cases {
+        let error = decode_text(bytes).unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("hidden"), "{bytes:?}: {error}");
+    }
 }
 
 #[test]

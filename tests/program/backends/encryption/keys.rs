@@ -246,6 +246,14 @@ fn backups_and_backends_read_passphrases_alike() {
     back_up("comment").fails(2, &["looks like a comment"]);
     back_up("composed").ok();
     back_up("decomposed").ok();
+    let save_as_utf16 = |text: &str| {
+        let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        fs::write(world.path("utf16"), bytes).unwrap();
+    };
+    save_as_utf16("\u{feff}café au lait\r\n");
+    back_up("utf16").ok();
+    save_as_utf16("cafe\u{301} au lait\r\n");
+    back_up("utf16").fails(2, &["UTF-16 without a byte order mark", "save the file as UTF-8"]);
     world.cairn(&[&create[..], &[&world.text("plain")]].concat()).fails(2, &["encrypt=0"]);
     mount.umount().ok();
     world.folder("new").cairn(&["recover", "--from", &url, "--passphrase-file", "decomposed"]).ok();
