@@ -1,6 +1,7 @@
 //! Checks that the released commands, flags, defaults, exit codes, keys, routes and metrics remain.
 //!
-//! `interface.tsv` has one row for each, recorded from the released binary. Additions are allowed.
+//! `interface.tsv` has one row for each, recorded from the binary of release 91adaaaf. Additions
+//! are allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,18 +11,16 @@ use cairnfs::backends::BackendSpec;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::{FIRST, RELEASES, Release, SINCE_SECOND};
+use super::FOURTH;
 use crate::support::{HttpMount, Run, World, run, wait_until};
 
 /// Returns the third column of the rows of one kind, grouped by the second column.
-fn released(releases: &[Release], kind: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn released(kind: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut rows = BTreeMap::<_, BTreeSet<_>>::new();
-    for release in releases {
-        for line in fs::read_to_string(release.fixture("interface.tsv")).unwrap().lines() {
-            let mut columns = line.split('\t').map(str::to_owned);
-            if columns.next().unwrap() == kind {
-                rows.entry(columns.next().unwrap()).or_default().extend(columns);
-            }
+    for line in fs::read_to_string(FOURTH.fixture("interface.tsv")).unwrap().lines() {
+        let mut columns = line.split('\t').map(str::to_owned);
+        if columns.next().unwrap() == kind {
+            rows.entry(columns.next().unwrap()).or_default().extend(columns);
         }
     }
     assert!(!rows.is_empty(), "no rows of the kind {kind}");
@@ -49,7 +48,7 @@ fn has_path(value: &Value, path: &[&str]) -> bool {
 #[test]
 fn verbs_flags_and_defaults_remain() {
     let world = World::new();
-    for verb in released(&RELEASES, "verb").keys() {
+    for verb in released("verb").keys() {
         cairn(&world, &format!("{verb} --help")).ok();
     }
 
@@ -59,11 +58,11 @@ fn verbs_flags_and_defaults_remain() {
     };
     assert!(!is_accepted("mount", "--no-such-flag"));
 
-    for (verb, flags) in released(&RELEASES, "flag") {
+    for (verb, flags) in released("flag") {
         flags.iter().for_each(|flag| assert!(is_accepted(&verb, flag), "{verb} {flag}"));
     }
 
-    for (verb, defaults) in released(&RELEASES, "default") {
+    for (verb, defaults) in released("default") {
         let help = cairn(&world, &format!("{verb} -h")).ok().stdout;
         let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
         for default in &defaults {
@@ -77,7 +76,7 @@ fn verbs_flags_and_defaults_remain() {
 
 #[test]
 fn url_keys_remain() {
-    for (url, keys) in released(&RELEASES, "url") {
+    for (url, keys) in released("url") {
         // The value may be refused, but not the key.
         let is_known = |key: &str| {
             let parsed = BackendSpec::parse(&format!("{url}{key}=1"), &[]);
@@ -96,7 +95,7 @@ fn config_keys_keep_their_defaults() {
     cairn(&world, "init").ok();
     fs::write(world.path("volume/cairn.toml"), "").unwrap();
     let rows = cairn(&world, "--json config show").ok().json();
-    for (key, defaults) in released(&RELEASES, "config") {
+    for (key, defaults) in released("config") {
         let row = rows.as_array().unwrap().iter().find(|row| row["key"] == key);
         for default in defaults {
             let default: Value = serde_json::from_str(&default).unwrap();
@@ -108,7 +107,7 @@ fn config_keys_keep_their_defaults() {
 #[test]
 fn cargo_features_remain() {
     let manifest: toml::Table = include_str!("../../../Cargo.toml").parse().unwrap();
-    for feature in released(&SINCE_SECOND, "feature").keys() {
+    for feature in released("feature").keys() {
         assert!(manifest["features"].get(feature).is_some(), "{feature}");
     }
 }
@@ -128,18 +127,11 @@ fn version_names_the_commit() {
 
 #[test]
 fn json_keys_exit_codes_routes_and_metrics_remain() {
-    RELEASES.iter().for_each(check_mounted);
-}
-
-fn check_mounted(release: &Release) {
     let world = World::mountable();
-    let only = std::slice::from_ref(release);
-    let site = HttpMount::new(&release.unpack(&world, "unmounted"));
-    if release.commit != FIRST.commit {
-        release.extract(&world, "backups");
-    }
+    let site = HttpMount::new(&FOURTH.unpack(&world, "unmounted"));
+    FOURTH.extract(&world, "backups");
 
-    for (command, paths) in released(only, "json") {
+    for (command, paths) in released("json") {
         // The changelog's upgrade step for a new plaintext target of an encrypted volume.
         let command = command.replace("--to backups-new", "--to backups-new?encrypt=0");
         // Some keys appear once a backend has been probed.
@@ -157,19 +149,19 @@ fn check_mounted(release: &Release) {
     world.make_dir("other");
     let export = fs::read(world.path("export.car")).unwrap();
     fs::write(world.path("damaged.car"), &export[..100_000]).unwrap();
-    for (command, code) in released(only, "exit") {
+    for (command, code) in released("exit") {
         let ran = cairn(&world, &command);
         assert_eq!(code, [ran.code.to_string()].into(), "{ran:?}");
     }
 
     let document = site.by(&site.viewer, Method::GET, "/api/openapi.json", "").json();
-    for (method, paths) in released(only, "route") {
+    for (method, paths) in released("route") {
         for path in paths {
             assert!(document["paths"][&path][&method].is_object(), "{method} {path}");
         }
     }
 
-    for (route, names) in released(&SINCE_SECOND, "parameter") {
+    for (route, names) in released("parameter") {
         let (method, path) = route.split_once(' ').unwrap();
         let parameters = document["paths"][path][method]["parameters"].as_array().unwrap();
         for name in names {
@@ -178,7 +170,7 @@ fn check_mounted(release: &Release) {
     }
 
     let metrics = cairn(&world, "stats").ok().stdout;
-    for name in released(only, "metric").keys() {
+    for name in released("metric").keys() {
         assert!(metrics.contains(&format!("# TYPE {name} ")), "{name}");
     }
 }

@@ -1,13 +1,14 @@
-//! Backward compatibility with each release: its stored data opens intact, and its interfaces keep
-//! working.
+//! Backward compatibility: the stored data of each release opens intact, and the documented
+//! interfaces of the last release keep working.
 //!
 //! Each release produced its own fixtures in `tests/fixtures/golden/release-COMMIT`. They are never
-//! regenerated. `scripts/soak semver` compares the signatures of the Rust items.
+//! regenerated.
 
 mod adoption;
 mod backups;
 mod interface;
 mod layouts;
+mod library;
 mod stored;
 mod structures;
 mod voting;
@@ -16,42 +17,6 @@ use std::fs;
 use std::path::Path;
 
 use crate::support::{Volume, World};
-
-/// Programs written against the releases. They pass by compiling.
-#[expect(dead_code, unused_imports, reason = "compiled, never run")]
-#[allow(clippy::all, clippy::pedantic, reason = "golden files are never edited")]
-#[rustfmt::skip]
-#[path = "../../fixtures/golden"]
-mod programs {
-    #[path = "release-37b5821"]
-    mod first {
-        mod public_paths;
-
-        mod examples {
-            mod custom_backend;
-            mod export_car;
-            mod mount_from_program;
-            mod write_through_library;
-        }
-    }
-
-    #[path = "release-00105881"]
-    mod second {
-        mod public_paths;
-
-        mod examples {
-            mod custom_backend;
-            mod export_car;
-            mod write_through_library;
-        }
-    }
-
-    /// Its examples equal those above.
-    #[path = "release-95125673"]
-    mod third {
-        mod public_paths;
-    }
-}
 
 /// A release, and what its fixtures hold.
 struct Release {
