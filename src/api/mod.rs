@@ -43,8 +43,5 @@ pub use crate::protocol::released::command::Command;
 pub use crate::protocol::released::pin_requests::RequestCommand;
 pub use crate::protocol::released::pins::{PinCommand, QueueCommand};
 pub use crate::protocol::released::snapshots::SnapshotCommand;
-pub use crate::protocol::socket::{connect, connect_stream, serve};
+pub use crate::protocol::socket::{connect, serve};
 pub use crate::types::error::{ErrorCode, Failure};
-
-/// The released name of [`MAX_SQL_ROWS`].
-pub const SQL_ROWS_MOST: u32 = MAX_SQL_ROWS;

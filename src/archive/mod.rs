@@ -50,8 +50,5 @@ pub(crate) use self::scan::sections::{Roots, Scanner};
 pub(crate) use self::scan::spool::Rereadable;
 pub(crate) use self::tree::{Step, Tree};
 
-// The name under which earlier releases exported this type.
-pub use self::CarFolder as Shelf;
-
 #[cfg(test)]
 mod tests;

@@ -419,12 +419,6 @@ impl BackendSpec {
         ours.config.is_same_storage(theirs.config.as_ref()) && may_be_same_disk
     }
 
-    /// The released name of [`Self::is_same_location`].
-    #[must_use]
-    pub fn is_same_place(&self, other: &Self) -> bool {
-        self.is_same_location(other)
-    }
-
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
     pub(crate) fn is_same_backend(&self, other: &Self) -> bool {
         self.is_same_location(other) && self.options().as_is == other.options().as_is

@@ -46,6 +46,3 @@ pub use self::sections::{
     CheckpointConfig, Config, EventsConfig, LogConfig, MountConfig, StoreConfig,
 };
 pub use self::template::TEMPLATE;
-
-// The name under which earlier releases exported this type.
-pub use self::RuntimeSettings as Upkeep;

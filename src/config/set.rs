@@ -113,12 +113,6 @@ impl Config {
         Ok((settings.config, changed))
     }
 
-    /// The released name of [`Self::runtime_settings`].
-    #[must_use]
-    pub fn upkeep(&self) -> RuntimeSettings {
-        self.runtime_settings()
-    }
-
     /// Returns the settings that can change without a remount.
     #[must_use]
     pub fn runtime_settings(&self) -> RuntimeSettings {

@@ -15,7 +15,7 @@ mod writer;
 
 pub use self::error::CarError;
 pub(crate) use self::index::IndexBuilder;
-pub use self::index::{IndexRow, read_index, write_index};
+pub use self::index::{IndexRow, read_index};
 pub use self::reader::{CarHeader, CarReader, ReadSection, Section};
 pub(crate) use self::writer::encode_wide_header;
 pub use self::writer::{

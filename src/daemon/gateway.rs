@@ -24,9 +24,7 @@ use crate::admin::files::access::principal;
 use crate::admin::files::names::describe_inode;
 use crate::backends::{BackendError, ErrorKind};
 use crate::metadata::{InodeRecord, Principal};
-use crate::node::{
-    CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway_with,
-};
+use crate::node::{CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway};
 use crate::protocol::auth::Access;
 use crate::protocol::operations::daemon::{GatewayUrls, ServeGateway, ServerStopped};
 use crate::protocol::request::Sink;
@@ -34,7 +32,7 @@ use crate::replication::{BackendState, ReplicationError};
 use crate::runtime::{Step, Worker};
 use crate::types::error::{Error, ErrorCode, Result, busy, usage};
 use crate::types::{Cid, FileKind, Ino, Name};
-use crate::vfs::{Brought, HIDDEN, HandleId, OpenOptions, VfsError};
+use crate::vfs::{FetchedBlocks, HIDDEN, HandleId, OpenOptions, VfsError};
 use crate::volume::{Volume, blocks};
 
 /// Maximum number of concurrent gateways per volume.
@@ -332,9 +330,10 @@ impl Tree for FileTree {
         }
 
         let volume = self.volume.upgrade().filter(|volume| !volume.vfs.awaits_replay())?;
-        // `near` runs the read with local data only, and reports if it would have to wait.
-        let step =
-            volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));
+        // The read uses local data only, and reports if it would have to wait.
+        let step = volume
+            .vfs
+            .with_fetched(&FetchedBlocks::default(), || self.read_small(&volume, path, max_bytes));
         if let Some(last_reference) = Arc::into_inner(volume) {
             // Dropping the last reference closes the volume, which is slow and must not happen on
             // an async worker thread.
@@ -435,7 +434,7 @@ impl DaemonState {
         // Both callbacks use the sink. The first announces the URLs, and the second is polled to
         // find out whether the gateway should go on.
         let sink = RefCell::new(sink);
-        let served = serve_gateway_with(
+        let served = serve_gateway(
             gateway,
             policy,
             &options,

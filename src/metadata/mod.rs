@@ -26,10 +26,10 @@ mod format;
 mod history;
 mod journal;
 pub(crate) mod keys;
+mod methods;
 mod namespace;
 mod open;
 mod records;
-mod released;
 mod restore_points;
 pub(crate) mod tabular;
 #[cfg(test)]

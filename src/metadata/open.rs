@@ -97,6 +97,7 @@ pub struct Namespace {
     pub(crate) loader: Arc<Loader>,
     pub(crate) updater: Arc<TreeUpdater>,
     pub(crate) fsck: Arc<Fsck>,
+    #[cfg(test)]
     pub(crate) repairer: Arc<Repairer>,
 }
 
@@ -154,7 +155,7 @@ impl Namespace {
         let points = RestorePoints::new(&db, &versions);
         let loader = Loader::new(&db, &chains, &quota, &points);
         let repairer = Repairer::new(&db, &tree, &entries, &quota);
-        let snapshots = SnapshotTrees::new(&db, &views, &tree, &deltas);
+        let snapshots = SnapshotTrees::new(&db, &tree, &deltas);
         Ok(Self {
             policies: PolicyRows::new(&db),
             marks: DirtyMarks::open(&db, &events)?,
@@ -176,6 +177,7 @@ impl Namespace {
             versions,
             deltas,
             loader,
+            #[cfg(test)]
             repairer,
             views,
             tree,

@@ -49,7 +49,7 @@ pub struct InodeRecord {
     /// Target of a symbolic link.
     pub target: Vec<u8>,
     /// Parent directory. For a file with several links this is one of its parents;
-    /// `Namespace::parents` returns all of them.
+    /// `Tree::parents` returns all of them.
     pub parent: Ino,
     /// Whether the inode has any extended attribute. Avoids a lookup.
     pub has_xattrs: bool,
@@ -355,12 +355,6 @@ impl CopyRecord {
     #[must_use]
     pub fn is_fully_verified(&self) -> bool {
         self.state == CopyState::Verified && self.method != VerifyMethod::Audit
-    }
-
-    /// The released name of [`Self::is_fully_verified`].
-    #[must_use]
-    pub fn is_proven(&self) -> bool {
-        self.is_fully_verified()
     }
 
     /// Returns whether this is the entry by which [`ContentRecord::mark_lost`] remembers a loss.

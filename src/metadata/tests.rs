@@ -13,6 +13,7 @@ mod records;
 mod restore_points;
 mod rows;
 mod serializable;
+mod shorthands;
 mod snapshots;
 mod sql;
 mod tree;

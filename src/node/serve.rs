@@ -129,22 +129,12 @@ pub(crate) fn store_routes(backend: Arc<dyn Backend>) -> Result<Router, BackendE
     Ok(Authenticator::for_store(node.store, tokens, insecure).protect(router(node)))
 }
 
-/// Serves a gateway until `keep_running`, which is polled periodically, returns false.
+/// Serves a gateway until `keep_running`, which is polled periodically, returns false. `policy`
+/// selects the CIDs that other users may fetch.
 ///
 /// # Errors
 /// Fails like [`serve`].
-pub fn serve_gateway(
-    gateway: Gateway,
-    options: &Serve,
-    ready: impl FnOnce(SocketAddr),
-    keep_running: impl FnMut() -> bool,
-) -> Result<(), BackendError> {
-    let policy = None;
-    serve_gateway_with(gateway, policy, options, ready, keep_running)
-}
-
-/// Like [`serve_gateway`], with a policy for the CIDs that other users may fetch.
-pub(crate) fn serve_gateway_with(
+pub(crate) fn serve_gateway(
     gateway: Gateway,
     policy: Option<Arc<dyn CidPolicy>>,
     options: &Serve,

@@ -40,7 +40,6 @@ mod options;
 mod ownership;
 mod policy;
 mod recovery;
-mod released;
 mod replicator;
 mod report;
 mod scrub;
@@ -134,9 +133,3 @@ pub(crate) use self::scrub::suspects::Damage;
 
 #[cfg(test)]
 mod tests;
-
-// The name under which earlier releases exported this type.
-pub use self::ReplicaLocations as Whereabouts;
-
-/// The released name of [`ExplainedLocation`].
-pub use self::ExplainedLocation as ExplainedPlace;

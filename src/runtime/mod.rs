@@ -73,9 +73,6 @@ pub(crate) use self::transfer_window::{TransferWindow, WindowSlot};
 pub(crate) use self::worker::{Next, Schedule, Worker};
 pub use self::writeback::{Streamed, Writeback};
 
-// The name under which earlier releases exported this type.
-pub use self::DiskSpace as Room;
-
 /// The seed of a randomised unit test: `CAIRN_SEED`, or 1. `scripts/soak seeds` varies it.
 #[cfg(test)]
 pub(crate) fn test_seed() -> u64 {

@@ -501,11 +501,6 @@ impl LocalStore {
         self.index.apply(changes)
     }
 
-    /// Closes the cached descriptor of a segment that was removed externally.
-    pub fn forget_segment(&self, segment: SegmentId) {
-        self.files.forget(segment);
-    }
-
     /// Appends blocks to the open pack, and protects them from the running GC pass. The caller
     /// passes `recent` from the gate, which proves that it holds that lock.
     pub(super) fn put(

@@ -2,7 +2,7 @@
 //!
 //! Each component holds references to those that it needs, so they are built in layers: the shared
 //! state, the base that every operation uses, the write path, and then the operations themselves.
-//! Most methods of [`Vfs`] only call one component, and are in `released` and `services`. This file
+//! Most methods of [`Vfs`] only call one component, and are in `methods` and `services`. This file
 //! has those that involve several, and the blocking forms of the operations that run in steps.
 //! Such an operation is a closure that returns a [`Step`]: either its result, or a future to await
 //! before the closure is called again.

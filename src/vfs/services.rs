@@ -1,7 +1,7 @@
 //! The methods through which the layers above use the components of [`Vfs`].
 //!
 //! The components are private to this layer, so each method here passes its call on to the one that
-//! owns the state, where the details are documented. Public methods of this kind are in `released`.
+//! owns the state, where the details are documented. Public methods of this kind are in `methods`.
 //!
 //! A *cut* is the tree at one moment, including uncommitted data. A *patch* is a small change in
 //! the replicated journal, a file's patches form its *chain*, and to *seal* a file is to commit

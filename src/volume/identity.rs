@@ -287,11 +287,6 @@ impl Lock {
         self.write(&format!("{} {CLOSING_MARKER}\n", std::process::id()))
     }
 
-    /// The released name of [`Self::announce_shutdown`].
-    pub fn say_ending(&self) -> std::io::Result<()> {
-        self.announce_shutdown()
-    }
-
     /// Returns whether any process holds the lock.
     #[must_use]
     pub fn is_held(volume: &Path) -> bool {

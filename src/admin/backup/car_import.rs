@@ -396,7 +396,7 @@ impl TreeBuilder<'_, '_, '_> {
                 let ino = self.create_inode(self.top_parent, self.hidden_name, node)?;
                 // This is the top of the tree. The kernel has not seen its creation, so its cached
                 // listing of the parent is out of date.
-                vfs.names_changed_behind(self.top_parent);
+                vfs.invalidate_listing(self.top_parent);
                 return Ok(ino);
             }
             Step::Link { parent, name, node, .. } => {

@@ -122,7 +122,7 @@ impl Grafter<'_> {
         {
             tracing::debug!(%error, "cannot set the policy of a restored file");
         }
-        self.volume.vfs.names_changed_behind(parent);
+        self.volume.vfs.invalidate_listing(parent);
         Ok(ino)
     }
 

@@ -48,7 +48,7 @@ pub(crate) trait PlainFolder: Send + Sync {
 #[derive(Default)]
 pub(crate) struct PlainFolderSlot(OnceLock<Arc<dyn PlainFolder>>);
 
-// Keeps `OpenContext`, which is released, unwind-safe. The slot is only ever set once.
+// Keeps the public `OpenContext` unwind-safe. The slot is only ever set once.
 impl std::panic::RefUnwindSafe for PlainFolderSlot {}
 
 impl PlainFolderSlot {

@@ -22,10 +22,6 @@ pub struct Limit {
     byte_rate: Option<Rate>,
 }
 
-// Earlier releases of this public type were unwind-safe, so it has to stay so. A panic leaves none
-// of its fields inconsistent.
-impl std::panic::UnwindSafe for Limit {}
-
 impl Limit {
     /// Allows `calls` concurrent calls (at least one).
     #[must_use]

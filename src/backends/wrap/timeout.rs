@@ -26,11 +26,6 @@ pub struct Timeout {
     progress: Arc<SharedProgress>,
 }
 
-// Earlier releases of this public type were unwind-safe, so it has to stay so. Its only mutable
-// state records when calls last made progress, which a panic cannot leave inconsistent.
-impl std::panic::UnwindSafe for Timeout {}
-impl std::panic::RefUnwindSafe for Timeout {}
-
 impl Timeout {
     /// Creates the middleware. `base` is the deadline for a call that transfers no block data.
     #[must_use]

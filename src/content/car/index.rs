@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
 use crate::content::dag_pb::read_varint;
-use crate::types::cid::{self, Cid};
+use crate::types::cid::Cid;
 use crate::types::error::{Result, usage};
 
 /// Multicodec of `MultihashIndexSorted`.
@@ -34,18 +34,6 @@ const MIN_WIDTH: u32 = 9;
 const OFFSET_BYTES: usize = 8;
 /// The multiformats specification limits a varint to this many bits.
 const MAX_VARINT_BITS: u32 = 63;
-
-/// Writes an index of (sha2-256 digest, offset) rows and returns its length in bytes.
-///
-/// # Errors
-/// Fails if writing to `out` fails.
-pub fn write_index(out: &mut dyn Write, rows: Vec<([u8; 32], u64)>) -> std::io::Result<u64> {
-    let mut index = IndexBuilder::default();
-    for (digest, offset) in rows {
-        index.push(&cid::v0(&digest), offset);
-    }
-    index.write(out)
-}
 
 /// The buckets of one hash function. Maps a row width to the concatenated, unsorted rows.
 type Buckets = BTreeMap<usize, Vec<u8>>;

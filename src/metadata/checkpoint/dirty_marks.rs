@@ -433,6 +433,7 @@ impl DirtyMarks {
     }
 
     /// Counts the marks that are pending for the next delta, by scanning them.
+    #[cfg(test)]
     pub fn mark_count(&self) -> Result<u64> {
         let checkpointed = self.checkpointed.lock().epoch;
         let mut count = 0;

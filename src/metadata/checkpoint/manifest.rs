@@ -131,16 +131,6 @@ impl Manifest {
         serde_json::from_slice(bytes).map_err(undecodable)
     }
 
-    /// Returns whether the base was written by a different writer than the manifest.
-    #[must_use]
-    pub fn has_inherited_base(&self) -> bool {
-        // A writer appears in `versions` under its own id, and under that of its journal stream.
-        let own_ids = [self.writer, self.writer.stream()].map(|id| id.to_string());
-        self.versions
-            .iter()
-            .any(|(writer, last)| !own_ids.contains(writer) && *last >= self.base.sequence)
-    }
-
     /// Returns the base files followed by the deltas.
     pub fn files(&self) -> impl Iterator<Item = &FileEntry> {
         self.base.files.iter().chain(&self.deltas)

@@ -31,12 +31,6 @@ pub use self::sql::{IsOver, QUESTION_BYTES, QueryResult, SqlError, run_query};
 pub use self::tables::Table;
 pub use self::write::{BaseWriter, DeltaWriter, WrittenFile};
 
-/// The released name of [`QueryResult`].
-pub use self::QueryResult as Answer;
-
-/// The released name of [`run_query`].
-pub use self::run_query as answer;
-
 #[cfg(test)]
 mod golden_tests;
 #[cfg(test)]

@@ -226,12 +226,6 @@ impl History {
         }
         (step, selected)
     }
-
-    /// The released name of [`Self::query`].
-    #[must_use]
-    pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
-        self.query(metrics, query)
-    }
 }
 
 #[cfg(test)]

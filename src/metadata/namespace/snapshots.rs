@@ -27,7 +27,6 @@ use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::keys;
 use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
-use crate::metadata::restore_points::browse::Views;
 use crate::metadata::restore_points::deltas::DeltaRows;
 use crate::types::macros::component;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -130,14 +129,12 @@ component! {
     /// Copies trees into snapshots and out of them.
     pub(crate) struct SnapshotTrees(
         db: &Arc<Database>,
-        views: &Arc<Views>,
         tree: &Arc<Tree>,
         deltas: &Arc<DeltaRows>,
     ) {
         /// Serializes the creation and removal of snapshots.
         change_lock: Mutex<()> = Mutex::default(),
         db: Arc<Database> = Arc::clone(db),
-        views: Arc<Views> = Arc::clone(views),
         tree: Arc<Tree> = Arc::clone(tree),
         deltas: Arc<DeltaRows> = Arc::clone(deltas),
     }
@@ -170,23 +167,11 @@ impl SnapshotTrees {
         Ok(self.tree.read_directory(Ino::SNAPSHOTS, after, MAX_LINKS as usize)?.entries)
     }
 
-    /// Creates a snapshot of the live directory `top` and everything below it. Uncommitted writes
-    /// are not included. `path` is only for display.
+    /// Creates a snapshot of the directory `top` and everything below it, as they are in `view`.
+    /// `path` is only for display.
     ///
-    /// The caller must prevent garbage collection of currently referenced content until this
+    /// The caller must prevent garbage collection of the content that `view` refers to until this
     /// returns.
-    pub fn create_snapshot(
-        &self,
-        name: &Name,
-        top: Ino,
-        path: &str,
-        now: Timestamp,
-        progress: CopyProgress<'_>,
-    ) -> Result<SnapshotNote> {
-        self.create_snapshot_of(&self.views.now()?, name, top, path, now, progress)
-    }
-
-    /// Like [`Self::create_snapshot`], of the tree in `view`.
     pub fn create_snapshot_of(
         &self,
         view: &TreeView<'_>,
@@ -261,22 +246,9 @@ impl SnapshotTrees {
         self.clear_unfinished()
     }
 
-    /// Copies `top` and everything below it into the live tree under an unused name. The content
-    /// that `top` refers to must be retained until this returns. An error may leave a partial copy.
-    pub fn copy_tree(
-        &self,
-        top: Ino,
-        parent: Ino,
-        name: &Name,
-        now: Timestamp,
-        progress: CopyProgress<'_>,
-    ) -> Result<(Ino, TreeCounts)> {
-        let view = self.views.now()?;
-        let mut restoration = Restoration::default();
-        self.copy_from(&view, top, parent, name, &mut restoration, now, progress)
-    }
-
-    /// Like [`Self::copy_tree`], from any view.
+    /// Copies `top` and everything below it from `view` into the live tree, under an unused name.
+    /// The content that `top` refers to must be retained until this returns. An error may leave a
+    /// partial copy.
     #[expect(clippy::too_many_arguments, reason = "a source, a destination and three options")]
     pub fn copy_from(
         &self,

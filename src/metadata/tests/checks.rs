@@ -216,7 +216,7 @@ fn counters_and_next_inode_are_recomputed() {
 
     on_both_engines(|tree| {
         sample(tree);
-        tree.recount().unwrap();
+        tree.repairer.recount().unwrap();
         let stored = tree.engine().get(keys::STATS).unwrap().unwrap();
         assert_eq!(decode::<Stats>(keys::STATS, &stored).unwrap(), tree.stats());
     });

@@ -175,7 +175,7 @@ fn truncated_wal_leaves_consistent_namespace() {
 
         let reopened = tree_over(embedded(&crashed));
         assert_sound(&reopened);
-        assert!(reopened.mark_count().unwrap() > 0, "changed rows are marked dirty");
+        assert!(reopened.marks.mark_count().unwrap() > 0, "changed rows are marked dirty");
     }
 }
 

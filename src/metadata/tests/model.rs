@@ -31,7 +31,7 @@ fn check_against_model(tree: &Namespace, ops: &[Op]) {
     let mut full = Rows::default();
     full.take(tree, false);
     assert_eq!(replica, full, "the merged deltas differ from the full checkpoint");
-    assert_eq!(tree.mark_count().unwrap(), 0);
+    assert_eq!(tree.marks.mark_count().unwrap(), 0);
     assert!(!tree.has_marks().unwrap());
 
     let recovered = tree_over(Arc::new(MemoryEngine::default()));
@@ -85,7 +85,7 @@ fn assert_inodes_match(tree: &Namespace, model: &Model) {
         assert_eq!((row.content, row.version), (node.content, node.version));
 
         let xattrs: Vec<Vec<u8>> = node.xattrs.keys().cloned().collect();
-        assert_eq!(tree.list_xattrs(*ino).unwrap(), xattrs);
+        assert_eq!(tree.tree.list_xattrs(*ino).unwrap(), xattrs);
         assert_eq!(row.has_xattrs, !xattrs.is_empty() || model.quotas.contains_key(ino));
 
         for (key, value) in &node.xattrs {
@@ -98,7 +98,7 @@ fn assert_inodes_match(tree: &Namespace, model: &Model) {
         }
 
         if row.nlink > 0 && *ino != Ino::ROOT {
-            let parents: BTreeSet<Ino> = tree.parents(*ino).unwrap().into_iter().collect();
+            let parents: BTreeSet<Ino> = tree.tree.parents(*ino).unwrap().into_iter().collect();
             assert_eq!(
                 parents,
                 model.linking_directories(*ino).into_iter().collect(),
@@ -128,7 +128,7 @@ fn assert_counters_match(tree: &Namespace, model: &Model) {
     let bytes: u64 = files.clone().map(|node| node.size).sum();
     let stats = tree.stats();
     assert_eq!((stats.files, stats.bytes), (files.count() as u64, bytes));
-    tree.recount().unwrap();
+    tree.repairer.recount().unwrap();
     assert_eq!(tree.stats(), stats, "counters drift from the rows");
 }
 

@@ -512,7 +512,7 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
 
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));
-    let marks = tree.mark_count().unwrap();
+    let marks = tree.marks.mark_count().unwrap();
 
     let root = |number: u64| cid::of_raw(&number.to_be_bytes());
     let loaded = ContentRecord { refs: 1, ..record(PinState::BelowTarget, Vec::new()) };
@@ -536,5 +536,5 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
     let tree = tree_over(embedded(dir.path()));
     assert_eq!((tree.stats().queued, tree.stats().pins_by_state), (COUNT, [COUNT, 0, 0, 0]));
     assert_eq!(tree.queue_page(None, usize::MAX).unwrap().len() as u64, COUNT);
-    assert_eq!(tree.mark_count().unwrap(), marks);
+    assert_eq!(tree.marks.mark_count().unwrap(), marks);
 }

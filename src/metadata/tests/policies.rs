@@ -10,22 +10,22 @@ use crate::types::{FileKind, Ino};
 fn setting_policy_schedules_walk_atomically() {
     on_both_engines(|tree| {
         let dir = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
-        assert_eq!(tree.walks_due().unwrap(), []);
+        assert_eq!(tree.policies.walks_due().unwrap(), []);
 
-        tree.set_policy(dir, "archive,min=3").unwrap();
-        let due = tree.walks_due().unwrap();
+        tree.policies.set_policy(dir, "archive,min=3").unwrap();
+        let due = tree.policies.walks_due().unwrap();
         assert_eq!(due.iter().map(|(ino, _)| *ino).collect::<Vec<_>>(), [dir]);
 
         // A request made during a walk keeps it pending.
         tree.request_walk(dir).unwrap();
         let (_, first_token) = due[0];
-        tree.walk_done(dir, first_token).unwrap();
-        let still_due = tree.walks_due().unwrap();
+        tree.policies.walk_done(dir, first_token).unwrap();
+        let still_due = tree.policies.walks_due().unwrap();
         let [(_, second_token)] = still_due[..] else { panic!("{still_due:?}") };
         assert_ne!(second_token, first_token);
 
-        tree.walk_done(dir, second_token).unwrap();
-        assert_eq!(tree.walks_due().unwrap(), []);
+        tree.policies.walk_done(dir, second_token).unwrap();
+        assert_eq!(tree.policies.walks_due().unwrap(), []);
 
         let mut policies = Vec::new();
         tree.each_policy(&mut |ino, text| {
@@ -67,7 +67,8 @@ fn only_cross_policy_rename_leaves_walk_after_crash() {
     };
 
     let tree = tree_over(embedded(dir.path()));
-    let due: Vec<Ino> = tree.walks_due().unwrap().into_iter().map(|(ino, _)| ino).collect();
+    let due: Vec<Ino> =
+        tree.policies.walks_due().unwrap().into_iter().map(|(ino, _)| ino).collect();
     assert_eq!(due, [moved]);
     assert_eq!(tree.policy_expressions().unwrap(), [(7, "archive".to_owned())]);
     assert_eq!(tree.noted_policies().unwrap(), Some(99));

@@ -51,7 +51,7 @@ fn failed_quota_count_is_rolled_back_or_retried() {
             assert!(matches!(error, MetadataError::Storage(_)), "{fails:?}: {error}");
 
             engine.heal();
-            let quotas_left = tree.quotas_below(Ino::ROOT).unwrap().len();
+            let quotas_left = tree.quota_meter.quotas_below(Ino::ROOT).unwrap().len();
             let is_stuck = permanent && fails == Fails::Commit(1);
             assert_eq!(quotas_left, usize::from(is_stuck), "{fails:?}, permanent: {permanent}");
 
@@ -79,7 +79,7 @@ fn quota_count_read_error_stores_nothing() {
     tree.set_quota(top, inode_limit(9), at(1), &mut || Ok(())).unwrap();
 
     engine.fail(Fails::Read(keys::inode(inner)), false);
-    let error = tree.recount_quotas().unwrap_err();
+    let error = tree.quota.recount_quotas().unwrap_err();
 
     assert!(matches!(error, MetadataError::Storage(_)), "{error}");
     assert_eq!(quota_usage(&tree, top), (0, 2));

@@ -210,7 +210,7 @@ fn quota_is_hidden_and_removed_with_directory() {
     on_both_engines(|tree| {
         let top = create(tree, Ino::ROOT, "top", FileKind::Directory);
         set_quota(tree, top, limits(5, 0));
-        assert!(tree.list_xattrs(top).unwrap().is_empty());
+        assert!(tree.tree.list_xattrs(top).unwrap().is_empty());
 
         let quota = b"system.cairn.quota";
         assert!(tree.get_xattr(top, quota).is_err());
@@ -223,7 +223,7 @@ fn quota_is_hidden_and_removed_with_directory() {
 
         tree.rmdir(Ino::ROOT, &name("top"), at(2)).unwrap();
         tree.reap(top).unwrap();
-        assert!(tree.quotas_below(Ino::ROOT).unwrap().is_empty());
+        assert!(tree.quota_meter.quotas_below(Ino::ROOT).unwrap().is_empty());
         assert_sound(tree);
     });
 }

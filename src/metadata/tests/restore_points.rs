@@ -147,7 +147,7 @@ fn random_change(tree: &Namespace, rng: &mut fastrand::Rng) {
         6 if found.kind == FileKind::File => return write(tree, found.ino, rng.u8(..40)),
         _ => {
             let mode = SetAttributes { mode: Some(rng.u32(..0o1000)), ..SetAttributes::default() };
-            tree.set_attributes(found.ino, &mode).map(drop)
+            tree.inodes.set_attributes(found.ino, &mode).map(drop)
         }
     };
     assert!(

@@ -171,20 +171,20 @@ fn staged_pages_are_updated_and_cleared_on_commit() {
     on_both_engines(|tree| {
         let a = create_file(tree, "a");
         let b = create_file(tree, "b");
-        tree.put_staged(b, &staged(&[(7, 7)])).unwrap();
-        tree.put_staged(a, &staged(&[(0, 1), (300, 2)])).unwrap();
-        tree.put_staged_pages(a, &staged(&[(300, 3), (2, 4)])).unwrap();
+        tree.staging.put_staged(b, &staged(&[(7, 7)])).unwrap();
+        tree.staging.put_staged(a, &staged(&[(0, 1), (300, 2)])).unwrap();
+        tree.staging.put_staged_pages(a, &staged(&[(300, 3), (2, 4)])).unwrap();
         let expected = (a, staged(&[(0, 1), (2, 4), (300, 3)]));
         assert_eq!(tree.staged().unwrap(), [expected, (b, staged(&[(7, 7)]))]);
 
-        tree.put_staged(a, &staged(&[(2, 4)])).unwrap();
+        tree.staging.put_staged(a, &staged(&[(2, 4)])).unwrap();
         assert_eq!(tree.staged().unwrap()[0], (a, staged(&[(2, 4)])));
 
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
-        tree.delete_staged(b).unwrap();
+        tree.staging.delete_staged(b).unwrap();
         assert!(tree.staged().unwrap().is_empty());
 
-        let missing_inode = tree.put_staged(Ino(99), &staged(&[]));
+        let missing_inode = tree.staging.put_staged(Ino(99), &staged(&[]));
         assert!(matches!(missing_inode, Err(MetadataError::NotFound)));
         assert_sound(tree);
     });
@@ -254,7 +254,7 @@ fn dirty_marks_survive_restart_and_clock_change() {
     let late = tree_over(embedded(dir.path()));
     assert!(!late.has_marks().unwrap());
     create_file(&late, "c");
-    assert_eq!(late.mark_count().unwrap(), 3);
+    assert_eq!(late.marks.mark_count().unwrap(), 3);
 }
 
 #[test]

@@ -102,10 +102,13 @@ fn snapshot_holds_contents_until_removed() {
             tree.create_snapshot(&name("s"), (Ino::ROOT, "/"), at(6), &mut { IGNORE_PROGRESS });
         assert!(matches!(duplicate, Err(MetadataError::Exists)));
 
-        tree.remove_snapshot(&name("s"), at(7)).unwrap();
+        tree.snapshots.remove_snapshot(&name("s"), at(7)).unwrap();
         assert_eq!((refs(tree, 1), refs(tree, 2), refs(tree, 3)), (0, 1, 1));
         assert!(tree.snapshots().unwrap().is_empty());
-        assert!(matches!(tree.remove_snapshot(&name("s"), at(8)), Err(MetadataError::NotFound)));
+        assert!(matches!(
+            tree.snapshots.remove_snapshot(&name("s"), at(8)),
+            Err(MetadataError::NotFound)
+        ));
         assert!(matches!(tree.inode(*top), Err(MetadataError::NotFound)));
         assert_sound(tree);
 
@@ -171,7 +174,7 @@ fn recovery_restores_snapshots_and_drops_partial_ones() {
 
         let new = recovered.create(Ino::ROOT, &name("new"), &node(FileKind::File)).unwrap().ino;
         assert!(!new.is_frozen(), "{new}");
-        recovered.remove_snapshot(&name("whole"), at(6)).unwrap();
+        recovered.snapshots.remove_snapshot(&name("whole"), at(6)).unwrap();
         assert_eq!((refs(&recovered, 1), refs(&recovered, 2)), (1, 2));
         assert_sound(&recovered);
     }

@@ -153,7 +153,7 @@ fn links_and_subdirectories_are_limited_to_65000() {
                 row.nlink = 65_000;
                 Ok(())
             };
-            tree.update_inode(ino, fill).unwrap();
+            tree.inodes.update_inode(ino, fill).unwrap();
         }
 
         let linked = tree.link(file, Ino::ROOT, &name("g"), at(2));
@@ -195,12 +195,12 @@ fn file_sizes_are_counted_and_unset_attributes_kept() {
             row.size = 123;
             Ok(())
         };
-        tree.update_inode(file, grow).unwrap();
+        tree.inodes.update_inode(file, grow).unwrap();
         assert_eq!(tree.stats().bytes, 123);
 
         let attributes =
             SetAttributes { mode: Some(0o10_4711), mtime: Some(at(-5)), ..Default::default() };
-        let row = tree.set_attributes(file, &attributes).unwrap();
+        let row = tree.inodes.set_attributes(file, &attributes).unwrap();
         assert_eq!((row.mode, row.mtime, row.uid, row.atime), (0o4711, at(-5), 1, at(1)));
 
         tree.unlink(Ino::ROOT, &name("f"), at(2)).unwrap();

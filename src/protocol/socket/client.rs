@@ -40,22 +40,6 @@ pub fn connect(
     Some(result.map_err(Failure::from))
 }
 
-/// Sends a streaming command and passes each value to `item`, until `item` returns `false` or the
-/// stream ends. Returns `None` if no daemon is running.
-///
-/// # Errors
-/// The same as [`connect`].
-pub fn connect_stream(
-    volume: &Path,
-    command: &Command,
-    item: &mut dyn FnMut(Value) -> bool,
-) -> Option<Result<Value, Failure>> {
-    let connection = Connection::open(volume, Duration::MAX)?;
-    let result =
-        encode(command).and_then(|request| connection.exchange(request, &mut |_| {}, item));
-    Some(result.map_err(Failure::from))
-}
-
 /// Sends a request to the volume's daemon. Returns `None` if no daemon is running. The response is
 /// `null` if `item` ends a stream.
 pub(crate) fn send(

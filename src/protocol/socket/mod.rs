@@ -8,6 +8,6 @@ mod client;
 mod server;
 mod wire;
 
-pub use self::client::{connect, connect_stream};
+pub use self::client::connect;
 pub(crate) use self::client::{send, send_within};
 pub use self::server::serve;

@@ -74,12 +74,5 @@ pub use self::state::{Machine, MachineOptions, Tick};
 pub use self::survey::{Stuck, SurveyCounts, VerificationCounts};
 pub use self::time::{apart, plus, since};
 
-// The names under which earlier releases exported these types.
-pub use self::{
-    BackendQueues as Lanes, BackendTable as Fleet, DeletionCheck as LetGo, Locations as Places,
-    MAX_PROBES_TO_RECOVER as MOST_ANSWERS, MonthlyUsage as Spent, PenaltyScore as Doubt,
-    ReadFault as Misled, SurveyCounts as Ailing, Tick as Turn, VerificationCounts as Proven,
-};
-
 #[cfg(test)]
 mod tests;

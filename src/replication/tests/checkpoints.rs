@@ -413,7 +413,7 @@ fn recovery_undoes_unacknowledged_truncation() {
         assert_eq!(world.namespace.commit_contents(&[emptied]).unwrap(), [true]);
 
         if n == 2 {
-            world.namespace.settle_empty(ino).unwrap();
+            world.namespace.catalog.settle_empty(ino).unwrap();
         }
         world.write(ino, b"new", &rules);
     }

@@ -142,11 +142,6 @@ impl LocalStore {
         is_within_budget && self.admit(bytes, owed).is_ok()
     }
 
-    /// The released name of [`Self::has_space_for`].
-    pub fn has_room(&self, bytes: u64) -> bool {
-        self.has_space_for(bytes)
-    }
-
     /// Returns the number of bytes to evict: 0 for a full replica or a cache within its budget.
     ///
     /// # Errors
@@ -196,11 +191,6 @@ impl LocalStore {
     pub fn finish_eviction_pass(&self, stuck: bool) {
         let Some(budget) = &self.budget else { return };
         budget.finish_eviction(stuck);
-    }
-
-    /// The released name of [`Self::finish_eviction_pass`].
-    pub fn looked(&self, stuck: bool) {
-        self.finish_eviction_pass(stuck);
     }
 
     /// Makes all fetched blocks durable, so that they can be evicted.

@@ -4,14 +4,14 @@
 //! determines the exit code and the HTTP status. A layer whose callers need to tell its errors
 //! apart defines its own enum, which becomes the source.
 
-mod released;
+mod failure;
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::released::Failure;
+pub use self::failure::Failure;
 use super::macros::named_enum;
 
 /// Precedes the hint in an error's text.

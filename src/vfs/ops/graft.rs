@@ -12,7 +12,7 @@ use super::snapshots::Progress;
 use crate::metadata::{
     Catalog, ContentCommit, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor,
     InodeRecord, NewNode, Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts,
-    TreeView, Views, XattrEditor, XattrFlags,
+    TreeView, XattrEditor, XattrFlags,
 };
 use crate::replication::Replicator;
 use crate::runtime::Clock;
@@ -170,7 +170,6 @@ component! {
         inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
         snapshot_trees: Arc<SnapshotTrees> = Arc::clone(&shared.namespace.snapshots),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
-        views: Arc<Views> = Arc::clone(&shared.namespace.views),
         xattr_editor: Arc<XattrEditor> = Arc::clone(&shared.namespace.xattrs),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
@@ -262,22 +261,11 @@ impl Grafts {
 }
 
 impl Making {
-    /// Copies the tree at `top` into the live tree. Names and attributes are copied; content is
-    /// shared by reference and follows the destination's policies.
+    /// Copies the tree at `top` from `view` into the live tree. Names and attributes are copied;
+    /// content is shared by reference and follows the destination's policies.
     ///
     /// # Errors
     /// `Exists` if the name is taken. A quota or metadata error may leave a partial copy.
-    pub fn copy_tree(
-        &self,
-        top: Ino,
-        (parent, name): (Ino, &Name),
-        progress: Progress<'_>,
-    ) -> Result<TreeCounts> {
-        let view = self.grafts.views.now()?;
-        self.copy_from(&view, top, parent, name, &mut Restoration::default(), progress)
-    }
-
-    /// Like [`Making::copy_tree`], but copies from any view of the tree, such as a restore point.
     pub(crate) fn copy_from(
         &self,
         view: &TreeView<'_>,

@@ -92,7 +92,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     let mut volume = new_volume();
     let one = volume.create_file("one");
     let two = volume.create_file("two");
-    let marks_before = volume.namespace().mark_count().unwrap();
+    let marks_before = volume.namespace().marks.mark_count().unwrap();
     let read_at = advance_clock(&volume, 1);
     read(&volume, one);
     let stored_time = stored_inode(&volume, one).atime;
@@ -101,7 +101,11 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     volume.vfs().base.read_times.atimes.write_batches(1).unwrap();
     assert_close_to(reported_atime(&volume, one), read_at);
     assert_eq!(stored_inode(&volume, one).atime, reported_atime(&volume, one));
-    assert_eq!(volume.namespace().mark_count().unwrap(), marks_before, "no row is marked dirty");
+    assert_eq!(
+        volume.namespace().marks.mark_count().unwrap(),
+        marks_before,
+        "no row is marked dirty"
+    );
 
     // An open file's in-memory record picks up the pending time when it is written.
     let handle = volume.vfs().open_file(two, OpenOptions { write: true, ..OpenOptions::default() });
@@ -170,7 +174,7 @@ fn link_limit_is_65000() {
             inode.nlink = links;
             Ok(())
         };
-        volume.namespace().update_inode(ino, set).unwrap();
+        volume.namespace().inodes.update_inode(ino, set).unwrap();
         vfs.base.inodes.reload(&[ino]).unwrap();
     }
     assert_eq!(vfs.link(file, Ino::ROOT, &name("last")).unwrap().nlink, 65_000);

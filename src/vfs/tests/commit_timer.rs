@@ -52,7 +52,7 @@ fn open_files_survive_a_power_cut_without_being_hashed() {
             let vfs = volume.vfs();
             // Commit what the last power cut left, so that the next changes have a base.
             vfs.commit_all().unwrap();
-            let hashed = vfs.hashed_bytes();
+            let hashed = vfs.write.builder.hashed_bytes();
             for _ in 0..random.usize(1..12) {
                 let offset = if random.bool() { model.len() } else { random.usize(..=model.len()) };
                 if random.u8(..6) == 0 {
@@ -72,7 +72,7 @@ fn open_files_survive_a_power_cut_without_being_hashed() {
             }
 
             tick_when_due(vfs);
-            assert_eq!(vfs.hashed_bytes(), hashed, "seed {seed}");
+            assert_eq!(vfs.write.builder.hashed_bytes(), hashed, "seed {seed}");
 
             volume.cut_power(&mut random);
             assert!(read(volume.vfs(), ino) == model, "seed {seed}");
@@ -147,14 +147,14 @@ fn replicating_an_open_file_hashes_only_what_changed() {
         let late = Instant::now() + INTERVALS.replication * 3;
         assert_eq!(vfs.write.interval.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);
 
-        let before = vfs.hashed_bytes();
+        let before = vfs.write.builder.hashed_bytes();
         let mut commits = vfs.base.locks.watch_commits();
         tick_after(vfs, INTERVALS.replication);
         while vfs.write.interval.uncommitted().files > 0 {
             let ended = async { Ok::<_, crate::vfs::VfsError>(commits.changed().await.is_ok()) };
             assert!(vfs.shared.replicator.block_on(ended).unwrap());
         }
-        vfs.hashed_bytes() - before
+        vfs.write.builder.hashed_bytes() - before
     };
 
     vfs.write(handle, 0, &bytes).unwrap();

@@ -44,7 +44,7 @@ fn requested_policy(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
 fn wait_for_walks(vfs: &Vfs) {
     let start = Instant::now();
     let pace = Shutdown::default();
-    while !vfs.namespace().walks_due().unwrap().is_empty() {
+    while !vfs.namespace().policies.walks_due().unwrap().is_empty() {
         assert!(start.elapsed() < TIMEOUT, "the walk did not finish");
         assert!(!pace.wait(Duration::from_millis(1)));
     }
@@ -64,7 +64,7 @@ fn interrupted_walk_resumes_at_next_mount() {
     assert_eq!(requested_policy(vfs, files[0]), (1, vec![]));
 
     // Simulate a crash right after the transaction.
-    vfs.namespace().set_policy(dir, "target=3").unwrap();
+    vfs.namespace().policies.set_policy(dir, "target=3").unwrap();
     vfs.namespace().engine().persist().unwrap();
     volume.kill();
 
@@ -88,7 +88,7 @@ fn walk_during_rule_change_uses_stored_rules() {
     assert_eq!(vfs.policy_of(dir).unwrap().target, 1, "the cached policy is updated");
 
     // The state right after the transaction, before the caches are invalidated.
-    vfs.namespace().set_policy(dir, "target=3").unwrap();
+    vfs.namespace().policies.set_policy(dir, "target=3").unwrap();
     vfs.converge(files[0], &mut |_| {}).unwrap();
     assert_eq!(requested_policy(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a single file");
 

@@ -108,7 +108,7 @@ impl ColdFile {
         let fetched = FetchedBlocks::default();
         let mut waits = 0;
         loop {
-            let step = vfs.near(&fetched, || {
+            let step = vfs.with_fetched(&fetched, || {
                 let mut buffer = vec![0; len];
                 let n = vfs.read(handle, offset as u64, &mut buffer)?;
                 buffer.truncate(n);

@@ -88,9 +88,9 @@ impl Fixture {
     fn stream(&self, handle: HandleId, first_index: u64, numbers: std::ops::Range<u64>) {
         let vfs = self.volume.vfs();
         for (index, n) in (first_index..).zip(numbers) {
-            let before = vfs.hashed_bytes();
+            let before = vfs.write.builder.hashed_bytes();
             vfs.write(handle, index * LEAF, &leaf(n)).unwrap();
-            wait_until(|| vfs.hashed_bytes() > before);
+            wait_until(|| vfs.write.builder.hashed_bytes() > before);
         }
     }
 

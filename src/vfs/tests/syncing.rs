@@ -144,7 +144,7 @@ fn stat_does_not_block_during_commit() {
     let fetched = FetchedBlocks::default();
     let mut read = [0; 9];
     let expect_wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
-        let Step::Wait(wait) = vfs.near(&fetched, work).unwrap() else {
+        let Step::Wait(wait) = vfs.with_fetched(&fetched, work).unwrap() else {
             panic!("the read should have to wait")
         };
         wait

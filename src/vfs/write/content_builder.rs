@@ -171,6 +171,8 @@ impl ContentBuilder {
         Ok(link)
     }
 
+    /// Returns the bytes of leaves and DAG nodes hashed since the filesystem was opened.
+    #[cfg(test)]
     pub fn hashed_bytes(&self) -> u64 {
         self.hashed_bytes.load(Ordering::Relaxed)
     }

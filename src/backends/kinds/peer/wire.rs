@@ -17,8 +17,6 @@ pub const STORE: &str = "cairn-store";
 pub const BODY_MAX: usize = 16 << 20;
 /// Maximum number of CIDs per request. It also limits a list of journal segments.
 pub const MAX_CIDS_PER_REQUEST: usize = 10_000;
-/// The released name of [`MAX_CIDS_PER_REQUEST`].
-pub const ASKED_MAX: usize = MAX_CIDS_PER_REQUEST;
 /// Media type of a CAR archive.
 pub const CAR: &str = "application/vnd.ipld.car";
 /// Media type of a raw block.
@@ -79,9 +77,6 @@ pub struct ErrorBody {
     /// Human-readable description.
     pub message: String,
 }
-
-// The name under which earlier releases exported this type.
-pub use self::ErrorBody as Said;
 
 /// Response to `POST /v1/blocks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

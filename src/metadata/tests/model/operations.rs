@@ -214,7 +214,7 @@ impl Context<'_> {
 
     fn create_orphan(self) {
         let Self { tree, model, .. } = self;
-        let created = tree.create_orphan(&node(FileKind::File)).unwrap();
+        let created = tree.entries.create_orphan(&node(FileKind::File)).unwrap();
         model.add(created.ino, FileKind::File);
     }
 
@@ -462,14 +462,14 @@ impl Context<'_> {
         // A file's size cannot become negative.
         let growth = i64::from(growth).max(-node.size.cast_signed());
         let quota_chain = model.charged_quotas(tree, ino);
-        let expected = if forced || !tree.has_quotas() {
+        let expected = if forced || !tree.db.has_quotas() {
             Ok(())
         } else {
             model.check_limits(tree, &[Charge::growth(quota_chain, growth - node.staged)])
         };
 
         if assert_same_outcome(tree.stage_growth(ino, growth, forced), expected, op).is_some()
-            && tree.has_quotas()
+            && tree.db.has_quotas()
         {
             model.nodes.get_mut(&ino).unwrap().staged = growth;
         }

@@ -23,7 +23,7 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::events::record::EventRecord;
 use crate::metadata::open::Namespace;
 use crate::metadata::records::{
-    BackendRecord, ContentRecord, CopyRecord, InodeRecord, MoveRecord, QueueRecord, StagedRecord,
+    BackendRecord, ContentRecord, CopyRecord, MoveRecord, QueueRecord, StagedRecord,
 };
 use crate::types::macros::forward;
 use crate::types::{BackendId, Cid, Ino};
@@ -43,10 +43,6 @@ forward! {
     /// Returns the bytes of content that lost its last reference since the volume was opened.
     /// Garbage collection may reclaim them.
     fn released_bytes(&self) -> u64;
-    /// Returns a lower bound on the numbers of all future inodes.
-    fn numbers_from(&self) -> Ino;
-    /// Returns whether quotas are in use. If not, growth need not be staged.
-    fn has_quotas(&self) -> bool;
 }
 
 forward! {
@@ -91,18 +87,8 @@ forward! {
     fn policy_expressions(&self) -> Result<Vec<(u32, String)>, MetadataError>;
     /// Assigns `expression` to a policy number.
     fn keep_policy(&self, number: u32, expression: &str) -> Result<(), MetadataError>;
-    /// Sets an inode's policy and requests a walk in the same transaction. An empty policy inherits
-    /// from the parent.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `Storage` or `Contended`.
-    fn set_policy(&self, ino: Ino, text: &str) -> Result<InodeRecord, MetadataError>;
     /// Requests a policy walk starting at `ino`.
     fn request_walk(&self, ino: Ino) -> Result<(), MetadataError>;
-    /// Returns the pending policy walks, each with its token.
-    fn walks_due(&self) -> Result<Vec<(Ino, u64)>, MetadataError>;
-    /// Marks a walk as finished. A walk that was requested in the meantime stays pending.
-    fn walk_done(&self, ino: Ino, token: u64) -> Result<(), MetadataError>;
     /// Returns the mark last passed to [`Namespace::note_policies`].
     fn noted_policies(&self) -> Result<Option<u64>, MetadataError>;
     /// Records that the configured policies identified by `mark` have been applied to all pins.
@@ -115,24 +101,6 @@ forward! {
 
 forward! {
     Namespace => staging;
-    /// Records the staged bytes that are durable in the staging file. Replaces the previous record,
-    /// writing only the bitmaps that changed.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` if the inode was deleted, or with `Storage`.
-    fn put_staged(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError>;
-    /// Like [`Namespace::put_staged`], but updates only the leaves in `staged.pages`; an empty
-    /// entry deletes its leaf. The cost is proportional to the change, not to the file size.
-    ///
-    /// # Errors
-    /// Fails with `NotFound` if the inode was deleted, `Damaged` if its staged record is missing,
-    /// or `Storage`.
-    fn put_staged_pages(&self, ino: Ino, staged: &StagedRecord) -> Result<(), MetadataError>;
-    /// Deletes a staged record after its bytes were sealed or discarded.
-    fn delete_staged(&self, ino: Ino) -> Result<(), MetadataError>;
-    /// Returns the value that the inode's staged record stores for `leaf`. The value is empty if
-    /// the leaf has no row, and `None` if there is no staged record.
-    fn staged_page(&self, ino: Ino, leaf: u64) -> Result<Option<Vec<u8>>, MetadataError>;
     /// Returns the value that each staged record stores for `leaf`, paired with `leaf`.
     fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>, MetadataError>;
     /// Returns all staged records with their bitmaps.
@@ -150,13 +118,6 @@ forward! {
     /// Fails with `Storage`, `NoSpace` or `Contended`, or with `QuotaExceeded` for growth that was
     /// not staged first. Earlier pages remain committed.
     fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>, MetadataError>;
-    /// Prevents recovery from falling back on an empty file's earlier content. Call this before
-    /// acknowledging the file at a durability level above the local disk. Has no effect on a file
-    /// with content.
-    ///
-    /// # Errors
-    /// Fails with `NotFound`, `Storage`, `NoSpace` or `Contended`.
-    fn settle_empty(&self, ino: Ino) -> Result<(), MetadataError>;
     /// Returns the content record of `root`, if any.
     fn content(&self, root: &Cid) -> Result<Option<ContentRecord>, MetadataError>;
     /// Returns the replication queue row of `root`, if any.
@@ -282,8 +243,6 @@ forward! {
     fn has_marks(&self) -> Result<bool, MetadataError>;
     /// Returns whether [`Namespace::rows_since`] has anything to visit. O(1).
     fn has_changed_since(&self, token: &MarkToken) -> Result<bool, MetadataError>;
-    /// Counts the marks pending for the next delta, by scanning them.
-    fn mark_count(&self) -> Result<u64, MetadataError>;
 }
 
 forward! {

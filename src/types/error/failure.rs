@@ -27,8 +27,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// [`Failure`] is a stable public type with no field for a [`PathError`], so the condition is
-/// recognised by the end of the message.
+/// An error travels between the nodes of a cluster as a code and a message, with no field for a
+/// [`PathError`], so the condition is recognised by the end of the message.
 impl From<Failure> for Error {
     fn from(Failure { code, message }: Failure) -> Self {
         let error = Self::new(code, message);
