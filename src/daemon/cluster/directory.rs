@@ -92,7 +92,8 @@ pub(super) struct Member {
     /// the other nodes.
     #[serde(default)]
     pub forwards: bool,
-    /// Whether the node can resume forwarding sessions, both as a mount and as the leader.
+    /// Whether the node speaks version 3 of the forwarding protocol, which resumes sessions. Nodes
+    /// of release 0.3.0 choose their version by this field, and those of 0.2.0 omit it.
     #[serde(default)]
     pub resumes: bool,
 }

@@ -124,9 +124,7 @@ impl MountLink {
     }
 
     /// Begins a session for the member `id`, which lasts for this term and that member's lease.
-    /// `resumes` says that the member speaks the present version of the protocol, and can resume
-    /// sessions.
-    pub(super) fn admit(&self, id: &str, resumes: bool) -> Result<Arc<Session>> {
+    pub(super) fn admit(&self, id: &str) -> Result<Arc<Session>> {
         let view = self.node.view();
         let may_write = |member: &&Member| member.role != ClusterRole::Leecher;
         let Some(member) = view.members.get(id).filter(may_write) else {
@@ -142,8 +140,7 @@ impl MountLink {
         let node = Arc::clone(&self.node);
         let name = id.to_owned();
         let has_lease = Arc::new(move || node.view().lease_of(&name) == lease);
-        let applicant =
-            Applicant { node: id.to_owned(), has_lease, has_store: member.has_store, resumes };
+        let applicant = Applicant { node: id.to_owned(), has_lease, has_store: member.has_store };
         self.host.admit(applicant).ok_or_else(refusal)
     }
 
@@ -156,8 +153,7 @@ impl MountLink {
     /// Opens a link to the leader, which is local if this node leads.
     fn connect(&self, target: &Target) -> Result<Link> {
         if target.leader == self.node.id {
-            let resumes = true;
-            return self.admit(&target.leader, resumes).map(Link::Local);
+            return self.admit(&target.leader).map(Link::Local);
         }
 
         let peer = self.node.peer(&target.leader).filter(|peer| peer.member.forwards);

@@ -252,6 +252,11 @@ impl ClusterService {
             let hint = "unmount every master and worker, then mount each with the option";
             return Err(usage(problem).with_hint(hint));
         }
+        if let Some(leader) = node.leader()
+            && options.forwards
+        {
+            leader.check_forwarding_protocol()?;
+        }
 
         match registered {
             Err(failure) if failure.code == ErrorCode::Busy => Ok(()),

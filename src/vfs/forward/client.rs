@@ -218,11 +218,10 @@ impl Client {
                 // The call was sent to a leader, so the timeout for finding one starts again.
                 Err(Fault::Unknown) if repetition == Repetition::Harmless => waiting_since = None,
                 // Force a new session, whose leader recognises the change if it has been applied.
-                Err(Fault::Unknown) if link.can_resume() => {
+                Err(Fault::Unknown) => {
                     link.ended().cancel();
                     unresumed_at_send = Some(unresumed_sessions);
                 }
-                Err(Fault::Unknown) => return Err(io_error(UNKNOWN_OUTCOME)),
             }
             drop(gate_guard);
 
@@ -289,7 +288,6 @@ impl Client {
 
         let sets_xattr =
             matches!(call, Call::Edit { edit: Edit::SetXattr { .. } | Edit::SetFlags { .. }, .. });
-        let number = if link.can_resume() { number } else { None };
         let sent_at = Instant::now();
         let outcome = link.send(Request { call, number }).await;
 
@@ -417,15 +415,6 @@ impl Client {
             self.files.note_change(file, thread);
         }
 
-        // A leader of an earlier release cannot be resumed, so there is no use in logging the
-        // change.
-        if !link.can_resume() {
-            log.abandon_pending();
-            if outcome.is_ok() {
-                log.note_unlogged(serial);
-            }
-            return outcome;
-        }
         // Force a reconnection, which finds out the outcome for the next attempt.
         if matches!(outcome, Err(Fault::Unknown)) {
             link.ended().cancel();
@@ -460,12 +449,7 @@ impl Client {
             let answer = self.send_once(&link, request, files, thread).await?;
 
             if let Some(file) = target {
-                if link.can_resume() {
-                    file.log.note_durable(serial);
-                } else {
-                    file.log.note_unlogged(serial);
-                    self.files.note_change(file, thread);
-                }
+                file.log.note_durable(serial);
             }
             Ok(answer)
         };
@@ -522,8 +506,6 @@ impl Client {
                 // A replay must give the file the same time of birth, by which it is recognised.
                 let node = NewNode { now: entry.record.btime, ..node };
                 file.log.note_creation(Creation { serial, parent, name, node });
-            } else if !link.can_resume() {
-                file.log.note_unlogged(serial);
             }
         }
 

@@ -52,8 +52,6 @@ pub(crate) struct Connection {
     next_id: AtomicU64,
     /// Cancelled when the connection ends. Cancelling it also ends the connection.
     pub(super) ended: Cancel,
-    /// The leader speaks a version of the protocol in which a session can be resumed.
-    pub(super) can_resume: bool,
 }
 
 /// Cancels a call whose caller has stopped waiting.
@@ -76,9 +74,8 @@ impl Drop for CallGuard<'_> {
 }
 
 impl Connection {
-    /// Returns a connection, and the body of the HTTP request that carries its calls. `can_resume`
-    /// says whether the leader can resume sessions.
-    pub fn new(can_resume: bool) -> (Arc<Self>, Outgoing) {
+    /// Returns a connection, and the body of the HTTP request that carries its calls.
+    pub fn new() -> (Arc<Self>, Outgoing) {
         let (frames, body) = channel();
         let state = State {
             frames: Some(frames),
@@ -92,7 +89,6 @@ impl Connection {
             weight_limit: Arc::new(Semaphore::new(MAX_WEIGHT)),
             next_id: AtomicU64::default(),
             ended: Cancel::default(),
-            can_resume,
         };
         (Arc::new(connection), body)
     }

@@ -22,9 +22,6 @@ use crate::runtime::buffers::Buffer;
 
 /// The version of the forwarding protocol that this release speaks.
 pub(crate) const PROTOCOL_VERSION: u32 = 3;
-/// The oldest version that is still supported. It lacks the messages that resume a session after a
-/// failover (numbered calls and reclaims), and is otherwise the same.
-pub(crate) const OLDEST_PROTOCOL_VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
 /// The interval between heartbeats.

@@ -72,10 +72,6 @@ impl Host {
     /// this node leads.
     pub fn admit(&self, applicant: Applicant) -> Option<Arc<Session>> {
         let term = self.current_term()?;
-        // A mount that cannot resume will not reclaim anything for its node's earlier mounts.
-        if !applicant.resumes {
-            term.roster.lock().replace_clients_of(&applicant.node);
-        }
         self.begin_session(applicant, Some(term))
     }
 
@@ -83,7 +79,7 @@ impl Host {
     pub fn admit_reader(&self, own_node: &str) -> Option<Arc<Session>> {
         let has_lease = Arc::new(|| true);
         let node = own_node.to_owned();
-        let applicant = Applicant { node, has_lease, has_store: false, resumes: false };
+        let applicant = Applicant { node, has_lease, has_store: false };
         let term = None;
         self.begin_session(applicant, term)
     }

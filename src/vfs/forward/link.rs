@@ -30,15 +30,6 @@ impl Link {
         }
     }
 
-    /// Returns whether the link's leader supports resumption, that is, carrying a mount's open
-    /// files, locks and unsynced writes from one session over to the next.
-    pub(super) fn can_resume(&self) -> bool {
-        match self {
-            Self::Remote(connection) => connection.can_resume,
-            Self::Local(session) => session.is_writable,
-        }
-    }
-
     /// Returns the signal that the session has ended. Cancelling it ends the link.
     pub fn ended(&self) -> &Cancel {
         match self {

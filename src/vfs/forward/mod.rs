@@ -33,9 +33,9 @@ mod tests;
 mod xattr_presence;
 
 pub(crate) use self::connection::Connection;
+pub(crate) use self::frame::PROTOCOL_VERSION;
 #[cfg(any(test, fuzzing))]
 pub use self::frame::fuzz_forwarding;
-pub(crate) use self::frame::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 pub(crate) use self::host::Host;
 pub(crate) use self::link::Link;
 pub(crate) use self::lock_table::{Lock, LockMode};

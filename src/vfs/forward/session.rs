@@ -35,8 +35,6 @@ pub(crate) struct Applicant {
     pub has_lease: Validity,
     /// The node has a store of its own, from which it can read committed files.
     pub has_store: bool,
-    /// The node speaks a version of the protocol in which a session can be resumed.
-    pub resumes: bool,
 }
 
 /// Runs the calls of one node's mount until the session ends.
@@ -75,7 +73,7 @@ impl Session {
         active: &Arc<ActiveVfs>,
         term: Option<Arc<Term>>,
     ) -> Arc<Self> {
-        let Applicant { node, has_lease, has_store, .. } = applicant;
+        let Applicant { node, has_lease, has_store } = applicant;
         let is_writable = term.is_some();
         let term = term.unwrap_or_else(Term::without_leader);
         let executor = Executor::new(number, active, &term, has_store);

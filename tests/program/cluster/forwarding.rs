@@ -339,8 +339,11 @@ fn leader_admits_only_members_that_may_write() {
         world.run_ok("curl", &words)
     };
 
-    wait_until("the leader knows the token", || !connect("leecher", 2).ends_with("401"));
-    assert_eq!(connect("leecher", 2), "only a master or a worker may write 409");
-    assert!(connect("leecher", 0).contains("another protocol"));
-    assert_eq!(connect("stranger", 2).trim(), "401");
+    wait_until("the leader knows the token", || !connect("leecher", 3).ends_with("401"));
+    assert_eq!(connect("leecher", 3), "only a master or a worker may write 409");
+    assert!(
+        connect("leecher", 2).contains("protocol 2, and the leader only 3; upgrade cairn on this")
+    );
+    assert!(connect("leecher", 4).contains("upgrade cairn on the leader"));
+    assert_eq!(connect("stranger", 3).trim(), "401");
 }

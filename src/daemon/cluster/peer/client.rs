@@ -27,7 +27,7 @@ use crate::daemon::cluster::directory::Member;
 use crate::protocol::request::decode;
 use crate::types::Cid;
 use crate::types::error::{Error, Result, busy, usage};
-use crate::vfs::forward::{Connection, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
+use crate::vfs::forward::{Connection, PROTOCOL_VERSION};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -171,14 +171,29 @@ impl Peer {
         self.fetch_body(self.client.get(url).timeout(timeout)).await
     }
 
+    /// Fails if this peer, which is the leader, is too old to serve this node's mount.
+    pub fn check_forwarding_protocol(&self) -> Result<()> {
+        if self.member.resumes {
+            return Ok(());
+        }
+
+        let problem = format!(
+            "the leader, node \"{}\", runs cairn 0.2.0, whose forwarding protocol this version \
+             does not speak",
+            self.id
+        );
+        Err(usage(problem).with_hint("unmount every node of 0.2.0, upgrade it, and mount it again"))
+    }
+
     /// Opens the connection over which a mount forwards its filesystem calls. It uses a new client,
     /// so that it shares nothing with other requests, and runs on the current runtime.
     pub async fn connect_mount(&self, authorization: &HeaderValue) -> Result<Arc<Connection>> {
+        self.check_forwarding_protocol()?;
+
         let client = Self::new(&self.id, &self.member, authorization)?.client;
-        let (connection, calls) = Connection::new(self.member.resumes);
-        let version = if self.member.resumes { PROTOCOL_VERSION } else { OLDEST_PROTOCOL_VERSION };
-        let request =
-            client.post(self.url(&format!("{MOUNT_PATH}{version}"))).body(Body::wrap(calls));
+        let (connection, calls) = Connection::new();
+        let url = self.url(&format!("{MOUNT_PATH}{PROTOCOL_VERSION}"));
+        let request = client.post(url).body(Body::wrap(calls));
 
         let handshake = async {
             let response = request

@@ -43,7 +43,7 @@ use crate::protocol::request::{Message, encode};
 use crate::replication::voting::await_backlog;
 use crate::types::Ino;
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::vfs::forward::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, serve};
+use crate::vfs::forward::{PROTOCOL_VERSION, serve};
 use crate::volume::record_event;
 use crate::volume::settings::credentials::open_backends;
 
@@ -303,6 +303,20 @@ async fn handle_upload(
     Json(server.receive_upload(&headers, body).await.into())
 }
 
+/// Fails unless a mount speaks this node's version of the forwarding protocol. The mount's node
+/// shows the message, so that is worded for its operator.
+fn check_protocol_version(version: u32) -> Result<()> {
+    if version == PROTOCOL_VERSION {
+        return Ok(());
+    }
+
+    let outdated = if version < PROTOCOL_VERSION { "this node" } else { "the leader" };
+    Err(usage(format!(
+        "this node speaks forwarding protocol {version}, and the leader only {PROTOCOL_VERSION}; \
+         upgrade cairn on {outdated}, and mount it again"
+    )))
+}
+
 /// Serves the filesystem calls of another node's mount with `writes=forward`.
 async fn handle_mount(
     State(server): State<Server>,
@@ -311,16 +325,13 @@ async fn handle_mount(
     body: Body,
 ) -> Response {
     let admit = move |elector: &Elector| {
-        if !(OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&version) {
-            return Err(usage("the leader runs another version of cairn, with another protocol"));
-        }
+        check_protocol_version(version)?;
         let mount = elector
             .mount
             .upgrade()
             .ok_or_else(|| usage("the leader has no mount with writes=forward"))?;
         let member = bearer_token(&headers).and_then(|token| elector.node.member_with_token(token));
-        let can_resume = version == PROTOCOL_VERSION;
-        mount.admit(&member.unwrap_or_default(), can_resume)
+        mount.admit(&member.unwrap_or_default())
     };
 
     match server.blocking(admit).await {

@@ -10,9 +10,7 @@ use std::time::Duration;
 use cid::multibase::Base;
 use serde_json::json;
 
-use super::{
-    FromLeader, Message, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, ToLeader, decoder_of, encode,
-};
+use super::{FromLeader, Message, PROTOCOL_VERSION, ToLeader, decoder_of, encode};
 use crate::metadata::{ClientId, InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::types::cid::of_raw;
 use crate::types::{FileKind, Ino, Name, Timestamp};
@@ -24,6 +22,9 @@ use crate::vfs::forward::call::{
 use crate::vfs::forward::lock_table::{Lock, LockMode};
 use crate::vfs::interface::{CacheTimes, Entry, Position, WriteMode};
 use crate::vfs::{DirEntry, HandleId, OpenOptions, SetAttr, StatFs};
+
+/// The present version has all frames of the files from this version on.
+const FIRST_GOLDEN_VERSION: u32 = 2;
 
 const CALL_ID: u64 = 300;
 const INO: Ino = Ino(2);
@@ -279,7 +280,7 @@ fn frames_match_the_golden_file() {
     frames.add("drained", FromLeader::Drained);
 
     let repository = env!("CARGO_MANIFEST_DIR");
-    for version in OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION {
+    for version in FIRST_GOLDEN_VERSION..=PROTOCOL_VERSION {
         let path = format!("{repository}/tests/fixtures/golden/forwarding-{version}.tsv");
         for line in std::fs::read_to_string(path).unwrap().lines() {
             let (name, bytes) = line.split_once('\t').unwrap();

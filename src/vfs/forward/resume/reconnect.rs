@@ -57,11 +57,11 @@ struct Reconnection<'r> {
 }
 
 impl Reconnection<'_> {
-    /// Introduces the client to the leader, then reclaims its files and its locks. If the leader
-    /// cannot resume the earlier session, the client loses its locks and unsynced changes instead.
+    /// Introduces the client to the leader, then reclaims its files and its locks. If the link has
+    /// no leader, or one that does not know the client, it loses its locks and unsynced changes.
     async fn run(self) -> Outcome<()> {
         self.clear_logs_if_drained();
-        if !self.link.can_resume() {
+        if !self.link.is_writable() {
             self.abandon_session_state();
             *self.client.id.lock() = None;
             return Ok(());

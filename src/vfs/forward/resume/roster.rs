@@ -89,7 +89,7 @@ impl Roster {
     }
 
     /// Notes that the earlier mounts of `node` will not return.
-    pub fn replace_clients_of(&mut self, node: &str) {
+    fn replace_clients_of(&mut self, node: &str) {
         for client in self.clients.values_mut().filter(|client| client.node == node) {
             client.is_replaced = true;
         }

@@ -87,14 +87,6 @@ impl WriteLog {
         state.creation = Some(creation);
     }
 
-    /// Notes a change that was applied by a leader of an earlier release, and so cannot be
-    /// replayed.
-    pub fn note_unlogged(&self, serial: u64) {
-        let mut state = self.state.lock();
-        state.last_serial = state.last_serial.max(serial);
-        state.last_unlogged = Some(state.last_serial);
-    }
-
     /// Records the change that is about to be sent. The caller must hold `change_lock`.
     pub fn begin(&self, serial: u64, call: &Call) {
         self.state.lock().pending =

@@ -35,7 +35,7 @@ fn leader() -> (TestVolume, Host) {
 fn admit(host: &Host, node: &str) -> Arc<Session> {
     let node = node.to_owned();
     let has_lease = Arc::new(|| true);
-    host.admit(Applicant { node, has_lease, has_store: false, resumes: false }).unwrap()
+    host.admit(Applicant { node, has_lease, has_store: false }).unwrap()
 }
 
 fn fault_of(session: &Session, call: Call) -> Option<Fault> {

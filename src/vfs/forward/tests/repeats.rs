@@ -97,7 +97,7 @@ impl Leader {
     fn connect(&self, node: &str, previous: Option<&Mount>) -> Mount {
         let node = node.to_owned();
         let has_lease = Arc::new(|| true);
-        let applicant = Applicant { node, has_lease, has_store: false, resumes: true };
+        let applicant = Applicant { node, has_lease, has_store: false };
         let session = self.host.admit(applicant).unwrap();
 
         let reclaim = |step| run(&session, Call::Reclaim(step)).unwrap();

@@ -1,4 +1,4 @@
-//! A cluster of release 95125673 is upgraded one node at a time.
+//! A cluster of release 91adaaaf is upgraded one node at a time.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ fn exchange_files(lab: &Lab<'_>, stage: &str) {
 
 /// `CAIRN_OLD_BIN` is the binary of that release.
 #[test]
-#[ignore = "needs a build of release 95125673; in scripts/soak upgrade"]
+#[ignore = "needs a build of release 91adaaaf; in scripts/soak upgrade"]
 fn released_cluster_is_upgraded_one_node_at_a_time() {
     require_etcd();
     let released = std::env::var("CAIRN_OLD_BIN").expect("CAIRN_OLD_BIN is not set");
