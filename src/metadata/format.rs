@@ -18,8 +18,7 @@
 /// - 11: small synced files are stored inline in their staged records.
 /// - 12: small appends are stored inline too.
 ///
-/// Opening an older format builds the missing indexes and counters. Older rows are read without
-/// being rewritten.
+/// The first release wrote format 12, and an older format is refused.
 pub(super) const FORMAT: u32 = 12;
 
 /// The format that a volume gets with its first restore point. It locks out older versions of

@@ -1,5 +1,5 @@
-//! Opens the metadata of a volume: loads the counters, creates the root directory in an empty
-//! engine, and upgrades older formats.
+//! Opens the metadata of a volume: checks its format, loads the counters, and creates the root
+//! directory in an empty engine.
 //!
 //! [`Namespace`] is the entry point of the metadata layer. It owns one component for each group of
 //! rows, and all of them share one `Database`.
@@ -15,7 +15,6 @@ use super::catalog::notes::Notes;
 use super::catalog::pins::PinIndexes;
 use super::catalog::policies::PolicyRows;
 use super::catalog::staged::StagedRows;
-use super::catalog::stats::StatsDelta;
 use super::catalog::volume_facts::VolumeFacts;
 use super::checkpoint::apply::TreeUpdater;
 use super::checkpoint::dirty_marks;
@@ -52,12 +51,6 @@ use crate::types::{FileKind, Ino, Timestamp};
 
 /// The format number of an engine that has no rows yet.
 const EMPTY_ENGINE: u32 = 0;
-/// The first format whose counters include the pins with a corrupt or lost replica.
-const FORMAT_WITH_DAMAGE_COUNTERS: u32 = 5;
-/// The first format whose counters include each backend's trusted replicas and latest check.
-const FORMAT_WITH_TRUST_COUNTERS: u32 = 7;
-/// The first format whose pin indexes need no rebuilding.
-const FORMAT_WITH_ALL_PIN_INDEXES: u32 = 10;
 
 /// A volume's POSIX tree and catalog, stored in an [`Engine`].
 ///
@@ -105,12 +98,19 @@ impl Namespace {
     /// Opens the metadata in `engine`, creating the root directory if it is empty.
     ///
     /// # Errors
-    /// Fails with `TooNew` for a newer format, or with `Damaged` or `Storage`.
+    /// Fails with `TooNew` for a newer format, with `Storage` for one that is too old, or with
+    /// `Damaged`.
     pub fn open(engine: Arc<dyn Engine>, now: Timestamp) -> Result<Self, MetadataError> {
         let format: u32 = read_row(engine.as_ref(), keys::FORMAT)?.unwrap_or(EMPTY_ENGINE);
         if format > FORMAT_WITH_RESTORE_POINTS {
             let supported = FORMAT_WITH_RESTORE_POINTS;
             return Err(MetadataError::TooNew { found: format, supported });
+        }
+        if format != EMPTY_ENGINE && format < FORMAT {
+            return Err(MetadataError::Storage(format!(
+                "this volume's metadata has format {format}, which predates the first release; \
+                 open it once with cairn 0.3.0, which upgrades it to format {FORMAT}"
+            )));
         }
 
         // Rows that change from now on are marked for the next checkpoint in an epoch of their own.
@@ -119,14 +119,11 @@ impl Namespace {
             add_pending_receipt(tx)?;
             capture_versions(tx, points)
         })?;
-        let events = EventRows::open(&db, format)?;
-        let events_sealed = events.event_numbers().start;
+        let events = EventRows::open(&db)?;
         let namespace = Self::assemble(db, events)?;
 
         if format == EMPTY_ENGINE {
             namespace.initialise(now)?;
-        } else if format < FORMAT {
-            namespace.upgrade(format, events_sealed)?;
         }
 
         namespace.points.load()?;
@@ -192,32 +189,6 @@ impl Namespace {
             points,
             snapshots,
             db,
-        })
-    }
-
-    /// Builds the indexes and counters that a volume of the older `format` lacks.
-    fn upgrade(&self, format: u32, events_sealed: u64) -> Result<(), MetadataError> {
-        // This can be slow with a million pins.
-        let counted = if format < FORMAT_WITH_ALL_PIN_INDEXES {
-            self.pins.build_pin_indexes()?
-        } else {
-            StatsDelta::default()
-        };
-
-        // Raise the format, so that older versions never encounter rows that they cannot read.
-        self.db.run(|tx| {
-            if format < FORMAT_WITH_DAMAGE_COUNTERS {
-                tx.delta.corrupt = counted.corrupt;
-                tx.delta.lost = counted.lost;
-            }
-            if format < FORMAT_WITH_TRUST_COUNTERS {
-                tx.delta.adopt_recount(&counted);
-            }
-
-            tx.delta.touched = true;
-            tx.inner.put(keys::FORMAT, &encode(&FORMAT));
-            tx.inner.put(keys::EVENTS_SEALED, &encode(&events_sealed));
-            Ok(())
         })
     }
 

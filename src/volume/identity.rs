@@ -42,12 +42,14 @@ const CLOSING_MARKER: &str = "ending";
 /// the files of the metadata engine. Format 3 leaves written-off contents out of the metadata's
 /// counters and indexes, and has new checksums for staged data.
 const FORMAT: u32 = 3;
+/// The format that the first release wrote.
+const OLDEST_FORMAT: u32 = 2;
 
 /// The identity of a volume folder, stored in `volume.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Folder format: 3, or lower if only earlier releases have opened the folder.
+    /// Folder format: 3, or 2 if only earlier releases have opened the folder.
     pub format: u32,
     /// Permanent id of the volume.
     pub id: VolumeId,
@@ -80,7 +82,7 @@ impl Identity {
     ///
     /// # Errors
     /// `NotFound` if the folder is not a volume; `Damaged` if the file cannot be parsed; `Failed`
-    /// for a newer format or an I/O error.
+    /// for an unsupported format or an I/O error.
     pub fn load(volume: &Path) -> Result<Self, Failure> {
         #[derive(Deserialize)]
         struct FormatHeader {
@@ -107,6 +109,15 @@ impl Identity {
         if header.format > FORMAT {
             let text = format!(
                 "{} has format {}, but this cairn supports only up to {FORMAT}; use a newer cairn",
+                volume.display(),
+                header.format
+            );
+            return Err(Error::new(ErrorCode::Failed, text).into());
+        }
+        if header.format < OLDEST_FORMAT {
+            let text = format!(
+                "{} has format {}, which predates the first release; open it once with cairn \
+                 0.3.0, which upgrades it",
                 volume.display(),
                 header.format
             );

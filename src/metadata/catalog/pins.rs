@@ -24,8 +24,6 @@
 use std::ops::{ControlFlow, Range, RangeInclusive};
 use std::sync::Arc;
 
-use super::backends;
-use super::stats::StatsDelta;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
@@ -395,20 +393,6 @@ pub(crate) fn index_pin(
     }
 }
 
-/// Adds the content records with these keys to the indexes, and returns the records.
-fn index_contents(tx: &mut Tx<'_>, content_keys: &[Vec<u8>]) -> Vec<ContentRecord> {
-    let mut records = Vec::new();
-    for key in content_keys {
-        // A damaged row must not prevent startup: `fsck` reports it.
-        let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
-        let Ok(root) = Cid::try_from(keys::without_table(key)) else { continue };
-        let queue_row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();
-        index_pin(tx, &root, IndexedRows::ABSENT, IndexedRows::new(&record, queue_row.as_ref()));
-        records.push(record);
-    }
-    records
-}
-
 /// Returns the pin to which a row in the key ranges of `order` refers. Returns `None` if its
 /// content record is missing or unreferenced. Only [`PinOrder::lost`] lists what is written off.
 fn read_pin(
@@ -504,45 +488,5 @@ impl PinIndexes {
         }
 
         Ok(page)
-    }
-
-    /// Builds the pin indexes for a volume that has none, in bounded pages, and returns replica
-    /// counts by state. An interrupted build restarts from the beginning.
-    pub fn build_pin_indexes(&self) -> Result<StatsDelta> {
-        let since = backends::trusted_since(self.db.snapshot()?.as_ref())?;
-        let pins = self.db.stats().pins;
-        tracing::info!(pins, "upgrading an older volume: building the pin indexes");
-
-        // Clear the rows of an interrupted build. A version without these indexes may have changed
-        // content records since.
-        for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
-            self.clear_table(table)?;
-        }
-
-        let mut start = vec![keys::CONTENT];
-        let mut counted = StatsDelta::default();
-        loop {
-            let page = self.db.snapshot()?.key_page(&start, &[keys::CONTENT + 1], PAGE)?;
-            let Some(last) = page.last() else { return Ok(counted) };
-            let records = self.db.run(|tx| Ok(index_contents(tx, &page)))?;
-            for record in &records {
-                counted.content(None, Some(record), &since);
-            }
-            start = keys::successor(last);
-        }
-    }
-
-    /// Deletes every row of an index, one page per transaction.
-    fn clear_table(&self, table: u8) -> Result<()> {
-        let mut start = vec![table];
-        loop {
-            let page = self.db.snapshot()?.key_page(&start, &[table + 1], PAGE)?;
-            let Some(last) = page.last() else { return Ok(()) };
-            self.db.run(|tx| {
-                page.iter().for_each(|key| tx.inner.delete(key));
-                Ok(())
-            })?;
-            start = keys::successor(last);
-        }
     }
 }

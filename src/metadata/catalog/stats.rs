@@ -121,12 +121,6 @@ pub(crate) struct StatsDelta {
 }
 
 impl StatsDelta {
-    /// Copies the counters that older formats lacked from a recount.
-    pub fn adopt_recount(&mut self, counted: &Self) {
-        self.trusted.clone_from(&counted.trusted);
-        self.newest.clone_from(&counted.newest);
-    }
-
     /// Returns whether the commit can skip storing the counters.
     pub fn is_empty(&self) -> bool {
         !self.touched && self.files == 0 && self.directories == 0 && self.bytes == 0

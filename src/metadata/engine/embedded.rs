@@ -12,8 +12,8 @@ mod damage_note;
 mod errors;
 mod expiry;
 mod external_sort;
+mod fjall_journal;
 mod free_space;
-mod legacy_journal;
 mod lsm_tree;
 pub(in crate::metadata) mod redo;
 mod salvage;
@@ -34,7 +34,7 @@ use crate::runtime::{DiskSpace, Worker, descriptor_share};
 use crate::telemetry::metrics;
 
 use self::conflicts::{ActiveTransaction, ConflictDetector, ReadSet};
-use self::errors::{open_error, storage_error};
+use self::errors::{io_error, open_error};
 use self::expiry::ExpiredRange;
 use self::free_space::{CommitKind, FreeSpace};
 use self::lsm_tree::{LsmTree, View};
@@ -120,8 +120,7 @@ impl EmbeddedEngine {
         memtable_bytes: u64,
         space: FreeSpace,
     ) -> Result<Self> {
-        // Old volumes wrote to fjall's own journal, whose torn tail would keep fjall from opening.
-        legacy_journal::truncate_torn_tail(dir)?;
+        fjall_journal::check(dir)?;
         let expired = ExpiredRange::default();
         let database = Database::builder(dir)
             .cache_size(cache_bytes)
@@ -144,8 +143,7 @@ impl EmbeddedEngine {
         };
         let rows = database.keyspace("rows", options).map_err(|e| open_error(&e))?;
         let blocks = database.keyspace("blocks", options).map_err(|e| open_error(&e))?;
-        legacy_journal::flush_to_tables(dir, &database, [&rows, &blocks])
-            .map_err(|e| storage_error(&e))?;
+        fjall_journal::release_space(dir).map_err(io_error)?;
 
         let tree = Arc::new(LsmTree::open(dir, database, [rows, blocks], memtable_bytes)?);
         let shared = Arc::clone(&tree);

@@ -27,9 +27,6 @@ const EVENTS_PER_TRANSACTION: u64 = 4096;
 /// and a client with a saved cursor would miss events that reused them.
 const RECOVERY_NUMBER_GAP: u64 = 1 << 20;
 
-/// Before this format, an event's row was deleted once it was checkpointed.
-const FORMAT_WITH_SEALED_EVENTS: u32 = 4;
-
 /// Returns the keys of the `count` oldest rows, starting at event `from`.
 fn oldest_keys(reader: &dyn Reader, from: u64, count: u64) -> Result<Vec<Vec<u8>>> {
     if count == 0 {
@@ -72,14 +69,11 @@ pub(crate) struct EventRows {
 
 impl EventRows {
     /// Counts the rows. The next number is never one that a checkpoint or a file has used.
-    pub fn open(db: &Arc<Database>, format: u32) -> Result<Arc<Self>> {
+    pub fn open(db: &Arc<Database>) -> Result<Arc<Self>> {
         // The first event that no checkpoint contains.
         let checkpointed: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
-        let legacy_first_unsealed =
-            if format < FORMAT_WITH_SEALED_EVENTS { checkpointed } else { 0 };
         // Event numbers start at 1.
-        let first_unsealed =
-            db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_first_unsealed).max(1);
+        let first_unsealed = db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(1);
         let mut next = checkpointed.max(first_unsealed);
         let mut rows = 0;
         let start = keys::number(keys::EVENT, first_unsealed);

@@ -1,4 +1,4 @@
-//! Tests of the pin indexes: listings, their cost, and upgrades of older formats.
+//! Tests of the pin indexes: listings, their cost, and the refusal of a format without them.
 //!
 //! A *pin* is a content to which at least one file refers.
 
@@ -7,7 +7,6 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::super::records::{decode, encode};
 use super::super::{
     BackendRecord, Change, Commit, ContentCommit, ContentRecord, CopyRecord, CopyState, Engine,
     MemoryEngine, MetadataError, Namespace, PinOrder, PinState, QueueRecord, VerifyMethod, keys,
@@ -123,71 +122,22 @@ fn put(tree: &Namespace, key: &[u8], value: &[u8]) {
 }
 
 #[test]
-fn format_4_upgrade_builds_indexes() {
-    let fresh = tree_over(Arc::new(MemoryEngine::default()));
-    sample(&fresh);
-
-    // In format 4, a queue row's `since` was the file's mtime.
-    fresh
-        .update_all_contents(&mut |_, _, row| {
-            if let Some(row) = row.as_mut().filter(|row| row.since.seconds == 40) {
-                row.since = at(30);
-            }
-        })
-        .unwrap();
-
-    let tree = tree_over(format_4_engine());
-    assert_sound(&tree);
-    assert_eq!(tree.stats(), fresh.stats());
-    assert_eq!((tree.stats().corrupt, tree.stats().lost), (1, 2));
-
-    let trusted = |id: &str| tree.stats().trusted.get(&id.parse().unwrap()).copied();
-    assert_eq!((trusted("b"), trusted("c")), (Some((2, 1)), Some((2, 0))));
-    for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
-        assert!(!keys_of(&tree, table).is_empty());
-        assert_eq!(keys_of(&tree, table), keys_of(&fresh, table));
-    }
-
-    let format = tree.engine().get(keys::FORMAT).unwrap().unwrap();
-    assert_eq!(decode::<u32>(keys::FORMAT, &format).unwrap(), 12);
-}
-
-#[test]
-fn format_9_upgrade_adds_missing_data() {
-    let tree = tree_over(Arc::new(MemoryEngine::default()));
-    sample(&tree);
-    let sorted_keys = keys_of(&tree, keys::SORTED);
-    let stats = tree.stats();
-
-    let mut tx = tree.engine().begin().unwrap();
-    sorted_keys.iter().for_each(|key| tx.delete(key));
-    tx.put(keys::FORMAT, &encode(&9u32));
-    assert_eq!(tx.commit().unwrap(), Commit::Done);
-
-    let tree = tree_over(Arc::clone(tree.engine()));
-    assert_eq!((keys_of(&tree, keys::SORTED), tree.stats()), (sorted_keys, stats));
-    assert_sound(&tree);
-}
-
-#[test]
-fn interrupted_upgrade_restarts() {
+fn unreleased_format_is_refused_untouched() {
     let engine = format_4_engine();
-    let expected = keys_of(&tree_over(format_4_engine()), keys::AT_RISK);
-    {
-        // Add stale index rows, as left by an interrupted build after which an older version
-        // changed the records.
-        let tree = tree_over(Arc::new(MemoryEngine::default()));
-        for n in 0..1500u32 {
-            add_file(&tree, &n.to_string(), record(PinState::BelowMin, Vec::new()), false);
-        }
-        let mut tx = engine.begin().unwrap();
-        keys_of(&tree, keys::AT_RISK).iter().for_each(|key| tx.put(key, &[]));
-        assert_eq!(tx.commit().unwrap(), Commit::Done);
-    }
+    let rows = || {
+        let mut found = Vec::new();
+        let mut keep = |key: &[u8], value: &[u8]| {
+            found.push((key.to_vec(), value.to_vec()));
+            ControlFlow::Continue(())
+        };
+        engine.snapshot().unwrap().scan(&[0], &[u8::MAX], &mut keep).unwrap();
+        found
+    };
+    let before = rows();
 
-    let tree = tree_over(Arc::clone(&engine));
-    assert_eq!(keys_of(&tree, keys::AT_RISK), expected);
-    assert_sound(&tree);
+    let error = Namespace::open(Arc::clone(&engine), at(1)).err().unwrap();
+    assert!(error.to_string().contains("format 4, which predates the first release"), "{error}");
+    assert_eq!(rows(), before);
 }
 
 /// Collects all pages of a listing, and asserts each page's bounds.

@@ -99,18 +99,22 @@ fn a_volume_of_a_newer_format_is_refused_untouched() {
 }
 
 #[test]
-fn format_1_volume_is_upgraded_and_locks_out_old_versions() {
+fn format_2_volume_is_upgraded_and_format_1_is_refused() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let path = volume.dir.join("volume.json");
     let newest = fs::read_to_string(&path).unwrap();
-    for format in [1, 2] {
-        let older = newest.replace("\"format\": 3", &format!("\"format\": {format}"));
-        assert_ne!(older, newest);
-        fs::write(&path, older).unwrap();
-        volume.cairn(&["fsck"]).ok();
-        assert_eq!(fs::read_to_string(&path).unwrap(), newest);
-    }
+    let with_format =
+        |format: u32| newest.replace("\"format\": 3", &format!("\"format\": {format}"));
+    assert_ne!(with_format(2), newest);
+
+    fs::write(&path, with_format(1)).unwrap();
+    volume.cairn(&["fsck"]).fails(1, &["format 1", "predates the first release"]);
+    assert_eq!(fs::read_to_string(&path).unwrap(), with_format(1));
+
+    fs::write(&path, with_format(2)).unwrap();
+    volume.cairn(&["fsck"]).ok();
+    assert_eq!(fs::read_to_string(&path).unwrap(), newest);
 }
 
 #[test]

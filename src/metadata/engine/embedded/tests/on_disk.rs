@@ -1,4 +1,4 @@
-//! Tests of the log files: byte format, crashes between files, and migration from fjall's journal.
+//! Tests of the log files: byte format, crashes between files, and fjall's unused journal.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -206,28 +206,31 @@ fn failed_wal_sync_is_sticky_and_keeps_synced_data() {
 }
 
 #[test]
-fn legacy_journal_migrates_once_despite_torn_tail() {
+fn commits_in_fjalls_journal_are_refused_untouched() {
     let live = tempfile::tempdir().unwrap();
     let crashed = tempfile::tempdir().unwrap();
     let database = Database::builder(live.path()).open().unwrap();
-    let [rows, blocks] =
-        ["rows", "blocks"].map(|name| database.keyspace(name, Default::default).unwrap());
-    for (number, len) in [(1, 10), (2, 10), (3, 3000)] {
-        let mut batch = database.batch();
-        for row in (0..200).step_by(2) {
-            batch.insert(&rows, keys::number(b'k', row), vec![number; len]);
-            batch.insert(&blocks, keys::number(keys::BLOCK, row + 1), vec![number; len]);
-        }
-        batch.commit().unwrap();
-    }
-
+    let rows = database.keyspace("rows", Default::default).unwrap();
+    let mut batch = database.batch();
+    batch.insert(&rows, keys::number(b'k', 0), vec![1; 10]);
+    batch.commit().unwrap();
+    database.persist(fjall::PersistMode::SyncAll).unwrap();
     copy_folder(live.path(), crashed.path());
-    let journal = fs::File::options().write(true).open(crashed.path().join("0.jnl")).unwrap();
-    journal.write_all_at(&[0; 4096], 100 << 12).unwrap();
 
-    assert_eq!(last_commit(crashed.path()), 2);
-    assert_eq!(journal.metadata().unwrap().len(), 0);
+    let journal = crashed.path().join("0.jnl");
+    let before = fs::read(&journal).unwrap();
+    assert!(matches!(open(crashed.path()), Err(MetadataError::Unopenable(_))));
+    assert!(fs::read(&journal).unwrap() == before, "the journal has changed");
+}
 
-    commit(&open(crashed.path()).unwrap(), 4);
-    assert_eq!(last_commit(crashed.path()), 4);
+#[test]
+fn fjalls_journal_stays_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path()).unwrap();
+    commit(&engine, 1);
+    engine.tree.flush_all().unwrap();
+    drop(engine);
+
+    assert_eq!(fs::metadata(dir.path().join("0.jnl")).unwrap().len(), 0);
+    assert_eq!(last_commit(dir.path()), 1);
 }
