@@ -4,20 +4,18 @@
 //! machine with no login, no `ca`, and a URL that does not imply TLS. The password is never in the
 //! file, which names its source instead.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use lettre::message::{Mailbox, Mailboxes};
 use reqwest::Url;
 
+use super::hooks::HookConfig;
 use crate::runtime::SecretSource;
 use crate::types::error::{Result, usage};
 use crate::types::input::path::parse_path;
 use crate::types::printable;
 
-/// Separates the recipients in the value of the `to` setting. No address contains it.
-pub(super) const RECIPIENT_SEPARATOR: &str = "\n";
 /// RFC 5321 requires every server to accept this many recipients.
 const MAX_RECIPIENTS: usize = 100;
 const IMPLICIT_TLS_PORT: u16 = 465;
@@ -59,15 +57,17 @@ pub(crate) struct SmtpLogin {
 impl EmailConfig {
     /// Validates an SMTP URL and the settings beside it. Errors never repeat the URL or the
     /// password, either of which may hold a secret by mistake.
-    pub(super) fn parse(url: &str, settings: &BTreeMap<String, String>) -> Result<Self> {
-        let get = |key: &str| settings.get(key).map(|value| value.trim());
+    pub(super) fn parse(url: &str, hook: &HookConfig) -> Result<Self> {
         let url = parse_url(url)?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_loopback = host.eq_ignore_ascii_case("localhost")
             || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
 
-        let login = parse_login(get("user"), get("password"))?;
-        let ca = get("ca").map(parse_path).transpose();
+        let login = parse_login(
+            hook.user.as_deref().map(str::trim),
+            hook.password.as_deref().map(str::trim),
+        )?;
+        let ca = hook.ca.as_deref().map(str::trim).map(parse_path).transpose();
         let ca = ca.map_err(|cause| usage(format!("a hook's `ca`: {cause}")))?;
         if ca.as_ref().is_some_and(|path| !path.is_absolute()) {
             return Err(usage("a hook's `ca` must be the absolute path of a PEM file"));
@@ -75,7 +75,7 @@ impl EmailConfig {
 
         let is_plain_local = is_loopback && login.is_none() && ca.is_none();
         let default_tls = if is_plain_local { SmtpTls::None } else { SmtpTls::StartTls };
-        let tls = parse_tls(get("tls"), &url, default_tls)?;
+        let tls = parse_tls(hook.tls.as_deref().map(str::trim), &url, default_tls)?;
         if tls == SmtpTls::None && login.is_some() && !is_loopback {
             return Err(usage(format!(
                 "tls = \"none\" would send the password to {host} unencrypted; remove `tls`"
@@ -91,9 +91,12 @@ impl EmailConfig {
             SmtpTls::None => PLAINTEXT_PORT,
         });
 
-        let from = get("from")
+        let from = hook
+            .from
+            .as_deref()
+            .map(str::trim)
             .ok_or_else(|| usage("an e-mail hook needs `from`, the sender's address"))?;
-        let to = parse_recipients(get("to"))?;
+        let to = parse_recipients(hook.to.as_deref().unwrap_or_default())?;
 
         let Ok([from]) = <[Mailbox; 1]>::try_from(parse_mailboxes("from", from)?) else {
             return Err(usage("a hook's `from` must be one address"));
@@ -143,13 +146,15 @@ fn parse_tls(setting: Option<&str>, url: &Url, default: SmtpTls) -> Result<SmtpT
     }
 }
 
-fn parse_recipients(setting: Option<&str>) -> Result<Vec<Mailbox>> {
-    let Some(list) = setting.filter(|list| !list.is_empty()) else {
+fn parse_recipients(entries: &[String]) -> Result<Vec<Mailbox>> {
+    let list = entries.join("\n");
+    let list = list.trim();
+    if list.is_empty() {
         return Err(usage("an e-mail hook needs `to`, a list of recipients"));
-    };
+    }
 
     let mut recipients = Vec::new();
-    for text in list.split(RECIPIENT_SEPARATOR) {
+    for text in list.lines() {
         recipients.extend(parse_mailboxes("to", text)?);
     }
     if recipients.len() > MAX_RECIPIENTS {
@@ -203,7 +208,6 @@ fn parse_mailboxes(key: &str, text: &str) -> Result<Vec<Mailbox>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::hooks::HookConfig;
 
     const ADDRESSES: &str =
         "from = 'Cairn <c@example.org>'\nto = ['a@example.org', 'b@example.org']";

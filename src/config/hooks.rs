@@ -1,14 +1,13 @@
 //! `[[hooks]]`: where alerts are delivered.
 //!
-//! A hook runs a command, posts to a webhook, or sends an e-mail. `cairn.toml` gives each kind keys
-//! of its own, which [`HookTable`] mirrors. The conversion to [`HookConfig`] rejects a table that
-//! mixes e-mail keys with those of another kind, and [`HookConfig::check`] validates the rest.
+//! A hook runs a command, posts to a webhook, or sends an e-mail. Each kind has keys of its own, and
+//! [`HookConfig::check`] rejects a table that mixes them.
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use super::email::{EmailConfig, RECIPIENT_SEPARATOR, SMTP_URL_FORM};
+use super::email::{EmailConfig, SMTP_URL_FORM};
 use crate::replication::AlarmKind;
 use crate::types::error::Result;
 
@@ -16,138 +15,73 @@ use crate::types::error::Result;
 const MAX_DEADLINE_S: u64 = 3600;
 
 /// `[[hooks]]`: a command, a webhook or the e-mail recipients that receive alerts.
-///
-/// An e-mail hook has its `smtp://` or `smtps://` URL in `webhook`, and its other keys in
-/// `headers`, with one recipient per line of `to`.
+// The nodes of a cluster identify a hook by a digest of its serialized form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "HookTable", into = "HookTable")]
+#[serde(deny_unknown_fields)]
 pub struct HookConfig {
     /// The kinds of alert to deliver.
     pub on: Vec<AlarmKind>,
     /// A program and its arguments. It receives the alert as JSON on standard input.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
     /// URL to which the alert is posted as JSON. Use `env:NAME` or `file:PATH` for a secret URL.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub webhook: String,
     /// HTTP headers for the webhook. Use `env:NAME` or `file:PATH` for secret values.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, String>,
+    /// URL of the server that sends the e-mail.
+    #[serde(default, deserialize_with = "server_url", skip_serializing_if = "Option::is_none")]
+    pub smtp: Option<String>,
+    /// The sender's address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The recipients. An entry may hold several addresses, separated by commas.
+    #[serde(default, deserialize_with = "recipients", skip_serializing_if = "Option::is_none")]
+    pub to: Option<Vec<String>>,
+    /// The user name at the SMTP server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// Where that user's password is kept: `file:/PATH`, `env:NAME` or `command:TEXT`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// The encryption of the connection: `starttls`, `implicit` or `none`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<String>,
+    /// A PEM file of certificate authorities to trust instead of the system's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
     /// Minimum seconds between deliveries of alerts with the same kind and subject.
+    #[serde(default = "default_interval_s")]
     pub interval_s: u64,
     /// Timeout for one delivery, in seconds.
+    #[serde(default = "default_deadline_s")]
     pub deadline_s: u64,
 }
 
-/// A hook as `cairn.toml` spells it. [`HookConfig`] is released and cannot gain fields.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct HookTable {
-    on: Vec<AlarmKind>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    command: Vec<String>,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    webhook: String,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    headers: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    smtp: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    from: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    to: Option<Recipients>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    user: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    password: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tls: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ca: Option<String>,
-    #[serde(default = "default_interval_s")]
-    interval_s: u64,
-    #[serde(default = "default_deadline_s")]
-    deadline_s: u64,
+/// Reads `smtp` as a URL with a scheme in lower case. A bare host means `smtp://`.
+fn server_url<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+    let Some(server) = Option::<String>::deserialize(input)? else { return Ok(None) };
+    let server = server.trim();
+    let (scheme, address) = server.split_once("://").unwrap_or(("smtp", server));
+    Ok(Some(format!("{}://{address}", scheme.to_ascii_lowercase())))
 }
 
-#[derive(Serialize, Deserialize)]
-#[serde(untagged, expecting = "`to` must be an e-mail address or a list of them")]
-enum Recipients {
-    One(String),
-    Many(Vec<String>),
-}
-
-impl TryFrom<HookTable> for HookConfig {
-    type Error = String;
-
-    fn try_from(table: HookTable) -> Result<Self, String> {
-        let HookTable { on, command, mut webhook, mut headers, interval_s, deadline_s, .. } = table;
-        let to = table.to.map(|to| match to {
-            Recipients::One(address) => address,
-            Recipients::Many(addresses) => addresses.join(RECIPIENT_SEPARATOR),
-        });
-        let email_keys = [
-            ("from", table.from),
-            ("to", to),
-            ("user", table.user),
-            ("password", table.password),
-            ("tls", table.tls),
-            ("ca", table.ca),
-        ];
-        let mut email_settings =
-            email_keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
-
-        if let Some(server) = table.smtp {
-            if !command.is_empty() || !webhook.is_empty() {
-                return Err("a hook has only one of `command`, `webhook` and `smtp`".into());
-            }
-            if !headers.is_empty() {
-                return Err("a hook's `headers` require a webhook".into());
-            }
-
-            let server = server.trim();
-            let (scheme, address) = server.split_once("://").unwrap_or(("smtp", server));
-            webhook = format!("{}://{address}", scheme.to_ascii_lowercase());
-            if !is_smtp_url(&webhook) {
-                return Err(SMTP_URL_FORM.into());
-            }
-            headers = email_settings.collect();
-        } else if is_smtp_url(&webhook) {
-            return Err("an SMTP server goes in a hook's `smtp` key, not in `webhook`".into());
-        } else if let Some((key, _)) = email_settings.next() {
-            return Err(format!("a hook's `{key}` requires `smtp`, the server that sends e-mail"));
-        }
-
-        Ok(Self { on, command, webhook, headers, interval_s, deadline_s })
+/// Reads `to`, which is a text or a list of texts, as one entry for each line.
+fn recipients<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "`to` must be an e-mail address or a list of them")]
+    enum Recipients {
+        One(String),
+        Many(Vec<String>),
     }
-}
 
-impl From<HookConfig> for HookTable {
-    fn from(hook: HookConfig) -> Self {
-        let HookConfig { on, command, mut webhook, mut headers, interval_s, deadline_s } = hook;
-
-        let mut smtp = None;
-        let mut email = BTreeMap::new();
-        if is_smtp_url(&webhook) {
-            smtp = Some(std::mem::take(&mut webhook));
-            email = std::mem::take(&mut headers);
-        }
-
-        let split_recipients =
-            |to: String| to.split(RECIPIENT_SEPARATOR).map(str::to_owned).collect();
-        Self {
-            on,
-            command,
-            webhook,
-            headers,
-            smtp,
-            from: email.remove("from"),
-            to: email.remove("to").map(split_recipients).map(Recipients::Many),
-            user: email.remove("user"),
-            password: email.remove("password"),
-            tls: email.remove("tls"),
-            ca: email.remove("ca"),
-            interval_s,
-            deadline_s,
-        }
-    }
+    let texts = match Option::<Recipients>::deserialize(input)? {
+        None => return Ok(None),
+        Some(Recipients::One(text)) => vec![text],
+        Some(Recipients::Many(texts)) => texts,
+    };
+    Ok(Some(texts.iter().flat_map(|text| text.split('\n')).map(str::to_owned).collect()))
 }
 
 fn is_smtp_url(url: &str) -> bool {
@@ -165,7 +99,7 @@ fn default_deadline_s() -> u64 {
 impl HookConfig {
     /// Returns the settings of an e-mail hook, or `None` for another kind of hook.
     pub(crate) fn email(&self) -> Option<Result<EmailConfig>> {
-        is_smtp_url(&self.webhook).then(|| EmailConfig::parse(&self.webhook, &self.headers))
+        self.smtp.as_ref().map(|url| EmailConfig::parse(url, self))
     }
 
     /// Validates the hook.
@@ -173,6 +107,7 @@ impl HookConfig {
     /// # Errors
     /// Returns a user-facing description of the first problem.
     pub fn check(&self) -> Result<(), String> {
+        self.check_email_keys()?;
         if self.on.is_empty() {
             let kinds = AlarmKind::ALL.map(AlarmKind::as_str).join(", ");
             return Err(format!(
@@ -201,6 +136,35 @@ impl HookConfig {
         Ok(())
     }
 
+    /// Checks that the keys of an e-mail hook are not mixed with those of another kind.
+    fn check_email_keys(&self) -> Result<(), String> {
+        if let Some(url) = &self.smtp {
+            if !self.command.is_empty() || !self.webhook.is_empty() {
+                return Err("a hook has only one of `command`, `webhook` and `smtp`".into());
+            }
+            if !self.headers.is_empty() {
+                return Err("a hook's `headers` require a webhook".into());
+            }
+            return if is_smtp_url(url) { Ok(()) } else { Err(SMTP_URL_FORM.into()) };
+        }
+        if is_smtp_url(&self.webhook) {
+            return Err("an SMTP server goes in a hook's `smtp` key, not in `webhook`".into());
+        }
+
+        let email_keys = [
+            ("from", self.from.is_some()),
+            ("to", self.to.is_some()),
+            ("user", self.user.is_some()),
+            ("password", self.password.is_some()),
+            ("tls", self.tls.is_some()),
+            ("ca", self.ca.is_some()),
+        ];
+        if let Some((key, _)) = email_keys.into_iter().find(|(_, is_set)| *is_set) {
+            return Err(format!("a hook's `{key}` requires `smtp`, the server that sends e-mail"));
+        }
+        Ok(())
+    }
+
     /// Checks that the hook has exactly one destination, and that it is well-formed.
     fn check_destination(&self) -> Result<(), String> {
         if let Some(program) = self.command.first() {
@@ -215,11 +179,11 @@ impl HookConfig {
             return Ok(());
         }
 
-        if self.webhook.is_empty() {
-            return Err("a hook needs a `command`, a `webhook`, or `smtp` for e-mail".into());
-        }
         if self.email().transpose()?.is_some() {
             return Ok(());
+        }
+        if self.webhook.is_empty() {
+            return Err("a hook needs a `command`, a `webhook`, or `smtp` for e-mail".into());
         }
 
         let schemes = ["https://", "http://", "env:", "file:/"];

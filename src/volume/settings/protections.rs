@@ -44,7 +44,7 @@ fn may_hold_secret(hook: &HookConfig) -> bool {
     // A URL with only a scheme, a host and a port has no place for a token.
     let is_bare = |url: Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
     if hook.email().is_some() {
-        return hook.headers.get("password").is_some_and(is_literal);
+        return hook.password.as_ref().is_some_and(is_literal);
     }
     let has_secret_url = is_literal(&hook.webhook) && !Url::parse(&hook.webhook).is_ok_and(is_bare);
     // Any argument of a command may be a secret.
