@@ -93,8 +93,7 @@ mod tests {
 
     use super::*;
     use crate::protocol::handler::ProgressReport;
-    use crate::protocol::released::command::Command;
-    use crate::types::error::Failure;
+    use crate::types::error::Error;
 
     fn event(number: u64) -> Value {
         serde_json::json!({
@@ -108,20 +107,20 @@ mod tests {
     struct EndlessEvents(AtomicUsize);
 
     impl Handler for EndlessEvents {
-        fn handle(
+        fn call(
             &self,
-            _: Command,
+            _: &Message,
             _: i32,
             _: &mut dyn FnMut(ProgressReport),
-        ) -> Result<Value, Failure> {
+        ) -> Result<Value, Error> {
             Ok(Value::Null)
         }
 
-        fn stream(
+        fn call_stream(
             &self,
-            _: &Command,
+            _: &Message,
             item: &mut dyn FnMut(Option<Value>) -> bool,
-        ) -> Option<Result<Value, Failure>> {
+        ) -> Option<Result<Value, Error>> {
             self.0.fetch_add(1, Ordering::SeqCst);
             let mut number = 0;
             while item(Some(event(number))) {

@@ -17,21 +17,16 @@ use tower::ServiceExt as _;
 use super::auth::Role;
 use super::{Auth, Files, Provider, Site, router, routes};
 use crate::protocol::handler::{Handler, ProgressReport};
-use crate::protocol::released::command::Command;
+use crate::protocol::request::Message;
 use crate::runtime::SystemClock;
-use crate::types::error::{Failure, not_found};
+use crate::types::error::{Error, not_found};
 
 /// A handler that responds to every command with `NotFound`.
 struct NotFoundHandler;
 
 impl Handler for NotFoundHandler {
-    fn handle(
-        &self,
-        _: Command,
-        _: i32,
-        _: &mut dyn FnMut(ProgressReport),
-    ) -> Result<Value, Failure> {
-        Err(not_found("there is nothing").into())
+    fn call(&self, _: &Message, _: i32, _: &mut dyn FnMut(ProgressReport)) -> Result<Value, Error> {
+        Err(not_found("there is nothing"))
     }
 }
 

@@ -360,7 +360,7 @@ mod tests {
     use super::*;
     use crate::protocol::released::command::Command;
     use crate::protocol::request::IntoMessage;
-    use crate::types::error::Failure;
+    use crate::types::error::Error;
 
     /// A handler that counts its calls. `Fetch` blocks until `unblock` is triggered.
     #[derive(Default)]
@@ -370,14 +370,14 @@ mod tests {
     }
 
     impl Handler for CountingHandler {
-        fn handle(
+        fn call(
             &self,
-            command: Command,
+            message: &Message,
             _: i32,
             progress: &mut dyn FnMut(ProgressReport),
-        ) -> Result<Value, Failure> {
+        ) -> Result<Value, Error> {
             let number = self.calls.fetch_add(1, Ordering::SeqCst);
-            if command == Command::Fetch {
+            if message.name() == "fetch" {
                 progress(ProgressReport { what: "blocks".into(), done: 3, total: None });
                 assert!(self.unblock.wait(Duration::from_mins(1)));
             }

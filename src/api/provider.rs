@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use axum::Router;
 use quick_cache::sync::Cache;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
@@ -25,7 +24,6 @@ use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
 use crate::protocol::handler::Handler;
 use crate::protocol::operations::backend::heal::{Heal, Trim};
-use crate::protocol::released::command::Command;
 use crate::protocol::request::{IntoMessage, Message, Request, decode};
 use crate::types::error::Result;
 
@@ -125,13 +123,6 @@ pub struct Provider {
     pub(super) status_cache: ResponseCache,
 }
 
-fn decode_json<T: DeserializeOwned>(value: Value) -> Result<T, Problem> {
-    serde_json::from_value(value).map_err(|error| {
-        let text = format!("cannot decode the response: {error}");
-        Problem::new(ProblemCode::Failed, text)
-    })
-}
-
 impl Provider {
     /// Creates the provider for an open volume. `partial` is the directory for incomplete uploads.
     #[must_use]
@@ -167,14 +158,6 @@ impl Provider {
     /// Sets the folder by which the dashboard's pages name the volume.
     pub(crate) fn for_folder(self, folder: PathBuf) -> Self {
         Self { folder: Some(folder), ..self }
-    }
-
-    /// Runs a command and returns its response, as `cairn --json` prints it.
-    ///
-    /// # Errors
-    /// Returns the command's failure, or `timeout` if it takes too long.
-    pub async fn value(&self, command: Command) -> Result<Value, Problem> {
-        self.run_blocking(move |handler| Ok(handler.handle(command, NO_CLIENT, &mut |_| {})?)).await
     }
 
     /// Runs a request with the permissions of the volume's owner.
@@ -223,14 +206,6 @@ impl Provider {
                 Err(Problem::new(ProblemCode::Timeout, text))
             }
         }
-    }
-
-    /// Runs a command and deserializes its response.
-    ///
-    /// # Errors
-    /// Fails like [`Provider::value`], or if the response does not match `T`.
-    pub async fn get<T: DeserializeOwned>(&self, command: Command) -> Result<T, Problem> {
-        decode_json(self.value(command).await?)
     }
 
     /// Acquires a permit for a file or archive transfer. Fails at once if none is available.

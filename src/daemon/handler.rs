@@ -30,8 +30,7 @@ use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
 use crate::protocol::operations::daemon::{ServeGateway, ServeHttp};
 use crate::protocol::operations::status::events::ListEvents;
 use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::released::command::Command;
-use crate::protocol::request::{IntoMessage, Message, Request};
+use crate::protocol::request::{Message, Request};
 use crate::replication::voting::await_backlog;
 use crate::replication::{Level, Policy};
 use crate::types::error::{Failure, PathError, Result, busy, failed};
@@ -257,15 +256,6 @@ impl DaemonState {
 }
 
 impl Handler for DaemonState {
-    fn handle(
-        &self,
-        command: Command,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
-        Ok(self.call(&command.into_message()?, client, progress)?)
-    }
-
     fn call(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         if message.is_from_http() {
             remote::admit_http(self.volume()?.as_ref(), message)?;
@@ -282,18 +272,6 @@ impl Handler for DaemonState {
         let volume = self.volume().ok()?;
         let completed_commands = self.completed_commands.load(Ordering::Acquire);
         Some([completed_commands, volume.namespace.commits(), volume.vfs.changes()])
-    }
-
-    fn stream(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        let result = match command.clone().into_message() {
-            Ok(message) => self.call_stream(&message, item)?,
-            Err(error) => Err(error),
-        };
-        Some(result.map_err(Failure::from))
     }
 
     fn call_stream(

@@ -7,7 +7,6 @@ use serde_json::Value;
 use super::state::DaemonState;
 use super::stop_signal::StopSignal;
 use crate::protocol::handler::{Handler, Progress};
-use crate::protocol::released::command::Command;
 use crate::protocol::request::Message;
 use crate::types::error::{Failure, Result};
 use crate::volume::Volume;
@@ -38,15 +37,6 @@ impl Offline {
 }
 
 impl Handler for Offline {
-    fn handle(
-        &self,
-        command: Command,
-        client: i32,
-        progress: Progress<'_>,
-    ) -> Result<Value, Failure> {
-        self.daemon_state.handle(command, client, progress)
-    }
-
     fn call(&self, message: &Message, client: i32, progress: Progress<'_>) -> Result<Value> {
         self.daemon_state.call(message, client, progress)
     }
@@ -57,13 +47,5 @@ impl Handler for Offline {
         item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value>> {
         self.daemon_state.call_stream(message, item)
-    }
-
-    fn stream(
-        &self,
-        command: &Command,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
-        self.daemon_state.stream(command, item)
     }
 }

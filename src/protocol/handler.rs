@@ -7,8 +7,6 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::released::adapter::to_command;
-use super::released::command::Command;
 use super::request::Message;
 use crate::protocol::auth::Access;
 use crate::types::error::{Error, Failure, Result, usage};
@@ -75,20 +73,8 @@ pub type Seen = [u64; 3];
 
 /// Executes commands on a volume.
 pub trait Handler: Send + Sync + 'static {
-    /// Executes one command. `client` is the pid of the requesting process, whose file descriptors
+    /// Executes one request. `client` is the pid of the requesting process, whose file descriptors
     /// are opened through `/proc`.
-    ///
-    /// # Errors
-    /// Returns the command's [`Failure`].
-    fn handle(
-        &self,
-        command: Command,
-        client: i32,
-        progress: &mut dyn FnMut(ProgressReport),
-    ) -> Result<Value, Failure>;
-
-    /// Executes a request of any operation, including those that have no [`Command`]. The default
-    /// passes it to [`Handler::handle`].
     ///
     /// # Errors
     /// Returns the operation's error, or `Usage` for an unknown operation.
@@ -97,34 +83,23 @@ pub trait Handler: Send + Sync + 'static {
         message: &Message,
         client: i32,
         progress: &mut dyn FnMut(ProgressReport),
-    ) -> Result<Value> {
-        Ok(self.handle(to_command(message)?, client, progress)?)
-    }
+    ) -> Result<Value>;
 
-    /// Like [`Handler::stream`], for a request of any operation.
+    /// Executes a streaming request, or returns `None` for any other request.
+    ///
+    /// `item` receives each value, or `None` when there is nothing new, and returns whether the
+    /// client is still connected.
     fn call_stream(
         &self,
-        message: &Message,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
+        _message: &Message,
+        _item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value>> {
-        Some(self.stream(&to_command(message).ok()?, item)?.map_err(Error::from))
+        None
     }
 
     /// Returns counters that stay equal until a client changes something, by a command or through
     /// the mount. Returns `None` if they are unavailable.
     fn seen(&self) -> Option<Seen> {
-        None
-    }
-
-    /// Executes a streaming command, or returns `None` for any other command.
-    ///
-    /// `item` receives each value, or `None` when there is nothing new, and returns whether the
-    /// client is still connected.
-    fn stream(
-        &self,
-        _command: &Command,
-        _item: &mut dyn FnMut(Option<Value>) -> bool,
-    ) -> Option<Result<Value, Failure>> {
         None
     }
 

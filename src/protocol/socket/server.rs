@@ -142,7 +142,7 @@ mod tests {
     use crate::protocol::handler::ProgressReport;
     use crate::protocol::released::command::Command;
     use crate::protocol::socket::client::connect;
-    use crate::types::error::Failure;
+    use crate::types::error::Error;
 
     #[derive(Default)]
     struct PanickingHandler {
@@ -150,12 +150,12 @@ mod tests {
     }
 
     impl Handler for PanickingHandler {
-        fn handle(
+        fn call(
             &self,
-            _: Command,
+            _: &Message,
             _: i32,
             _: &mut dyn FnMut(ProgressReport),
-        ) -> Result<Value, Failure> {
+        ) -> Result<Value, Error> {
             self.calls.fetch_add(1, Ordering::SeqCst);
             panic!("a planted fault");
         }
