@@ -163,13 +163,13 @@ fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
         record.path.clear();
     }
 
-    let warnings = status.safety.iter_mut().flat_map(|safety| &mut safety.warnings);
+    let warnings = status.safety.warnings.iter_mut();
     for warning in warnings.filter(|warning| warning.starts_with(WARNING_START)) {
         *warning = format!("{WARNING_START} ({OWNER_ONLY})");
     }
 
     status.checkpoint.cid = None;
-    for conflict in status.safety.iter_mut().flat_map(|safety| &mut safety.conflicts) {
+    for conflict in &mut status.safety.conflicts {
         conflict.cid.clear();
     }
     status

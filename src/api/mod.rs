@@ -5,7 +5,6 @@
 //! operation has one implementation.
 
 mod aliases;
-pub mod answers;
 mod archive_body;
 mod auth;
 mod change;

@@ -166,9 +166,7 @@ fn complete_for_cluster(node: &Node, message: &Message, response: Value) -> Resu
     match message.name() {
         GetStatus::NAME => {
             let mut status: VolumeStatus = decode(response)?;
-            if let Some(safety) = &mut status.safety {
-                safety.warnings.extend(node.warnings());
-            }
+            status.safety.warnings.extend(node.warnings());
             encode(&status)
         }
         EditKeys::NAME => encode(&EditedKeys { outdated_nodes: node.announce_keys() }),

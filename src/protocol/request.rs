@@ -86,6 +86,10 @@ const NESTED_GROUPS: [(&str, &str); 5] = [
     ("token", "token"),
 ];
 
+/// The next step if a client and a daemon do not understand each other.
+const RESTART_HINT: &str =
+    "if the daemon runs an older cairn than this command, restart the mount with this version";
+
 /// Returns the key that holds the inner request, or `None` if `group` is not nested.
 fn nesting_key(group: &str) -> Option<&'static str> {
     NESTED_GROUPS.iter().find(|(name, _)| *name == group).map(|(_, key)| *key)
@@ -246,10 +250,7 @@ impl Message {
 
     /// Returns the failure for an operation that this version does not have.
     pub(crate) fn unknown(&self) -> Error {
-        decode_error(format_args!(
-            "unknown operation `{}`; is the daemon older than this client?",
-            self.name
-        ))
+        decode_error(format_args!("unknown operation `{}`", self.name)).with_hint(RESTART_HINT)
     }
 }
 
@@ -277,6 +278,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Result<Value> {
 
 /// Decodes a response or a stream item.
 pub(crate) fn decode<T: DeserializeOwned>(value: Value) -> Result<T> {
-    serde_json::from_value(value)
-        .map_err(|error| failed(format!("cannot decode the daemon's response: {error}")))
+    serde_json::from_value(value).map_err(|error| {
+        failed(format!("cannot decode the daemon's response: {error}")).with_hint(RESTART_HINT)
+    })
 }

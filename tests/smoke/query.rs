@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use cairnfs::api::answers;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -24,8 +23,7 @@ fn sql_works_from_cli_and_http() {
     let ask =
         |token: &str, body: Value| site.by(token, Method::POST, "/api/query", &body.to_string());
     let found = ask(&admin, json!({ "sql": sql }));
-    let typed: answers::Found = serde_json::from_str(&found.body).unwrap();
-    assert_eq!((Value::from(typed.rows), typed.more), (wanted.clone(), false));
+    assert_eq!((&found.json()["rows"], &found.json()["more"]), (&wanted, &json!(false)));
 
     let at = site.mount.text("");
     assert_eq!(world.cairn(&["--json", "query", sql, &at]).ok().json()["rows"], wanted);

@@ -80,11 +80,11 @@ pub fn status_json(volume: &Volume) -> Value {
 /// Returns the status, in which every suggested command names the volume.
 fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let mut status = collect_sections(volume, mountpoint);
-    if let Some(safety) = &mut status.safety
-        && let Some(hidden) = HiddenFiles::of(&volume.dir)
+    if let Some(hidden) = HiddenFiles::of(&volume.dir)
         && hidden.problem() != status.summary
     {
-        safety.warnings.insert(0, format!("{} {}", hidden.problem(), hidden.remedy(&volume.dir)));
+        let warning = format!("{} {}", hidden.problem(), hidden.remedy(&volume.dir));
+        status.safety.warnings.insert(0, warning);
     }
 
     if volume.follower.is_some() {
@@ -111,14 +111,9 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
 fn name_volume_in_commands(status: &mut VolumeStatus, dir: &Path) {
     let verdict = std::iter::once(&mut status.summary).chain(&mut status.next_step);
     let alarms = status.alarms.iter_mut().flat_map(|alarm| [&mut alarm.detail, &mut alarm.advice]);
-    let warnings = status.safety.iter_mut().flat_map(|safety| {
-        safety
-            .conditions
-            .iter_mut()
-            .map(|condition| &mut condition.detail)
-            .chain(&mut safety.warnings)
-            .chain(&mut safety.notes)
-    });
+    let safety = &mut status.safety;
+    let conditions = safety.conditions.iter_mut().map(|condition| &mut condition.detail);
+    let warnings = conditions.chain(&mut safety.warnings).chain(&mut safety.notes);
 
     let errors = status.backends.iter_mut().map(|backend| &mut backend.last_error);
     for text in verdict.chain(alarms).chain(warnings).chain(errors) {
@@ -232,7 +227,7 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         state: verdict.state,
         summary: verdict.summary,
         next_step,
-        safety: Some(safety),
+        safety,
         last_backup: backups.last_backup(),
         last_drill: backups.last_drill(),
         files: stats.files,

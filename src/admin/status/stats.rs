@@ -30,7 +30,7 @@ impl Operation for GetStats {
 fn update_coverage_gauges(status: &VolumeStatus) {
     metrics().clear_backend_coverage();
 
-    for backend in status.safety.iter().flat_map(|safety| &safety.backends) {
+    for backend in &status.safety.backends {
         let time = backend.whole.as_ref().and_then(|whole| whole.time.parse().ok());
         let time_s = time.map_or(0, jiff::Timestamp::as_second);
         let missing_files = backend.total_files.saturating_sub(backend.files);

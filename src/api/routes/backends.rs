@@ -32,12 +32,12 @@ use crate::protocol::operations::backend::membership::{
 };
 use crate::protocol::operations::backend::migration::{DrainBackend, DrainReport};
 use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use crate::protocol::operations::status::report::{Backend, ListBackends};
+use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::operations::status::volume::Location;
 use crate::protocol::request::IntoMessage;
 
 /// List all backends, starting with the local store.
-#[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Backend>)))]
+#[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Location>)))]
 pub(super) async fn list(State(provider): ProviderState) -> JsonResult<Vec<Location>> {
     Ok(Json(provider.call(ListBackends {}).await?))
 }
@@ -99,7 +99,7 @@ pub(super) async fn test_url(
 }
 
 /// Get a backend.
-#[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Backend)))]
+#[utoipa::path(get, path = "/api/replication/backends/{id}", tag = "backends", params(("id" = String, Path, description = "Backend ID")), responses((status = 200, body = Location)))]
 pub(super) async fn show(
     State(provider): ProviderState,
     PathParam(id): PathParam,

@@ -24,8 +24,9 @@ use crate::protocol::operations::backend::membership::TestBackend;
 use crate::protocol::operations::status::cluster::{
     ClusterNode, ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
 };
-use crate::protocol::operations::status::report::{Backend, ListBackends, VolumeState};
-use crate::protocol::request::{decode, encode};
+use crate::protocol::operations::status::report::{ListBackends, VolumeState};
+use crate::protocol::operations::status::volume::Location;
+use crate::protocol::request::encode;
 use crate::replication::BackendState;
 use crate::types::error::Result;
 
@@ -45,12 +46,10 @@ pub struct CheckedNode {
     pub result: Value,
 }
 
-async fn storage_nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
-    let locations = provider.call(ListBackends {}).await?;
-    let nodes: Vec<_> =
-        locations.iter().filter(|backend| backend.kind == STORAGE_NODE_KIND).collect();
-    // The round trip through JSON converts each location to the API's `Backend` type.
-    Ok(decode(encode(&nodes)?)?)
+async fn storage_nodes(provider: &Provider) -> Result<Vec<Location>, Problem> {
+    let mut locations = provider.call(ListBackends {}).await?;
+    locations.retain(|backend| backend.kind == STORAGE_NODE_KIND);
+    Ok(locations)
 }
 
 /// A storage node, or a node of the cluster. The latter has the `kind` `cluster` and its `role`, and
@@ -58,7 +57,8 @@ async fn storage_nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ListedNode {
     #[serde(flatten)]
-    backend: Backend,
+    #[schema(value_type = Location)]
+    backend: Value,
     /// What a node of the cluster is doing.
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_state: Option<NodeState>,
@@ -73,14 +73,24 @@ pub(super) struct ListedNode {
     epoch: Option<u64>,
 }
 
-fn listed_storage_node(backend: Backend) -> ListedNode {
-    ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None }
+/// Describes a storage node as its backend, without the details that are unset and without its
+/// privacy.
+fn listed_storage_node(location: &Location) -> Result<ListedNode> {
+    let mut backend = encode(location)?;
+    if let Value::Object(fields) = &mut backend {
+        fields.retain(|name, value| match name.as_str() {
+            "stop_bytes" | "tier" | "read_mib_ms" | "send_mib_ms" => !value.is_null(),
+            "encryption" | "public" => false,
+            _ => true,
+        });
+    }
+    Ok(ListedNode { backend, cluster_state: None, health: None, lag_ms: None, epoch: None })
 }
 
 /// Describes a node of the cluster as a backend without copies. It is up if its health is known.
-fn listed_cluster_node(node: ClusterNode) -> Result<ListedNode> {
+fn listed_cluster_node(node: ClusterNode) -> ListedNode {
     let ClusterNode { id, role, state, address, health, epoch, lag_ms, problem, .. } = node;
-    let backend = decode(json!({
+    let backend = json!({
         "id": id,
         "kind": "cluster",
         "role": role,
@@ -88,22 +98,27 @@ fn listed_cluster_node(node: ClusterNode) -> Result<ListedNode> {
         "state": if health.is_some() { BackendState::Up } else { BackendState::Down },
         "copies": 0,
         "used_bytes": 0,
+        "capacity_bytes": null,
+        "alarm_bytes": null,
+        "domain": null,
+        "draining": false,
+        "read_only": false,
+        "paused": false,
+        "stopped": false,
         "copies_count": false,
         "last_error": problem.unwrap_or_default(),
-    }))?;
-    Ok(ListedNode { backend, cluster_state: Some(state), health, lag_ms, epoch })
+    });
+    ListedNode { backend, cluster_state: Some(state), health, lag_ms, epoch }
 }
 
 /// List the Cairn storage nodes (`cairn serve`) that are backends of this volume, and the nodes of
 /// its cluster.
 #[utoipa::path(get, path = "/api/nodes", tag = "nodes", responses((status = 200, body = Vec<ListedNode>)))]
 pub(super) async fn list(State(provider): ProviderState) -> Result<Json<Vec<ListedNode>>, Problem> {
-    let mut nodes: Vec<ListedNode> =
-        storage_nodes(&provider).await?.into_iter().map(listed_storage_node).collect();
+    let locations = storage_nodes(&provider).await?;
+    let mut nodes = locations.iter().map(listed_storage_node).collect::<Result<Vec<_>>>()?;
     if let Some(cluster) = provider.call(GetCluster {}).await? {
-        for node in cluster.nodes {
-            nodes.push(listed_cluster_node(node)?);
-        }
+        nodes.extend(cluster.nodes.into_iter().map(listed_cluster_node));
     }
     Ok(Json(nodes))
 }
@@ -138,8 +153,8 @@ pub(super) async fn leave(
 }
 
 /// Tests one storage node. A failure is part of the result, so that it does not hide the others.
-async fn check_node(provider: &Provider, node: Backend) -> CheckedNode {
-    let Backend { id, url, .. } = node;
+async fn check_node(provider: &Provider, node: Location) -> CheckedNode {
+    let Location { id, url, .. } = node;
     let request = TestBackend { url: url.clone(), make: false };
     let response = provider.call(request).await;
     match response.and_then(|report| Ok(encode(&report)?)) {

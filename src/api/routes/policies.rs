@@ -16,8 +16,8 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
 use crate::protocol::operations::policy::{
-    DefinePolicy, ExplainPolicy, Explanation, ListPolicies, Policies, PolicyExplanation,
-    RemovePolicy, RemovedPolicy, SetPolicy,
+    DefinePolicy, ExplainPolicy, ListPolicies, Policies, PolicyExplanation, RemovePolicy,
+    RemovedPolicy, SetPolicy,
 };
 use crate::protocol::request::IntoMessage;
 
@@ -38,7 +38,7 @@ pub(super) struct ExplainParams {
 }
 
 /// Explain where each rule originates, where the copies are, and why any are missing.
-#[utoipa::path(get, path = "/api/policies/explain", tag = "policies", params(ExplainParams), responses((status = 200, body = Explanation)))]
+#[utoipa::path(get, path = "/api/policies/explain", tag = "policies", params(ExplainParams), responses((status = 200, body = PolicyExplanation)))]
 pub(super) async fn explain(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

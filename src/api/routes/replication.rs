@@ -19,7 +19,7 @@ use crate::protocol::operations::pins::{
 };
 use crate::protocol::operations::queue::ListQueue;
 use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::safety::StatusReport;
+use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::protocol::request::{Request, encode};
 use crate::types::ByteSize;
 
@@ -29,7 +29,7 @@ fn unix_seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem
 }
 
 /// Get the volume's status: copies, queue, backends, checkpoint and alarms.
-#[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = StatusReport)))]
+#[utoipa::path(get, path = "/api/replication/status", tag = "replication", responses((status = 200, body = VolumeStatus)))]
 pub(super) async fn status(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

@@ -370,8 +370,7 @@ fn raise_capacity_alarms(plan: &Plan, config: &Settings, output: &Output) -> Res
 /// Returns whether the state is `ok`, apart from the schedules and backups. They are not the job of
 /// an adoption.
 fn is_protected(status: &VolumeStatus) -> bool {
-    status.state == VolumeState::Ok
-        || status.safety.as_ref().is_some_and(|safety| safety.backups_only)
+    status.state == VolumeState::Ok || status.safety.backups_only
 }
 
 /// Returns the status once the files are protected, or once the replication queue has not shrunk

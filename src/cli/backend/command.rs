@@ -552,7 +552,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
 /// Prints the safety warnings of the volume's current status.
 fn note_safety_warnings(target: &Target, output: &Output) -> Result<()> {
     let status = target.call(&GetStatus {}, output)?;
-    for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {
+    for warning in &status.safety.warnings {
         output.note(&format!("warning: {warning}"));
     }
     Ok(())

@@ -57,9 +57,7 @@ fn join_ids(ids: &[BackendId]) -> String {
 }
 
 fn format_tally(tally: &LossTally) -> String {
-    // `contents` counts identical files once. It is the fallback for an older daemon, which does
-    // not report `files`.
-    format!("{} ({})", files(tally.files.max(tally.contents)), ByteSize(tally.bytes))
+    format!("{} ({})", files(tally.files), ByteSize(tally.bytes))
 }
 
 /// Returns the report's first sentence, which says whether data would be lost.

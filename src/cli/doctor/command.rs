@@ -161,7 +161,7 @@ fn check_backends(
     output: &Output,
 ) -> Vec<Finding> {
     let locations = status.map_or(&[][..], |status| &status.backends);
-    let safety = status.and_then(|status| status.safety.as_ref());
+    let safety = status.map(|status| &status.safety);
 
     // A follower only reads what another machine writes. It needs write access only if it can be
     // elected leader.

@@ -15,7 +15,6 @@ use crate::cli::client::{
 };
 use crate::cli::output::{Output, shown};
 use crate::protocol::operations::daemon::{Unmount, Unmounted};
-use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::request::{Message, decode};
 use crate::protocol::socket::send_within;
 use crate::runtime::{Shutdown, uses_below};
@@ -23,7 +22,6 @@ use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
 use crate::types::printable;
 use crate::volume::identity::{Identity, Lock};
 use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::memory::remembered;
 
 /// Time that an unmount waits for the daemon to exit.
 const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_mins(2);
@@ -113,15 +111,11 @@ pub(crate) fn umount(
     bar.clear();
 
     let outcome = match response {
-        Some(Ok(response)) => UnmountOutcome::Unmounted(decode(response)?),
-        Some(Err(refusal)) => {
-            let unmounted = unmount_moved(&dir, mountpoint.as_deref(), &refusal, output);
-            UnmountOutcome::Unmounted(unmounted.ok_or(refusal)?)
-        }
+        Some(response) => UnmountOutcome::Unmounted(decode(response?)?),
         None => detach_dead_mount(&dir)?,
     };
 
-    // A daemon of an earlier release does not record that its mountpoint is an adopted folder.
+    // A folder that release 95125673 adopted has no record of that, and must be closed too.
     if let Some(mountpoint) = &mountpoint {
         AdoptedFolder::recognize(&dir, mountpoint);
     }
@@ -145,36 +139,6 @@ fn detach_dead_mount(dir: &Path) -> Result<UnmountOutcome> {
     crate::fuse::unmount(&dead_mount.mountpoint, lazy).map_err(failed)?;
     let mountpoint = dead_mount.mountpoint.display().to_string();
     Ok(UnmountOutcome::Detached { mountpoint, pending: 0, checkpoint: None })
-}
-
-/// Unmounts directly, after a `refusal` that an older daemon may have given by mistake.
-///
-/// A daemon of release 95125673 unmounts by the path that it was started with, which fails once a
-/// directory above that path has been renamed. Returns `None` if the refusal stands.
-fn unmount_moved(
-    dir: &Path,
-    mountpoint: Option<&Path>,
-    refusal: &Error,
-    output: &Output,
-) -> Option<Unmounted> {
-    let may_be_mistaken =
-        refusal.code == ErrorCode::Busy && AdoptedFolder::of_volume(dir).is_none();
-    let mountpoint = mountpoint?;
-    if !may_be_mistaken || remembered(mountpoint).is_some() {
-        return None;
-    }
-
-    let status = Target::of_volume(Some(dir.to_owned())).ok()?.call(&GetStatus {}, output).ok()?;
-    let lazy = false;
-    crate::fuse::unmount(mountpoint, lazy).ok()?;
-    Some(Unmounted {
-        mountpoint: Some(mountpoint.display().to_string()),
-        pending: status.queue.pending,
-        waiting_for: Vec::new(),
-        files: Vec::new(),
-        note: None,
-        checkpoint: None,
-    })
 }
 
 /// Waits until the daemon has released the volume's lock.

@@ -23,9 +23,7 @@ use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::operations::backup::BackupRecord;
 use crate::protocol::operations::status::report::{Alarm, VolumeState, suggests_new_backend};
-use crate::protocol::operations::status::safety::{
-    BackendCoverage, Condition, ConflictSummary, Hold, LockExpiry, Safety, UnpluggedDisk, lag_text,
-};
+use crate::protocol::operations::status::safety::{BackendCoverage, lag_text};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::replication::BackendState;
 use crate::types::error::{Error, ErrorCode, Result};
@@ -99,43 +97,6 @@ impl Report<'_> {
         }
     }
 
-    /// Returns the safety report, which an older daemon omits. The lists below are then empty.
-    fn safety(&self) -> Option<&Safety> {
-        self.status.safety.as_ref()
-    }
-
-    fn conditions(&self) -> &[Condition] {
-        self.safety().map_or(&[], |safety| &safety.conditions)
-    }
-
-    fn conflicts(&self) -> &[ConflictSummary] {
-        self.safety().map_or(&[], |safety| &safety.conflicts)
-    }
-
-    fn warnings(&self) -> &[String] {
-        self.safety().map_or(&[], |safety| &safety.warnings)
-    }
-
-    fn notes(&self) -> &[String] {
-        self.safety().map_or(&[], |safety| &safety.notes)
-    }
-
-    fn coverage(&self) -> &[BackendCoverage] {
-        self.safety().map_or(&[], |safety| &safety.backends)
-    }
-
-    fn holds(&self) -> &[Hold] {
-        self.safety().map_or(&[], |safety| &safety.holds)
-    }
-
-    fn locks(&self) -> &[LockExpiry] {
-        self.safety().map_or(&[], |safety| &safety.locks)
-    }
-
-    fn unplugged_disks(&self) -> &[UnpluggedDisk] {
-        self.safety().map_or(&[], |safety| &safety.unplugged)
-    }
-
     /// Prints `text` beside its label.
     fn print_field(&self, label: &str, text: &str) {
         let text = printable_once(&name_volume(text, self.dir));
@@ -165,7 +126,9 @@ impl Report<'_> {
     fn print_verdict(&self) {
         let status = self.status;
         let at_risk = self
-            .conditions()
+            .status
+            .safety
+            .conditions
             .iter()
             .filter(|condition| condition.kind.state() == VolumeState::AtRisk);
         let names: Vec<String> =
@@ -182,7 +145,9 @@ impl Report<'_> {
         // The status does not say which conditions its summary describes, so only the text can
         // show that one would be repeated.
         let others = self
-            .conditions()
+            .status
+            .safety
+            .conditions
             .iter()
             .filter(|condition| !status.summary.contains(&condition.detail));
         self.print_list("", others.map(|condition| condition.detail.clone()));
@@ -195,7 +160,7 @@ impl Report<'_> {
     fn print_problems(&self) {
         let status = self.status;
         self.print_list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
-        self.print_list("CONFLICT", self.conflicts().iter().map(conflict::describe));
+        self.print_list("CONFLICT", self.status.safety.conflicts.iter().map(conflict::describe));
 
         let undefined = status.undefined_policies.iter().map(|name| {
             format!(
@@ -205,9 +170,9 @@ impl Report<'_> {
             )
         });
 
-        let warnings = undefined.chain(self.warnings().iter().cloned());
+        let warnings = undefined.chain(self.status.safety.warnings.iter().cloned());
         self.print_list("warning", warnings.chain(self.failure_domain_warning()));
-        self.print_list("note", self.notes().iter().cloned());
+        self.print_list("note", self.status.safety.notes.iter().cloned());
     }
 
     /// Returns a warning if the volume has too few failure domains, unless the next step already
@@ -259,7 +224,7 @@ impl Report<'_> {
     /// Prints when a recovery from the backends was last checked: the oldest of their latest
     /// passes.
     fn print_recovery_check(&self) {
-        let coverage = self.coverage();
+        let coverage = &self.status.safety.backends;
         let oldest = coverage.iter().filter_map(|backend| backend.recovery_checked.as_ref()).min();
         let unchecked: Vec<&str> = coverage
             .iter()
@@ -278,7 +243,8 @@ impl Report<'_> {
     /// Prints the newest state for which each backend has all the data. Without `--verbose`,
     /// leaves out the backends that have the present state.
     fn print_restorable_states(&self) {
-        let backends = self.coverage().iter().filter(|backend| self.verbose || !backend.complete);
+        let backends =
+            self.status.safety.backends.iter().filter(|backend| self.verbose || !backend.complete);
         self.print_list(
             "whole",
             backends.filter_map(|backend| self.describe_restorable_state(backend)),
@@ -341,15 +307,17 @@ impl Report<'_> {
         self.print_backups();
         self.print_recovery_check();
         self.print_restorable_states();
-        self.print_list("held", self.holds().iter().map(ToString::to_string));
+        self.print_list("held", self.status.safety.holds.iter().map(ToString::to_string));
 
         let locks = self
-            .locks()
+            .status
+            .safety
+            .locks
             .iter()
             .map(|lock| format!("until {}: {}", local_time(&lock.until), lock.name));
         self.print_list("locked", locks);
 
-        if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
+        if let Some(following) = &self.status.safety.following {
             self.print_field("following", &following.to_string());
         } else {
             self.print_copies();
@@ -363,14 +331,14 @@ impl Report<'_> {
         let queue = &self.status.queue;
         let length = if queue.pending == 0 && queue.failed == 0 {
             "empty".to_owned()
-        } else if self.unplugged_disks().is_empty() {
+        } else if self.status.safety.unplugged.is_empty() {
             format!("{} pending, {} failed", grouped(queue.pending), grouped(queue.failed))
         } else {
             format!("{} pending", grouped(queue.pending))
         };
 
         let mut parts = vec![length];
-        if let Some(backlog) = self.safety().and_then(|safety| safety.backlog) {
+        if let Some(backlog) = self.status.safety.backlog {
             parts.push(backlog.to_string());
         }
         if queue.paused {
@@ -386,20 +354,16 @@ impl Report<'_> {
     fn print_pending_work(&self) {
         self.print_field("queue", &self.queue_summary());
 
-        if let Some(safety) = self.safety() {
-            if safety.unreplicated.files > 0 {
-                self.print_field("open files", &safety.unreplicated.to_string());
-            }
-            if safety.lag_ms >= MIN_SHOWN_LAG_MS {
-                self.print_field(
-                    "lag",
-                    &format!("replication is {} behind", lag_text(safety.lag_ms)),
-                );
-            }
-            if safety.journal_files > 0 {
-                let files = counted(safety.journal_files, "file", "files");
-                self.print_field("journal", &format!("holds changes to {files}"));
-            }
+        let safety = &self.status.safety;
+        if safety.unreplicated.files > 0 {
+            self.print_field("open files", &safety.unreplicated.to_string());
+        }
+        if safety.lag_ms >= MIN_SHOWN_LAG_MS {
+            self.print_field("lag", &format!("replication is {} behind", lag_text(safety.lag_ms)));
+        }
+        if safety.journal_files > 0 {
+            let files = counted(safety.journal_files, "file", "files");
+            self.print_field("journal", &format!("holds changes to {files}"));
         }
 
         let moves = self.status.moves.iter().map(|job| {
@@ -455,8 +419,9 @@ impl Report<'_> {
 
     /// Returns a backend's cells in the short table, without the optional encryption column.
     fn backend_row(&self, backend: &Location) -> Vec<String> {
-        let is_unplugged = self.unplugged_disks().iter().any(|disk| disk.id == backend.id);
-        let coverage = self.coverage().iter().find(|coverage| coverage.id == backend.id);
+        let is_unplugged = self.status.safety.unplugged.iter().any(|disk| disk.id == backend.id);
+        let coverage =
+            self.status.safety.backends.iter().find(|coverage| coverage.id == backend.id);
         vec![
             printable(&backend.id),
             describe_state(backend, is_unplugged),
@@ -501,8 +466,12 @@ impl Report<'_> {
             "cost",
             &format!("{} per month, ceiling {ceiling}", capacity.cost_per_month),
         );
-        let restores =
-            self.coverage().iter().map(|backend| format!("{} alone: {backend}", backend.id));
+        let restores = self
+            .status
+            .safety
+            .backends
+            .iter()
+            .map(|backend| format!("{} alone: {backend}", backend.id));
         self.print_list("restores", restores);
         line("");
         print_table(backends);

@@ -33,9 +33,7 @@ fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path
         status.summary = format!("{problem} {}", status.summary);
     }
 
-    if let Some(safety) = &mut status.safety {
-        safety.awaits_disk = false;
-    }
+    status.safety.awaits_disk = false;
     let mount = Suggestion::cairn("mount").path(mountpoint).on(volume);
     status.next_step = Some(format!("Run {mount}; daemon.log in the volume may have the cause."));
 }
@@ -46,7 +44,7 @@ pub(super) fn check_failure_code(status: &VolumeStatus) -> Option<ErrorCode> {
         return None;
     }
 
-    let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
+    let mut conditions = status.safety.conditions.iter();
     let needs_operator = conditions.any(|condition| condition.kind.needs_operator());
     let code = if needs_operator { ErrorCode::Damaged } else { ErrorCode::Degraded };
     Some(code)

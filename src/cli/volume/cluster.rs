@@ -235,7 +235,7 @@ fn node_table(status: &ClusterStatus) -> Table {
             or_dash(lag_ms.map(lag_text)),
             or_dash(node.epoch),
             or_dash(node.address.as_ref()),
-            or_dash(node.can_lead_text()),
+            node.can_lead_text().to_owned(),
         ]);
     }
 

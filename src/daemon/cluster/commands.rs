@@ -106,11 +106,11 @@ impl Node {
         let check = async |node: &mut ClusterNode| {
             let request = PeerRequest::CheckCandidate { force: false };
             if node.state == NodeState::Follower
-                && node.can_lead == Some(true)
+                && node.can_lead
                 && let Some(peer) = self.peer(&node.id)
                 && let Ok(Reply::Error(error)) = peer.request(&request, Some(STATE_TIMEOUT)).await
             {
-                node.can_lead = Some(false);
+                node.can_lead = false;
                 node.obstacle = Some(error.one_line());
             }
         };

@@ -617,7 +617,7 @@ impl Elector {
 
         Ok(ClusterNode {
             stores: stores::describe(&volume),
-            can_lead: Some(is_electable && obstacle.is_none()),
+            can_lead: is_electable && obstacle.is_none(),
             obstacle,
             id: node.id.clone(),
             role: node.options.role,

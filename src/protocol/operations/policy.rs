@@ -6,7 +6,6 @@
 //! distinct file content, which identical files share.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::metadata::{CopyRecord, PinState};
@@ -269,17 +268,19 @@ pub(crate) struct VolumePolicyChange {
     pub unmet_target: Option<String>,
 }
 
-/// The response to [`ExplainPolicy`]. The released [`Explanation`] can read it, but omits a
-/// rule's `null` fields when it writes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// Explains a path's policy: the source of each rule, and the resulting placement.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Explanation)]
 pub(crate) struct PolicyExplanation {
     /// The path being explained.
     pub path: String,
     /// File type, such as `file` or `directory`.
+    #[schema(value_type = String)]
     pub kind: FileKind,
     /// The effective policy.
     pub policy: String,
     /// The effective policy's options as structured values.
+    #[schema(value_type = serde_json::Value)]
     pub values: Policy,
     /// The applicable rules, from the volume's default down to the path's own.
     pub rules: Vec<AppliedRule>,
@@ -296,6 +297,7 @@ pub(crate) struct PolicyExplanation {
     /// The replicas that `fsync` waits for.
     pub wait: ExplainedWait,
     /// Replication status of the file.
+    #[schema(value_type = Option<String>)]
     pub status: Option<ReplicationStatus>,
     /// The number of distinct good replicas, and the target number.
     pub copies: Option<(u64, u64)>,
@@ -306,7 +308,8 @@ pub(crate) struct PolicyExplanation {
 }
 
 /// A policy rule that applies to a path.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Rule)]
 pub(crate) struct AppliedRule {
     /// The path or configuration source that sets the rule.
     pub from: String,
@@ -314,12 +317,13 @@ pub(crate) struct AppliedRule {
     pub text: String,
     /// `None` for the rules of the volume and the mount.
     #[serde(flatten)]
+    #[schema(value_type = PathRule)]
     pub on_path: Option<PathRule>,
 }
 
-/// The fields of a rule that is set on a path. Each must be present, even if `null`, so that other
-/// rules do not decode as this type.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The fields that only a rule on a path has.
+// Each must be present, even if `null`, so that other rules do not decode as this type.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct PathRule {
     /// The named policy that the rule refers to.
     #[serde(deserialize_with = "Option::deserialize")]
@@ -333,7 +337,8 @@ pub(crate) struct PathRule {
 }
 
 /// A file's content and the policies that apply to it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = ExplainedContent)]
 pub(crate) struct ContentPolicies {
     /// Root CID.
     pub cid: String,
@@ -344,11 +349,12 @@ pub(crate) struct ContentPolicies {
     /// The effective policy, combined from all of them.
     pub policy: String,
     /// Replica count relative to that policy.
+    #[schema(value_type = String)]
     pub pin: PinState,
 }
 
 /// A policy that a pin refers to.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct PolicyReference {
     /// Number of the policy; 0 is the volume's.
     pub number: u32,
@@ -357,11 +363,13 @@ pub(crate) struct PolicyReference {
 }
 
 /// A storage location and its role in the placement.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = ExplainedPlace)]
 pub(crate) struct Placement {
     /// Id of the backend, or `local`.
     pub id: String,
     /// Health of the backend. Null for the local store.
+    #[schema(value_type = Option<String>)]
     pub state: Option<BackendState>,
     /// Failure domain.
     pub domain: String,
@@ -378,6 +386,7 @@ pub(crate) struct Placement {
     /// The work planned for this location.
     pub steps: Vec<Step>,
     /// The existing replica, whether good or bad.
+    #[schema(value_type = Option<serde_json::Value>)]
     pub copy: Option<CopyRecord>,
 }
 
@@ -403,60 +412,6 @@ pub struct NamedPolicy {
     pub policy: String,
 }
 
-/// Explains a path's policy: the source of each rule, and the resulting placement.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Explanation {
-    /// The path being explained.
-    pub path: String,
-    /// File type, such as `file` or `directory`.
-    pub kind: String,
-    /// The effective policy.
-    pub policy: String,
-    /// The effective policy's options as structured values.
-    pub values: Value,
-    /// The applicable rules, from the volume's default down to the path's own.
-    pub rules: Vec<Rule>,
-    /// Each policy option and the last rule that set it.
-    pub parts: Vec<Part>,
-    /// The file's current content. Null for other entries.
-    pub content: Option<ExplainedContent>,
-    /// Whether this is an empty file, which has no blocks.
-    pub empty: bool,
-    /// All storage locations, starting with the local store.
-    pub places: Vec<ExplainedPlace>,
-    /// Backends that the policy names but the volume does not have.
-    pub unknown: Vec<String>,
-    /// The replicas that `fsync` waits for.
-    pub wait: ExplainedWait,
-    /// Replication status of the file.
-    #[schema(value_type = Option<String>)]
-    pub status: Option<ReplicationStatus>,
-    /// The number of distinct good replicas, and the target number.
-    pub copies: Option<(u64, u64)>,
-    /// Describes the missing replicas and the cause. Empty if none are missing.
-    pub missing: String,
-    /// Cost of this file's replicas and of the whole volume.
-    pub cost: ExplainedCost,
-}
-
-/// A policy rule that applies to a path.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Rule {
-    /// The path or configuration source that sets the rule.
-    pub from: String,
-    /// The rule as written.
-    pub text: String,
-    /// The named policy that the rule refers to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub name: Option<String>,
-    /// Definition of that named policy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub definition: Option<String>,
-    /// The reason that the rule cannot be applied, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub problem: Option<String>,
-}
-
 /// One option of a policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Part {
@@ -466,47 +421,6 @@ pub struct Part {
     pub value: String,
     /// Source of the rule that set the value.
     pub from: String,
-}
-
-/// A file's content and the policies that apply to it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct ExplainedContent {
-    /// Root CID.
-    pub cid: String,
-    /// Number of files with this content.
-    pub files: u64,
-    /// The policies of those files.
-    pub asked_by: Vec<Value>,
-    /// The effective policy, combined from all of them.
-    pub policy: String,
-    /// Replica count relative to that policy.
-    pub pin: String,
-}
-
-/// A storage location and its role in the placement.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct ExplainedPlace {
-    /// Id of the backend, or `local`.
-    pub id: String,
-    /// Health of the backend. Null for the local store.
-    #[schema(value_type = Option<String>)]
-    pub state: Option<BackendState>,
-    /// Failure domain.
-    pub domain: String,
-    /// Storage tier, if any.
-    pub tier: Option<String>,
-    /// Whether the policy prefers this location.
-    pub preferred: bool,
-    /// Whether the policy excludes this location.
-    pub excluded: bool,
-    /// Whether the location will hold a good replica once the planned work completes.
-    pub chosen: bool,
-    /// The reason that the location was not chosen.
-    pub why_not: String,
-    /// The work planned for this location.
-    pub steps: Vec<Step>,
-    /// The existing replica, whether good or bad.
-    pub copy: Option<Value>,
 }
 
 /// A job planned for a location.

@@ -8,11 +8,8 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairnfs::api::{Job, answers};
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, LOCATION, SET_COOKIE};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::backends::s3::certificates;
@@ -23,38 +20,69 @@ impl HttpMount<'_> {
         self.by(&self.viewer, Method::GET, path, "")
     }
 
-    /// Gets `path` and asserts that the response matches the type `T`.
-    fn typed<T: DeserializeOwned + Serialize>(&self, path: &str) -> Value {
+    /// Gets `path`, and asserts that the `OpenAPI` document describes the response's fields.
+    fn documented(&self, path: &str) -> Value {
         let got = self.get(path);
         assert_eq!(got.status, 200, "{path}: {}", got.body);
 
+        let document = self.get("/api/openapi.json").json();
+        let routes = document["paths"].as_object().unwrap().iter();
+        let (_, route) = routes
+            .filter(|(template, route)| route["get"].is_object() && is_route_of(template, path))
+            .min_by_key(|(template, _)| template.matches('{').count())
+            .unwrap();
+        let schema = &route["get"]["responses"]["200"]["content"]["application/json"]["schema"];
+        assert!(schema.is_object(), "{path} has no schema");
+
         let value = got.json();
-        let typed: T = serde_json::from_value(value.clone()).unwrap();
-        let again = serde_json::to_value(typed).unwrap();
-        let mut lacks = lacking(&value, &again, path);
-        // The released `Pin` type cannot gain this field; `api_matches_cli_output` checks it.
-        lacks.retain(|field| !field.starts_with(&format!("{path}.pins.paths: ")));
-        assert!(lacks.is_empty(), "the type of {path} lacks {lacks:?}");
+        assert_described(&document, schema, &value, path);
         value
     }
 }
 
-/// Lists the fields of `value` that are missing or different in `typed`. Null equals absent.
-fn lacking(value: &Value, typed: &Value, at: &str) -> Vec<String> {
-    match (value, typed) {
-        (Value::Object(value), Value::Object(typed)) => value
-            .iter()
-            .filter(|(_, value)| !value.is_null())
-            .flat_map(|(key, value)| {
-                lacking(value, typed.get(key).unwrap_or(&Value::Null), &format!("{at}.{key}"))
-            })
-            .collect(),
-        (Value::Array(value), Value::Array(typed)) if value.len() == typed.len() => {
-            let pairs = value.iter().zip(typed);
-            pairs.flat_map(|(value, typed)| lacking(value, typed, at)).collect()
+/// Returns whether `path` fits a route such as `/api/jobs/{id}`.
+fn is_route_of(template: &str, path: &str) -> bool {
+    let path = path.split('?').next().unwrap();
+    let mut segments = template.split('/').zip(path.split('/'));
+    template.split('/').count() == path.split('/').count()
+        && segments.all(|(expected, segment)| expected.starts_with('{') || expected == segment)
+}
+
+/// Returns `schema` and all schemas that it refers to or is composed of.
+fn parts_of<'d>(document: &'d Value, schema: &'d Value) -> Vec<&'d Value> {
+    if let Some(reference) = schema["$ref"].as_str() {
+        return parts_of(document, document.pointer(&reference[1..]).expect(reference));
+    }
+
+    let mut parts = vec![schema];
+    for key in ["allOf", "oneOf"] {
+        for part in schema[key].as_array().into_iter().flatten() {
+            parts.extend(parts_of(document, part));
         }
-        _ if value == typed => Vec::new(),
-        _ => vec![format!("{at}: {value} and {typed}")],
+    }
+    parts
+}
+
+/// Asserts that `schema` names each field of `value` that is not null, at any depth. A schema that
+/// names no fields at all stands for a map, or for any value.
+fn assert_described(document: &Value, schema: &Value, value: &Value, at: &str) {
+    let parts = parts_of(document, schema);
+    match value {
+        Value::Object(fields) if parts.iter().any(|part| part["properties"].is_object()) => {
+            for (name, field) in fields.iter().filter(|(_, field)| !field.is_null()) {
+                let at = format!("{at}.{name}");
+                let property = parts.iter().find_map(|part| part["properties"].get(name));
+                let property = property.unwrap_or_else(|| panic!("the document lacks {at}"));
+                assert_described(document, property, field, &at);
+            }
+        }
+        Value::Array(items) => {
+            let Some(item_schema) = parts.iter().find_map(|part| part.get("items")) else { return };
+            for item in items {
+                assert_described(document, item_schema, item, at);
+            }
+        }
+        _ => {}
     }
 }
 
@@ -110,53 +138,53 @@ fn api_matches_cli_output() {
         settled(volume.cairn(&all).ok().json())
     };
 
-    let status = site.typed::<answers::StatusReport>("/api/replication/status");
+    let status = site.documented("/api/replication/status");
     assert_eq!(settled(status.clone()), command(&["status"]));
     assert_eq!(status["summary"], "All 2 files have 3 verified copies.");
 
-    let health = site.typed::<answers::Health>("/api/health");
+    let health = site.documented("/api/health");
     assert_eq!(health["summary"], status["summary"]);
 
-    let backends = site.typed::<Vec<answers::Backend>>("/api/replication/backends");
+    let backends = site.documented("/api/replication/backends");
     assert_eq!(settled(backends), command(&["backend", "list"]));
-    let pins = site.typed::<answers::PinsPage>("/api/replication/pins?limit=1");
+    let pins = site.documented("/api/replication/pins?limit=1");
     assert_eq!(settled(pins.clone()), command(&["pin", "ls", "--limit", "1"]));
 
     let cid = pins["pins"][0]["cid"].as_str().unwrap();
-    let pin = site.typed::<answers::PinsOf>(&format!("/api/replication/pins/{cid}/status"));
+    let pin = site.documented(&format!("/api/replication/pins/{cid}/status"));
     assert_eq!(settled(pin), command(&["pin", "status", cid]));
 
-    let below = site.typed::<answers::PinsPage>("/api/replication/pins?path=/d");
+    let below = site.documented("/api/replication/pins?path=/d");
     assert_eq!(below["pins"][0]["path"], "/d/file");
     assert_eq!(below["pins"][0]["paths"], json!(["/d/file"]));
 
     let document = site.get("/api/openapi.json").json();
     assert_eq!(document["components"]["schemas"]["Pin"]["properties"]["paths"]["type"], "array");
 
-    let tree = site.typed::<answers::Tree>("/api/tree?path=/d");
+    let tree = site.documented("/api/tree?path=/d");
     let entry = &tree["entries"][0];
     assert_eq!((&entry["href"], &entry["pin"]["cid"]), (&"d/file".into(), &cid.into()));
 
-    let found = site.typed::<answers::Tree>("/api/tree?name=EMP");
+    let found = site.documented("/api/tree?name=EMP");
     assert_eq!((&found["entries"][0]["path"], &found["next"]), (&"/empty".into(), &Value::Null));
-    let none = site.typed::<answers::PinsPage>("/api/replication/pins?state=corrupt&backend=b");
+    let none = site.documented("/api/replication/pins?state=corrupt&backend=b");
     assert_eq!(none["pins"], json!([]));
 
-    let queue = site.typed::<answers::QueuePage>("/api/replication/queue");
+    let queue = site.documented("/api/replication/queue");
     assert_eq!(settled(queue), command(&["queue", "ls"]));
-    let policies = site.typed::<answers::Policies>("/api/policies");
+    let policies = site.documented("/api/policies");
     assert_eq!(settled(policies), command(&["policy", "ls"]));
 
-    let explained = site.typed::<answers::Explanation>("/api/policies/explain?path=d/file");
+    let explained = site.documented("/api/policies/explain?path=d/file");
     let said = world.cairn(&["--json", "policy", "explain", &at]).ok().json();
     assert_eq!(settled(explained), settled(said));
 
-    let events = site.typed::<answers::EventsPage>("/api/events?kind=policy_set,token_created");
+    let events = site.documented("/api/events?kind=policy_set,token_created");
     let said = volume.cairn(&["--json", "events", "--kind", "policy_set,token_created"]).ok();
     let said: Vec<Value> = said.stdout.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
     assert_eq!(events["events"], Value::from(said));
 
-    let history = || site.typed::<answers::History>("/api/history?metric=files,backend_bytes");
+    let history = || site.documented("/api/history?metric=files,backend_bytes");
     wait_until("the history has data", || {
         history()["series"].as_array().is_some_and(|s| s.len() > 2)
     });
@@ -369,7 +397,7 @@ pub fn changed(
     assert_eq!(got.status, 202, "{path}: {}", got.body);
 
     let at = got.head[LOCATION].to_str().unwrap().to_owned();
-    let job = || site.typed::<Job>(&at);
+    let job = || site.documented(&at);
     wait_until("the job has ended", || job()["state"] != "running");
     let job = job();
     assert_eq!(job["state"], "done", "{job}");
@@ -421,7 +449,7 @@ fn http_operations_are_audited() {
     assert!(steps["steps"].as_array().unwrap().len() > 5, "{steps}");
 
     changed(&site, &admin, Method::PUT, &at, &json!({ "read_only": true }));
-    assert_eq!(site.typed::<answers::Backend>(&at)["read_only"], true);
+    assert_eq!(site.documented(&at)["read_only"], true);
     changed(&site, &admin, Method::PUT, &at, &json!({ "read_only": false }));
     changed(&site, &operator, Method::POST, &format!("{at}/recover"), &Value::Null);
     changed(&site, &admin, Method::POST, &format!("{at}/import"), &json!({}));

@@ -55,7 +55,7 @@ pub(crate) async fn activity(view: View) -> Page {
 }
 
 fn queue_controls(is_paused: bool, status: &VolumeStatus) -> Markup {
-    let mut conditions = status.safety.iter().flat_map(|safety| &safety.conditions);
+    let mut conditions = status.safety.conditions.iter();
     let lacks_off_machine_copy =
         conditions.any(|condition| condition.kind == ConditionKind::NoOffMachineCopy);
 

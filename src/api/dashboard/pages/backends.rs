@@ -32,7 +32,7 @@ pub(crate) async fn backends(view: View) -> Page {
     let body = html! {
         h1 { "Backends" }
         div #warnings data-live {
-            @for warning in status.safety.iter().flat_map(|safety| &safety.warnings) {
+            @for warning in &status.safety.warnings {
                 p.notice.warn { (sentence(warning)) }
             }
         }

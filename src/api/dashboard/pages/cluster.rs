@@ -30,9 +30,7 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
 
     let content = if let Some(status) = view.call(GetCluster {}).await? {
         cluster_overview(&status, view.may(Role::Admin))
-    } else if let Some(following) =
-        view.call(GetStatus {}).await?.safety.and_then(|safety| safety.following)
-    {
+    } else if let Some(following) = view.call(GetStatus {}).await?.safety.following {
         html! {
             p { "This mount follows another machine, without a cluster. It is " (following) "." }
             @if let Some(problem) = &following.problem { p.notice.warn { (sentence(problem)) } }
@@ -105,7 +103,7 @@ fn node_row(node: &ClusterNode, is_this_node: bool, can_change: bool) -> Markup 
             (cell("Health", html! {
                 @if let Some(health) = node.health { (volume_style(health)) } @else { "–" }
             }))
-            (cell("Can lead", node.can_lead_text().unwrap_or("–")))
+            (cell("Can lead", node.can_lead_text()))
             (number("Lag", or_dash(lag)))
             (number("Epoch", or_dash(node.epoch.map(|epoch| epoch.to_string()))))
             @if can_change { (number("", node_action(node))) }

@@ -40,7 +40,6 @@ const CLUSTER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Serves `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
     let status = view.call(GetStatus {}).await?;
-    let safety = status.safety.as_ref();
     let query = EventQuery {
         severity: Some(Severity::Notice),
         kinds: kinds_without_requests(),
@@ -69,7 +68,7 @@ pub(crate) async fn overview(view: View) -> Page {
         }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
-            (backend_table(&status.backends, safety))
+            (backend_table(&status.backends, &status.safety))
             @if status.backends.len() == 1 {
                 p {
                     "All data is only on this disk. "
@@ -102,6 +101,7 @@ fn summary(view: &View, status: &VolumeStatus) -> Markup {
     let verdict_end = status.summary.find(". ").map_or(status.summary.len(), |period| period + 1);
     let (verdict, causes) = status.summary.split_at(verdict_end);
     let shows_paths = view.caller.user.is_none();
+    let safety = &status.safety;
     html! {
         p.state { (state) }
         h1.summary { (inline_code(verdict)) }
@@ -110,13 +110,11 @@ fn summary(view: &View, status: &VolumeStatus) -> Markup {
             p.next { strong { "Next step: " } (sentence(step)) }
         }
         (alarms(&status.alarms))
-        @if let Some(safety) = &status.safety {
-            (unplugged_disks(safety))
-            @if safety.unreplicated.files > 0 { p { "Open files: " (safety.unreplicated) "." } }
-            @for warning in &safety.warnings { p.notice.warn { (sentence(warning)) } }
-            @for note in &safety.notes { p.notice { (sentence(note)) } }
-            @for hold in &safety.holds { p { "Held restore point: " (hold) "." } }
-        }
+        (unplugged_disks(safety))
+        @if safety.unreplicated.files > 0 { p { "Open files: " (safety.unreplicated) "." } }
+        @for warning in &safety.warnings { p.notice.warn { (sentence(warning)) } }
+        @for note in &safety.notes { p.notice { (sentence(note)) } }
+        @for hold in &safety.holds { p { "Held restore point: " (hold) "." } }
         @if is_empty {
             p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
         }
@@ -155,7 +153,7 @@ fn join_names(backends: &[String]) -> String {
 
 /// Renders a link to the Cluster page, unless the volume is mounted on its own.
 pub(super) async fn cluster_link(view: &View, status: &VolumeStatus) -> Result<Markup, Problem> {
-    let is_follower = status.safety.as_ref().is_some_and(|safety| safety.following.is_some());
+    let is_follower = status.safety.following.is_some();
     let is_shown = view.caller.user.is_none() && (is_follower || is_in_cluster(view).await?);
     Ok(html! { @if is_shown { a.button href="/cluster" { "Cluster" } } })
 }
@@ -303,7 +301,7 @@ pub(crate) fn migration_progress(jobs: &[Move]) -> Markup {
     }
 }
 
-fn backend_table(locations: &[Location], safety: Option<&Safety>) -> Markup {
+fn backend_table(locations: &[Location], safety: &Safety) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "Privacy", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
@@ -325,8 +323,7 @@ fn backend_table(locations: &[Location], safety: Option<&Safety>) -> Markup {
 }
 
 /// Renders how much of the volume the backend `id` can restore without the others.
-fn restore_coverage(safety: Option<&Safety>, id: &str) -> Markup {
-    let Some(safety) = safety else { return html! {} };
+fn restore_coverage(safety: &Safety, id: &str) -> Markup {
     html! {
         @for coverage in safety.backends.iter().filter(|entry| entry.id == id) {
             (coverage)

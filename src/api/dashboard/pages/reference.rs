@@ -79,14 +79,19 @@ fn route_section(method: &str, path: &str, operation: &Value) -> Markup {
     }
 }
 
-/// Renders a named schema with its fields.
+/// Renders a named schema with its fields, and names the schemas whose fields it includes.
 fn schema_section(name: &str, schema: &Value) -> Markup {
+    let parts = ["allOf", "oneOf"].into_iter().filter_map(|key| schema[key].as_array()).flatten();
+    let included = parts.clone().filter(|part| part["$ref"].is_string());
+    let objects = std::iter::once(schema).chain(parts);
+    let fields = objects.filter_map(|object| object["properties"].as_object()).flatten();
     html! {
         details {
             summary { code { (name) } }
             p { (inline_code(string_field(schema, "description"))) }
+            @for part in included { p { "See also the fields of " code { (type_name(part)) } "." } }
             dl {
-                @for (field, property) in schema["properties"].as_object().into_iter().flatten() {
+                @for (field, property) in fields {
                     dt { code { (field) } " " span.quiet { (type_name(property)) } }
                     dd { (inline_code(string_field(property, "description"))) }
                 }

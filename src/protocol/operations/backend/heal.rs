@@ -149,7 +149,6 @@ pub(crate) struct LossTally {
     /// Number of pins.
     pub contents: u64,
     /// Number of files that have these pins.
-    #[serde(default)]
     pub files: u64,
     /// Total size of the pins.
     pub bytes: u64,

@@ -115,8 +115,8 @@ pub(crate) struct ClusterNode {
     pub lag_ms: Option<u64>,
     /// Why the node is not healthy, cannot be elected or did not respond.
     pub problem: Option<String>,
-    /// Whether it could accept writes as the leader. Null for an older release.
-    pub can_lead: Option<bool>,
+    /// Whether it could accept writes as the leader.
+    pub can_lead: bool,
     /// Why a master or worker that has responded could not.
     pub obstacle: Option<String>,
     /// Its view of the stores, which only the nodes exchange.
@@ -126,9 +126,9 @@ pub(crate) struct ClusterNode {
 }
 
 impl ClusterNode {
-    /// Returns `can_lead` as "yes" or "no", if it is known.
-    pub fn can_lead_text(&self) -> Option<&'static str> {
-        self.can_lead.map(|can| if can { "yes" } else { "no" })
+    /// Returns `can_lead` as "yes" or "no".
+    pub fn can_lead_text(&self) -> &'static str {
+        if self.can_lead { "yes" } else { "no" }
     }
 
     /// Returns the node's problem, if any, followed by the reason why it cannot lead, if any.
@@ -149,7 +149,7 @@ impl ClusterNode {
             epoch: None,
             lag_ms: None,
             problem,
-            can_lead: Some(false),
+            can_lead: false,
             obstacle: None,
             stores: Vec::new(),
         }
@@ -206,9 +206,7 @@ impl ClusterStatus {
         let mut successors = Vec::new();
         for node in &self.nodes {
             let is_leader = Some(&node.id) == self.leader.as_ref();
-            // A node of an older release does not report `can_lead`, so its role decides.
-            let can_lead = node.can_lead.unwrap_or(node.role != ClusterRole::Leecher);
-            if !is_leader && can_lead {
+            if !is_leader && node.can_lead {
                 successors.push(node.id.as_str());
             }
         }

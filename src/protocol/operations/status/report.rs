@@ -1,8 +1,5 @@
-//! The requests of `cairn status` and `cairn backend list`, and the public types that describe
-//! their responses.
-//!
-//! The daemon encodes a [`VolumeStatus`], and clients can decode the same JSON as a [`Status`]. The
-//! sections that both have, such as [`PinCounts`] and [`Capacity`], are defined here.
+//! The requests of `cairn status` and `cairn backend list`, and the sections of a
+//! [`VolumeStatus`], such as [`PinCounts`] and [`Capacity`].
 //!
 //! A *pin* is one distinct file content, and a *replica* is one location's copy of it. Locations in
 //! the same *failure domain*, such as one disk or one machine, may fail together. A *checkpoint* is
@@ -15,7 +12,6 @@ use utoipa::ToSchema;
 
 use super::volume::{Location, VolumeStatus};
 use crate::protocol::request::request;
-use crate::replication::BackendState;
 
 /// The command that a status suggests if the volume needs another backend.
 pub(crate) const ADD_BACKEND: &str = "backend add";
@@ -64,48 +60,7 @@ impl VolumeState {
     }
 }
 
-/// The volume's status, as shown by `cairn status`. Its cost is independent of the number of files.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Status {
-    /// The volume's id.
-    pub volume: String,
-    /// The overall safety of the data.
-    pub state: VolumeState,
-    /// One-sentence summary of the state.
-    pub summary: String,
-    /// Number of files.
-    pub files: u64,
-    /// Number of directories.
-    pub directories: u64,
-    /// Total size of the files, in bytes.
-    pub bytes: u64,
-    /// The volume's default replication policy.
-    pub policy: String,
-    /// Policy names that are in use but not defined.
-    pub undefined_policies: Vec<String>,
-    /// Number of distinct failure domains.
-    pub places: u64,
-    /// Number of failure domains that the policy's target requires.
-    pub wanted_places: u64,
-    /// Pin counts by replication state.
-    pub pins: PinCounts,
-    /// Replication queue counters.
-    pub queue: QueueCounts,
-    /// All storage locations, starting with the local store.
-    pub backends: Vec<Backend>,
-    /// The latest metadata checkpoint.
-    pub checkpoint: Checkpoint,
-    /// Active alarms.
-    pub alarms: Vec<Alarm>,
-    /// Active migration jobs.
-    pub moves: Vec<Move>,
-    /// Storage usage and cost.
-    pub capacity: Capacity,
-    /// Memory usage of the daemon.
-    pub memory: Memory,
-}
-
-/// A subset of [`Status`] for monitoring.
+/// A subset of the status for monitoring.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Health {
     /// The overall safety of the data.
@@ -144,93 +99,6 @@ pub struct QueueCounts {
     pub paused: bool,
     /// Whether lost replicas are replaced automatically (`replication.automatic`).
     pub automatic: bool,
-}
-
-/// A backend or the local store. Fields that apply to only one of the two are absent from the
-/// other.
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Backend {
-    /// Id of the backend, or `local` for the local store.
-    pub id: String,
-    /// Storage type, such as `local`, `file` or `s3`.
-    pub kind: String,
-    /// URL, without secrets.
-    pub url: String,
-    /// Health state.
-    #[schema(value_type = String, example = "up")]
-    pub state: BackendState,
-    /// Number of pins with a replica in this location.
-    pub copies: u64,
-    /// Bytes that the volume uses in this location.
-    pub used_bytes: u64,
-    /// Total capacity in bytes, if the location reports it.
-    pub capacity_bytes: Option<u64>,
-    /// Failure domain. Null for a cache.
-    pub domain: Option<String>,
-    /// The most recent error message, or empty if there is none.
-    pub last_error: String,
-    /// Usage in bytes at which a capacity alarm is raised.
-    pub alarm_bytes: Option<u64>,
-    /// Usage in bytes at which the backend stops accepting new replicas.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stop_bytes: Option<u64>,
-    /// Role of the local store: `replica` or `cache`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub role: Option<String>,
-    /// Cache usage, if the local store is a cache.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cache: Option<CacheUse>,
-    /// Whether the backend is being drained.
-    #[serde(default)]
-    pub draining: bool,
-    /// Whether the user has made the backend read-only.
-    #[serde(default)]
-    pub read_only: bool,
-    /// Whether the user has paused work on the backend.
-    #[serde(default)]
-    pub paused: bool,
-    /// Whether its replicas count toward policies. False if it has been unreachable for too long or
-    /// the mount is fenced.
-    #[serde(default = "default_true")]
-    pub copies_count: bool,
-    /// Whether usage has reached `stop_bytes`.
-    #[serde(default)]
-    pub stopped: bool,
-    /// Monthly cost at the backend's configured prices.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cost_per_month: Option<String>,
-    /// Cost of reads and requests in the current month.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub spent_this_month: Option<String>,
-    /// Reads and requests in the current month.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub month: Option<Month>,
-    /// Storage tier, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tier: Option<String>,
-    /// Moving average of the read latency, in milliseconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub latency_ms: Option<u64>,
-    /// Bytes read since the daemon started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub read_bytes: Option<u64>,
-    /// Milliseconds to download 1 MiB. Null before the first read.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub read_mib_ms: Option<u64>,
-    /// Milliseconds to upload 1 MiB. Null before the first upload.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub send_mib_ms: Option<u64>,
-    /// Response counts by latency bucket: up to 1, 2, 4, ... milliseconds, or `longer`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub answers_by_ms: Option<BTreeMap<String, u64>>,
-    /// Failed requests since the daemon started, by error kind.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub errors: Option<BTreeMap<String, u64>>,
-}
-
-fn default_true() -> bool {
-    true
 }
 
 /// Usage of a local store that acts as a cache.

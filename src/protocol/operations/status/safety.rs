@@ -15,32 +15,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::report::{Health, Status, VolumeState};
-use crate::protocol::operations::backup::BackupRecord;
+use super::report::{Health, VolumeState};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::macros::named_enum;
 use crate::types::{ByteSize, counted, grouped};
-
-/// The full response of `cairn status`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct StatusReport {
-    /// Counters, backends and alarms.
-    #[serde(flatten)]
-    pub status: Status,
-    /// The action to take next. Null if the state is `ok` and no alarm is active.
-    #[serde(default)]
-    pub next_step: Option<String>,
-    /// Ownership, conflicts, and the data that each backend could restore.
-    pub safety: Safety,
-    /// The last backup that this machine made of the volume.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_backup: Option<BackupRecord>,
-    /// The last drill of a backup of the volume on this machine.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_drill: Option<BackupRecord>,
-}
 
 /// The volume's state, summary, next step and alarms, for monitoring.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -73,7 +52,6 @@ pub struct Safety {
     pub holds: Vec<Hold>,
     /// Ids of the backends that take no new files, because they would publish them in plaintext
     /// and lack `public=1`.
-    #[serde(default)]
     pub public_backends: Vec<String>,
     /// The backends and backup targets with Object Lock, the earliest expiry first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -92,10 +70,8 @@ pub struct Safety {
     /// Committed data in the replication queue; absent while the queue is empty.
     pub backlog: Option<Backlog>,
     /// Age of the oldest closed file or name that is on no backend yet, in milliseconds.
-    #[serde(default)]
     pub lag_ms: u64,
     /// Number of files that the journal protects until their blocks are replicated.
-    #[serde(default)]
     pub journal_files: u64,
     /// Present if this mount follows another machine's writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]

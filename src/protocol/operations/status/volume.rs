@@ -1,14 +1,11 @@
 //! The responses of `cairn status` and `cairn backend list`.
 //!
-//! The daemon encodes these types. Clients can decode a [`Location`] as the public
-//! [`Backend`](super::report::Backend), but that type would encode different JSON: it omits fields
-//! that are `null` on the wire, and adds fields to the local store.
-//!
 //! A *pin* is one distinct file content, and a *replica* is one location's copy of it.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::report::{
     Alarm, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts, QueueCounts, VolumeState,
@@ -19,7 +16,8 @@ use crate::protocol::operations::backup::BackupRecord;
 use crate::replication::BackendState;
 
 /// The volume's status.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = StatusReport)]
 pub(crate) struct VolumeStatus {
     /// The volume's id.
     pub volume: String,
@@ -28,7 +26,6 @@ pub(crate) struct VolumeStatus {
     /// The reason for the state, in a few short sentences.
     pub summary: String,
     /// The action to take next. Null if the state is `ok` and no alarm is active.
-    #[serde(default)]
     pub next_step: Option<String>,
     /// Number of files.
     pub files: u64,
@@ -60,11 +57,12 @@ pub(crate) struct VolumeStatus {
     pub capacity: Capacity,
     /// Memory usage of the daemon.
     pub memory: Memory,
-    /// Whether the volume could be recovered from its backends. Older daemons omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub safety: Option<Safety>,
+    /// Whether the volume could be recovered from its backends.
+    pub safety: Safety,
+    /// The last backup that this machine made of the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backup: Option<BackupRecord>,
+    /// The last drill of a backup of the volume on this machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_drill: Option<BackupRecord>,
 }
@@ -73,12 +71,13 @@ impl VolumeStatus {
     /// Returns whether the state would be `ok` if it were not for a removable disk that is
     /// unplugged, and not yet overdue.
     pub fn awaits_disk(&self) -> bool {
-        self.safety.as_ref().is_some_and(|safety| safety.awaits_disk)
+        self.safety.awaits_disk
     }
 }
 
 /// A backend or the local store.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Backend)]
 pub(crate) struct Location {
     /// Id of the backend, or `local` for the local store.
     pub id: String,
@@ -87,6 +86,7 @@ pub(crate) struct Location {
     /// URL, without secrets.
     pub url: String,
     /// Health state.
+    #[schema(value_type = String, example = "up")]
     pub state: BackendState,
     /// Number of pins with a replica in this location.
     pub copies: u64,
@@ -106,7 +106,7 @@ pub(crate) struct Location {
 }
 
 /// The fields that only the local store or only a backend has.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 pub(crate) enum LocationDetails {
     Backend(Box<BackendDetails>),
@@ -120,7 +120,7 @@ pub(crate) enum LocationDetails {
 
 /// The state, cost and performance of a backend.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct BackendDetails {
     /// Whether the backend is being drained.
     pub draining: bool,
@@ -156,6 +156,7 @@ pub(crate) struct BackendDetails {
     pub errors: BTreeMap<String, u64>,
     /// How far the backend is encrypted. Absent if it is not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub encryption: Option<EncryptionState>,
     /// Whether anyone may be able to fetch what it stores. Absent if not.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -226,13 +227,5 @@ mod tests {
         ]);
         let locations: Vec<Location> = decode(wire.clone()).unwrap();
         assert_eq!(encode(&locations).unwrap(), wire);
-
-        let released: Vec<super::super::report::Backend> = decode(wire).unwrap();
-        assert_eq!(released.len(), locations.len());
-        for (old, new) in released.iter().zip(&locations) {
-            assert_eq!((&old.id, old.copies_count), (&new.id, new.is_counted()));
-            assert_eq!(old.cache.as_ref(), new.cache());
-            assert_eq!(old.latency_ms, new.backend().map(|details| details.latency_ms));
-        }
     }
 }

@@ -6,7 +6,6 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 
-use cairnfs::api::answers;
 use reqwest::Method;
 use reqwest::header::LOCATION;
 use rustix::fs::XattrFlags;
@@ -46,7 +45,7 @@ fn uploads_are_atomic_and_reads_support_ranges() {
     assert_eq!(get(&operator, "/api/files/d").json()["entries"].as_array().unwrap().len(), 1);
     assert_eq!(get(&operator, "/api/files/").json()["entries"][0]["name"], "d");
     get(&operator, "/api/files/../../etc/passwd").is(404, "not_found");
-    let info = site.typed::<answers::Info>("/api/info?path=/d/a%20b%ff");
+    let info = site.documented("/api/info?path=/d/a%20b%ff");
     assert_eq!(info["cid"], sent.json()["cid"]);
 
     // An aborted upload leaves no file, visible or hidden.
