@@ -3,8 +3,8 @@
 //! A *kept* path is one whose files the cache holds for offline use. The kept paths are stored in
 //! the metadata as [`KeptPaths`], and keeping a directory covers all its descendants.
 //!
-//! The commands apply to a path and everything below it. They work on *contents*, the DAGs that
-//! hold the files' data, and process them in batches, so that their memory use is bounded.
+//! The commands apply to a path and everything below it. They work on contents and process them in
+//! batches, so that their memory use is bounded.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;

@@ -1,11 +1,8 @@
 //! Two maintenance operations: writing a checkpoint of the metadata (`cairn checkpoint`), and
 //! downloading every file into the local store.
 //!
-//! A *checkpoint* is a copy of the metadata on the backends, from which the volume can be
-//! recovered. It is either a full *base*, or a *delta* with the changes since the previous one.
-//!
-//! The download goes through all *pins*, which are the distinct file contents. It continues past a
-//! pin that has no intact copy, and reports all such pins at the end.
+//! The download goes through all pins. It continues past a pin that has no intact copy, and reports
+//! all such pins at the end.
 
 use std::time::Duration;
 

@@ -3,10 +3,9 @@
 //! A conflict arises when two machines have changed the volume independently. This volume's tree is
 //! "mine", and the diverged state is "theirs". Resolving the conflict keeps one of them.
 //!
-//! The other side is known by its *head*, the manifest of its latest checkpoint. A *checkout*
-//! is a scratch volume that is built from that checkpoint, so that the other side can be mounted or
-//! copied from. A *leftover* is a head with only changes that a cluster's former leader never
-//! acknowledged. It is listed apart from the conflicts.
+//! The other side is known by its head. A *checkout* is a scratch volume that is built from that
+//! head's checkpoint, so that the other side can be mounted or copied from. A leftover is listed
+//! apart from the conflicts.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -3,11 +3,8 @@
 //! The command removes expired restore points, and then runs one pass in each location: the local
 //! store and the backends. Without `--run`, it only reports what could be deleted.
 //!
-//! A backend that lacks some current files keeps its *last whole state*: the newest restore point
-//! (its *whole point*) for which it has all the data. That data is not garbage unless the request
-//! abandons it.
-//!
-//! A *hold* keeps the restore point before a mass change, such as a large deletion, from expiring.
+//! A backend that lacks some current files keeps its last whole state. That data is not garbage
+//! unless the request abandons it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! `cairn quota`: sets, shows and removes directory quotas.
 //!
-//! A quota limits the bytes or the inodes, or both, below a directory. A *follower*, which is a
-//! read-only mount of a volume that another machine writes, counts the usage for each request.
+//! A quota limits the bytes or the inodes, or both, below a directory. A follower counts the usage
+//! for each request.
 
 use super::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};

@@ -2,8 +2,7 @@
 //!
 //! Some settings take effect only after the user confirms them on this machine with
 //! `cairn config confirm`: those that other nodes have sent, and those that a recovery has
-//! disabled. They include the *protections*: schedules, hooks and API tokens, which run programs,
-//! send data and grant access.
+//! disabled. They include the protections, which run programs, send data and grant access.
 
 use std::collections::BTreeMap;
 

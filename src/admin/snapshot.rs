@@ -3,8 +3,8 @@
 //! The commands present two mechanisms as one list:
 //!
 //! - A *manual snapshot* is a frozen copy of a directory tree.
-//! - A *restore point* is an earlier state of the whole volume. It is listed as a snapshot if it is
-//!   *pinned*: a schedule created it, or the user has put a *hold* on it to keep it from expiring.
+//! - A restore point is listed as a snapshot if it is pinned: a schedule created it, or the user
+//!   holds it.
 //!
 //! Each command first checks which kind a name refers to. If both kinds have the name, the manual
 //! snapshot is meant.

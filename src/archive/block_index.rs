@@ -1,10 +1,8 @@
 //! An in-memory index of the blocks in an archive, using about 64 bytes per block.
 //!
 //! The [`BlockTable`] has one [`BlockEntry`] for each distinct block, in archive order, and a hash
-//! table of row numbers to find them by CID. An entry records where the block is in the *spool*
-//! (the files from which the archive is reread), and what the scan has learned about it.
-//!
-//! A *section* is the record of one block in a CAR: a length prefix, the CID and the data.
+//! table of row numbers to find them by CID. An entry records where the block is in the spool, and
+//! what the scan has learned about it.
 //!
 //! A *long inline* CID is an identity CID whose block is too large for the [`Cid`] type. Its block
 //! is kept in memory here, under the sha2-256 CID that replaces it.

@@ -3,8 +3,8 @@
 //! A file is written under a temporary name and renamed when it is complete. Directories get their
 //! attributes last, because a mode may forbid creating the entries below.
 //!
-//! A *node* is a file, directory or special file of the archive. A *name* is a directory entry, of
-//! which a hard-linked node has several. The *top* is the destination directory itself.
+//! A *node* is a file, directory or special file of the archive. A hard-linked node has several
+//! names.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufWriter, ErrorKind, Write};

@@ -1,8 +1,7 @@
 //! Collects what an import needs to keep the CIDs that a tree has in its archive.
 //!
-//! An *origin* records the CID that an inode was imported with. A *block file* is stored with a
-//! directory, and holds the nodes that belong to no file's content, such as the directory's own, so
-//! that they can be served again. See `src/docs/design/ipfs.md`.
+//! A directory's block file holds the nodes that belong to no file's content, such as the
+//! directory's own, so that they can be served again. See `src/docs/design/ipfs.md`.
 
 use std::collections::HashSet;
 use std::io::Write;

@@ -1,7 +1,6 @@
 //! The import plan: the nodes and directory entries to create in a volume.
 //!
-//! A plan is the result of walking an archive's tree, collected in memory. A *profile* is the set
-//! of parameters with which a file is split into blocks.
+//! A plan is the result of walking an archive's tree, collected in memory.
 
 use super::error::ArchiveError;
 use super::import::Archive;

@@ -1,8 +1,7 @@
 //! The results of validating an archive.
 //!
 //! A [`Report`] groups its [`Finding`]s by category, and a [`Tolerance`] decides which defects make
-//! the archive unusable. A *section* is the record of one block in a CAR: a length, a CID and the
-//! data.
+//! the archive unusable.
 
 use std::fmt;
 

@@ -5,16 +5,9 @@
 //! series of [`Step`]s. An import executes these in a volume, and an extraction in a plain
 //! directory.
 //!
-//! The module uses these terms:
-//!
-//! - The *top* is the root of the resulting tree. An archive can have several *roots*.
-//! - A file's *content* is the DAG of its data, and a *profile* is the set of parameters with which
-//!   that DAG was built.
-//! - A node's *origin* records the CID that it had in the archive, and a directory's *block file*
-//!   keeps the nodes that belong to no file's content. With them, the volume can serve the same
-//!   CIDs again.
-//! - When *salvaging* a damaged archive, the walk reports unreadable entries as lost and continues.
-//!   *Orphans* are subtrees whose parent is lost.
+//! The *top* is the root of the resulting tree. An archive can have several roots. With a node's
+//! origin and a directory's block file, the volume can serve the same CIDs again. When salvaging a
+//! damaged archive, the walk reports unreadable entries as lost and continues.
 
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};

@@ -1,7 +1,7 @@
 //! The [`Backend`] trait and the types in its signatures.
 //!
 //! A backend is a storage location that holds replicas: a directory, a bucket, an IPFS node and so
-//! on. It stores immutable *blocks* under their CIDs, and a few mutable *names* that point to CIDs.
+//! on. It stores immutable blocks under their CIDs, and a few mutable names that point to CIDs.
 //!
 //! Each kind of storage implements the required methods. The provided methods are optimisations
 //! and optional features, and their defaults suit a store that keeps one object per block.

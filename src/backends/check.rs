@@ -1,7 +1,6 @@
 //! Argument validation that every backend performs before any I/O.
 //!
-//! Each function is named after the argument that it checks, as in `check::block(..)`. A *name* is
-//! a small mutable entry on a backend that points to a CID.
+//! Each function is named after the argument that it checks, as in `check::block(..)`.
 
 use std::ops::Range;
 

@@ -5,9 +5,6 @@
 //!
 //! Violations are returned instead of causing a panic, so that backends outside this crate, and
 //! commands that test a backend, can run the suite too.
-//!
-//! As in the [`Backend`] trait, a *name* is a mutable pointer to a CID, and a *leaf* is a block of
-//! a file's data.
 
 use std::collections::BTreeSet;
 use std::future::Future;

@@ -1,8 +1,7 @@
 //! [`JournalStore`]: the named objects in which a backend keeps the replicated journal.
 //!
-//! The journal is a log that carries recent changes to a backend before a *checkpoint*, a saved
-//! state of the whole volume, includes them. Its records are written to objects called *segments*.
-//! This module defines only their storage, and `replication` defines their content.
+//! The journal's records are written to segments. This module defines only their storage, and
+//! `replication` defines their content.
 
 pub(crate) mod vote;
 

@@ -1,8 +1,7 @@
 //! Leaf blocks that are read lazily during an upload, to bound memory use.
 //!
-//! A *leaf* is a block that holds file data and links to no other block. A *row* is the CID and the
-//! length of one leaf. [`Leaves`] holds only the rows, and a backend reads the data of each from a
-//! [`Source`] when it is ready to send it.
+//! A *row* is the CID and the length of one leaf. [`Leaves`] holds only the rows, and a backend
+//! reads the data of each from a [`Source`] when it is ready to send it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

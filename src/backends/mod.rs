@@ -1,6 +1,6 @@
 //! Storage backends: the [`Backend`] trait and its implementations.
 //!
-//! A backend stores blocks by CID, plus a few small *names* that point to manifest CIDs. Its
+//! A backend stores blocks by CID, plus a few small names that point to manifest CIDs. Its
 //! responses are not trusted until the data has been re-hashed. Backends hold no policy:
 //! `replication` decides what is stored, moved or deleted.
 //!

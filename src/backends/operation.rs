@@ -1,7 +1,6 @@
 //! [`Operation`], which identifies a backend call in wrappers and metrics.
 //!
-//! A call can also be allowed to use the *reserve*: space beyond a backend's usual limit, so that a
-//! full backend can accept the writes that must precede a deletion. See `with_reserve`.
+//! A call can also be allowed to use the backend's reserve. See `with_reserve`.
 
 use crate::types::macros::named_enum;
 

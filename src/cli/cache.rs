@@ -1,7 +1,7 @@
 //! `cairn cache`: chooses which files are on the local disk.
 //!
 //! `warm` downloads files from the backends, and `drop` evicts their local data. `keep` also
-//! exempts the files from eviction, so that a *kept* path can be read offline.
+//! exempts the files from eviction, so that a kept path can be read offline.
 
 use std::path::PathBuf;
 

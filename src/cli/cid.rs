@@ -1,7 +1,7 @@
 //! `cairn cid`: queries the volume for paths in a mount, and hashes other paths from disk.
 //!
 //! A CID (content identifier) is the hash that addresses a file or a directory tree in IPFS. It
-//! depends on the *profile*, which says how the data is divided into blocks and encoded.
+//! depends on the profile.
 //!
 //! A mount already knows the CID of every path, so no data is read there. For any other path, or
 //! with options that change the CID, the tree is walked and hashed in this process. The walk keeps

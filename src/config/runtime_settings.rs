@@ -3,9 +3,6 @@
 //! The two sections are decoded from `cairn.toml`, with defaults for the missing keys. A mounted
 //! volume keeps them in a [`RuntimeSettings`], and [`RuntimeSettings::has`] tells which keys take
 //! effect at once.
-//!
-//! A *pin* is a version of a file's data that is still referenced. To *scrub* a replica is to read
-//! it back and verify it, and to *release* one is to stop keeping it.
 
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@
 //! size. The same pass finds out whether one of Cairn's profiles would have built this shape. If
 //! so, a later change can reuse the unchanged subtrees.
 //!
-//! A *profile* fixes the leaf size, the node width and the CID version. It builds only balanced
+//! A profile fixes the leaf size, the node width and the CID version. It builds only balanced
 //! trees: all leaves are at one depth, and all but the last child of each node are full.
 
 use std::collections::HashMap;

@@ -5,8 +5,7 @@
 //! The leader responds to a change only after it has waited for the replication that a failover
 //! needs.
 //!
-//! A *follower* is a mount that shows the changes of another machine, which in a cluster is the
-//! *leader*. To *catch up* is to apply all of that machine's changes so far.
+//! To *catch up* is to apply all of the leader's changes so far.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,8 +1,8 @@
 //! The request queue of the IPFS Pinning Service API (`/psa`).
 //!
-//! To *pin* a CID is to keep its DAG, which is that block and all blocks below it. A backend of the
-//! volume that is a Kubo IPFS node fetches the requested DAG from its peers. The DAG is then
-//! imported as a file or directory in `pinned/` and replicated according to the policy.
+//! A backend of the volume that is a Kubo IPFS node fetches the DAG of a requested CID from its
+//! peers. The DAG is then imported as a file or directory in `pinned/` and replicated according to
+//! the policy.
 //!
 //! Registering the CID of a file that the volume already has needs no Kubo. Such a request is
 //! `pinned` without a path of its own, so removing it never removes the file.

@@ -1,6 +1,6 @@
 //! Starts the background workers of a volume's session, and replaces the session of a mount.
 //!
-//! A *session* is one [`Volume`] value with a fixed role: it either writes or follows. When a
+//! A session is one [`Volume`] value with a fixed role: it either writes or follows. When a
 //! cluster's node changes its role, the session is replaced while the mount stays in place.
 
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! The thread that applies the writer's changes to a follower.
 //!
-//! A *follower* shows a volume that another machine writes. Each *update* reads that machine's new
-//! changes from the backends. In a cluster, the leader announces changes, so updates follow them
-//! closely. Otherwise the follower polls, and does so less often while it is idle.
+//! Each update reads the writer's new changes from the backends. In a cluster, the leader announces
+//! changes, so updates follow them closely. Otherwise the follower polls, and does so less often
+//! while it is idle.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -6,8 +6,7 @@
 //! checkpoint is written before the filesystem is unmounted, and the same rules apply if no backend
 //! has the latest changes to names and attributes after that.
 //!
-//! The queue has one entry per *pin*: a file's content, identified by its root CID. Identical files
-//! share one pin, but messages call pins files.
+//! The queue has one entry per pin. Identical files share one pin, but messages call pins files.
 
 use std::collections::HashSet;
 use std::path::Path;

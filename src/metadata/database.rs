@@ -10,8 +10,8 @@
 //! tells the next checkpoint to include a changed row. Marks are grouped into *epochs*, and each
 //! checkpoint starts a new one.)
 //!
-//! The *engine* is the key-value store that holds the rows. A *restore point* is an earlier state
-//! of the tree, for which transactions keep the previous versions of the rows that they change.
+//! The *engine* is the key-value store that holds the rows. For restore points, transactions keep
+//! the previous versions of the rows that they change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

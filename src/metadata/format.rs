@@ -1,8 +1,4 @@
 //! The format versions of a volume's keys and records.
-//!
-//! A *leaf* is a block of file data, and a *pin* is a content with the replicas that it must have.
-//! *Staged* bytes are writes that are on the local disk but not in blocks yet. A *restore point* is
-//! an earlier state of the tree that the volume keeps.
 
 /// The format version of a volume's keys and records.
 ///

@@ -2,13 +2,7 @@
 //! so that ranges are contiguous. `src/docs/reference/formats.md` contains the same table.
 //!
 //! In the layouts, `name:n` is a field of `n` bytes, `cid` is a binary content identifier, and `id`
-//! is a backend id. The rows use these terms:
-//!
-//! - A *cookie* is the position of an entry in the listing of its directory.
-//! - A *leaf* is a block of file data. *Staged* bytes are writes that are not in blocks yet.
-//! - A *pin* is a content that is in use, and its *target* is its desired number of replicas.
-//! - A *checkpoint* is a copy of the metadata. *Dirty marks* list the rows that the next one must
-//!   include, and are grouped by a rising number, the *epoch*.
+//! is a backend id.
 //!
 //! | key | row |
 //! |---|---|

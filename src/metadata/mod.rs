@@ -5,8 +5,7 @@
 //! `Namespace` implements the POSIX rules on top of any engine. Commits are not synced
 //! individually; [`Engine::persist`] makes all of them durable. After a crash the engine holds a
 //! prefix of the commits that includes everything persisted. Every change marks its row dirty in
-//! the same transaction, so that the next checkpoint includes it. A *checkpoint* is a copy of the
-//! metadata in Parquet files: a full *base*, followed by *deltas* with the rows that changed.
+//! the same transaction, so that the next checkpoint includes it.
 //!
 //! `engine` is the key-value store, and `database` runs transactions on it. `namespace` (the POSIX
 //! tree) and `catalog` (contents, pins, backends, policies) hold the operations, and

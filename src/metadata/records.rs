@@ -2,11 +2,6 @@
 //!
 //! Each record is stored as a version byte followed by its postcard encoding. The golden files
 //! under `tests/fixtures/golden` fix every version permanently.
-//!
-//! A *content* is one version of a file's bytes, named by the CID of its root block. Written bytes
-//! are first *staged* in a local file, and then *sealed*: hashed into the blocks of a content. A
-//! *pin* is a content to which at least one file refers, and a *replica* is its copy in one
-//! location. A directory entry's *cookie* is its position in a listing.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

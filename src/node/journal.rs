@@ -4,8 +4,7 @@
 //! let it create, read, list and delete the segments on a node.
 //!
 //! The journal also holds a cluster's election records, whose names start with [`votes::PREFIX`].
-//! These handlers hide them, and refuse changes from a *fenced* writer: one that a newer leader has
-//! replaced.
+//! These handlers hide them, and refuse changes from a fenced writer.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! The state of a storage node: its store and the limits on request bodies.
 //!
-//! A node's *store* is the one backend that it serves. The store's *journal* holds segments of its
+//! A node's *store* is the one backend that it serves. The store's journal holds segments of its
 //! clients' write-ahead logs, and the votes of a cluster's leader elections.
 
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! Stores the votes with which a storage node fences the former leaders of a cluster.
 //!
 //! For each volume, the node keeps a [`Vote`]: the newest leadership term that it has accepted, and
-//! the *in-sync set*, which names the stores that are up to date. A leader sends its term with each
-//! change, and the node *fences* a former leader by rejecting the change if it has accepted a newer
-//! term.
+//! the in-sync set. A leader sends its term with each change, and the node fences a former leader
+//! by rejecting the change if it has accepted a newer term.
 //!
 //! A vote is stored as the file `vote.VOLUME.NUMBER` in the journal's folder. An update creates the
 //! next number and then deletes the earlier ones, so a torn file always has an intact predecessor.

@@ -1,9 +1,9 @@
 //! Adoption: records data that a backend already holds as replicas, without uploading it.
 //!
-//! A *pin* is a file's content with the record of its replicas. A pin is adopted if every node of
-//! its DAG can be read from the backend and matches its hash, and every leaf is present with the
-//! right length. The replica starts as `Claimed`, which means not yet verified; like any other, it
-//! is read back at the lowest priority. Adoption never deletes data.
+//! A pin is adopted if every node of its DAG can be read from the backend and matches its hash, and
+//! every leaf is present with the right length. The replica starts as `Claimed`, which means not
+//! yet verified; like any other, it is read back at the lowest priority. Adoption never deletes
+//! data.
 
 use std::cell::RefCell;
 use std::path::Path;

@@ -1,7 +1,6 @@
 //! Simulates the loss of one or more locations, one pin record at a time and without I/O.
 //!
-//! A *location* is a backend or the local store, and a *pin* is a file's content with the record of
-//! its replicas. A pin's policy sets a minimum and a target number of replicas.
+//! A pin's policy sets a minimum and a target number of replicas.
 //!
 //! Create a [`Loss`], pass every pin to [`Loss::add`], and read the totals from its fields.
 //!

@@ -1,7 +1,5 @@
 //! On-demand maintenance: recovering and probing backends, and repairing pins.
 //!
-//! A *pin* is a file's content with the record of its replicas.
-//!
 //! Background threads do the same work periodically. These operations do it at once and on the
 //! caller's thread, so that a command can report the result.
 

@@ -1,7 +1,7 @@
 //! Starts, advances and ends migration jobs, which move replicas between backends.
 //!
 //! The state machine runs the jobs. These methods make their start and end durable, and wake the
-//! scheduler. A job that replaces a backend also *drains* it, so that its replicas move elsewhere.
+//! scheduler. A job that replaces a backend also drains it.
 
 use super::error::Result;
 use super::machine::MoveReport;

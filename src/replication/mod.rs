@@ -1,8 +1,7 @@
 //! Keeps replicas of file data and metadata on the backends.
 //!
-//! A file's data, called a *content*, is a DAG of blocks that is identified by its root CID. A
-//! durable queue records which contents lack replicas. A content's row in that queue is written in
-//! the same transaction as its root. [`Replicator`] is the entry point.
+//! A durable queue records which contents lack replicas. A content's row in that queue is written
+//! in the same transaction as its root. [`Replicator`] is the entry point.
 //!
 //! - `policy` states which replicas are wanted.
 //! - `machine` tracks backend health, compares desired and actual replicas, and orders the work by

@@ -1,8 +1,6 @@
 //! The entry point of the replication layer, which accepts new pins and serves reads.
 //!
-//! A *pin* is a file's content, identified by its root CID, with the record of its replicas. Its
-//! *policy* says how many replicas it needs, and the policy's *level* says how many of them a write
-//! waits for. A pin that needs work has a row in the durable replication queue.
+//! A pin that needs work has a row in the durable replication queue.
 //!
 //! A [`Replicator`] owns the state that the layer's threads share, and starts them. The scheduler
 //! plans the queued pins, the verifier reads replicas back, and the probes check the backends'

@@ -5,8 +5,7 @@
 //! notification of the threads that must react: the scheduler, the workers, or the callers that
 //! wait for an acknowledgement.
 //!
-//! A *pin* is a file's content, identified by its root CID. A *location* is a backend or the local
-//! store. Each pin that needs work has a *queue row* in the metadata.
+//! Each pin that needs work has a queue row in the metadata.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

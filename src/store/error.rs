@@ -1,4 +1,4 @@
-//! Errors of the local store, which keeps blocks in *segment* files.
+//! Errors of the local store.
 
 use std::io;
 use std::path::{Path, PathBuf};

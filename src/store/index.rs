@@ -1,8 +1,7 @@
-//! The block index, which maps a CID to its location in a *segment*, one of the store's data files.
+//! The block index, which maps a CID to its location in a segment.
 //!
-//! A *pack* is a segment to which small blocks are appended. The index also stores a *mark* for
-//! each pack: the length up to which its blocks are indexed. After a crash, the pack is truncated
-//! to its mark.
+//! The index also stores a *mark* for each pack: the length up to which its blocks are indexed.
+//! After a crash, the pack is truncated to its mark.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;

@@ -1,12 +1,10 @@
 //! Directory layout and file names of the store.
 //!
-//! Blocks are stored in *segment* files, which are named after their ids.
+//! Blocks are stored in segment files, which are named after their ids.
 //!
-//! - `packs/` has the *packs*, the segments to which small blocks are appended.
-//! - `segments/` has the *flat* segments, each of which holds the data of one file. They are spread
-//!   over subdirectories called *shards*.
-//! - `staging/` has the *staging files*, which are still being written, and may become flat
-//!   segments.
+//! - `packs/` has the packs.
+//! - `segments/` has the flat segments. They are spread over subdirectories called *shards*.
+//! - `staging/` has the staging files, which are still being written, and may become flat segments.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,12 +3,9 @@
 //! This type is the entry point to the store. Its other methods are in the modules for their jobs,
 //! such as garbage collection and cache admission.
 //!
-//! Blocks are stored in *segment* files, and located through an index. Small blocks are appended to
-//! a *pack*, and are *pending* until a sync has made them durable and indexed them. A large file is
-//! written to a *staging* file, which *sealing* turns into a segment without copying it.
-//!
-//! A store is either a full replica of the volume's data, or a *cache* of the backends that has a
-//! size limit, its *budget*.
+//! Blocks are stored in segment files, and located through an index. Small blocks are appended to a
+//! pack, and are pending until a sync has made them durable and indexed them. A large file is
+//! written to a staging file, which sealing turns into a segment without copying it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! The local store: write-once segment files that hold blocks, and staging for files that are being
 //! written.
 //!
-//! A file's content is a tree of blocks: *leaves* hold the data, and dag-pb nodes link them. Writes
-//! first go to a *staging file*. Once its leaves are hashed, it is *sealed*: made immutable and
-//! renamed into the store, without a copy.
+//! Writes first go to a staging file. Once its leaves are hashed, it is *sealed*: made immutable
+//! and renamed into the store, without a copy.
 //!
 //! There are two kinds of segment. A *flat* segment is a sealed staging file, possibly sparse, with
 //! each leaf at its offset in the user's file. A *pack* holds small blocks and dag-pb nodes in

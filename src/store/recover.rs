@@ -1,8 +1,7 @@
 //! Crash recovery, run whenever a store is opened.
 //!
-//! Small blocks are appended to *pack* files. For each pack, the index stores a *mark*: the length
-//! up to which its blocks are durable and indexed. Anything after the mark may be torn, and is cut
-//! off.
+//! The part of a pack up to its mark is durable and indexed. Anything after the mark may be torn,
+//! and is cut off.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Rebuilds the block index from the segment files, after the metadata that held it was lost.
 //!
-//! There are two kinds of segment file. A *pack* is a CAR, which names its blocks. A *flat* segment
-//! is a sparse copy of one file, whose blocks are found by hashing it one leaf at a time.
+//! There are two kinds of segment file. A pack is a CAR, which names its blocks. A flat segment is
+//! a sparse copy of one file, whose blocks are found by hashing it one leaf at a time.
 
 use std::fs::{self, File};
 use std::io::{BufReader, ErrorKind};

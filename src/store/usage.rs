@@ -1,8 +1,5 @@
 //! Measures the disk space that the local store uses.
 //!
-//! The store keeps its blocks in *segment* files of two kinds: *packs* of small blocks, and *flat*
-//! segments, which hold file data and are spread over subdirectories called *shards*.
-//!
 //! Measuring the space means visiting every segment file. The store therefore counts once, and from
 //! then on keeps a running total (see `used_bytes`).
 

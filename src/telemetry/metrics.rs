@@ -4,10 +4,7 @@
 //! a metric without labels through its public field of [`metrics()`]. A metric with labels has a
 //! method on [`Metrics`] instead, which keeps the label types private.
 //!
-//! The help texts use terms from `src/docs/guide/glossary.md`. In short, a *backend* is a disk,
-//! server or bucket that holds copies, and a *pin* is a file's content with the copies that it must
-//! have. A *leaf* is a block of file data, and a *pack* stores many blocks together. A *checkpoint*
-//! is the metadata at one moment, stored as a *base* and later *deltas*.
+//! The help texts use terms from `src/docs/guide/glossary.md`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;

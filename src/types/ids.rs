@@ -1,8 +1,4 @@
 //! The identifiers of volumes, checkpoint writers, backends and the local store's segments.
-//!
-//! A *volume* is one Cairn filesystem, and a *backend* is a disk, server or bucket that holds
-//! copies of it. A *checkpoint* is a saved state of its metadata. A *segment* is a file in which
-//! the local store keeps blocks.
 
 use std::fmt;
 use std::str::FromStr;

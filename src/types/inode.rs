@@ -3,7 +3,7 @@
 //! An inode number has two parts. The low 44 bits identify an inode within a tree. The high bits
 //! identify the tree: zero for the live tree, or else a snapshot or a restore point (an automatic,
 //! expiring snapshot). Restore points have the top bit set. Their inodes are not stored: while a
-//! restore point is shown, it is assigned a range of inode numbers, called a *slot*.
+//! restore point is shown, it is assigned a range of inode numbers.
 
 use std::fmt;
 

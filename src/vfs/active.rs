@@ -5,8 +5,7 @@
 //!
 //! If no other machine writes the tree, the kernel caches replies for long and keeps a file's pages
 //! across opens. On a shared mount, replies expire quickly, and each open checks whether the file
-//! has changed since the previous one. Of the machines that share a volume, one at a time is the
-//! *writer*. The others are *followers*, which show its changes.
+//! has changed since the previous one.
 //!
 //! An import or a restore changes the tree without a request from the kernel, and can race with a
 //! reply. A request therefore takes a `version` before it reads an inode, and lets the kernel cache

@@ -1,8 +1,7 @@
 //! The local store's block index, kept in the metadata engine so that both share one write-ahead
 //! log and one flush.
 //!
-//! The store keeps blocks in files called *segments*. The index maps each block's CID to its
-//! location in one, and has a *mark* for each segment, which is the length of its indexed part.
+//! The index maps each block's CID to its location in a segment, and has a mark for each segment.
 
 use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};

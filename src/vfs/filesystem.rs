@@ -6,10 +6,6 @@
 //! has those that involve several, and the blocking forms of the operations that run in steps.
 //! Such an operation is a closure that returns a [`Step`]: either its result, or a future to await
 //! before the closure is called again.
-//!
-//! Written data is *staged* in the local store until a *commit* hashes it into blocks. An *orphan*
-//! is an inode that has lost its last name. A *follower* is a mount that only shows the changes of
-//! another machine. A *pin* is a file's content together with the copies that it must have.
 
 use std::sync::Arc;
 

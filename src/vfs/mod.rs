@@ -11,13 +11,9 @@
 //! `lock_order` has the order of the locks. A request holds neither a lock nor a thread while it
 //! waits for a backend; see `read::demand_fetch` and `ops::sync`.
 //!
-//! These terms are used throughout:
-//!
-//! A file's *staging* holds its uncommitted bytes, on top of its *base*, which is its last
-//! committed content. A *commit* hashes the staging into blocks; the blocks with file data are its
-//! *leaves*. A *patch* is a small change in the replicated journal, and a file's patches form its
-//! *chain*. A *cut* is the tree at one moment. An operation that may wait runs in *steps*: each
-//! step either finishes it, or returns a future to await before the next step.
+//! `src/docs/internals/glossary.md` defines the terms that this layer uses throughout. An operation
+//! that may wait runs in *steps*: each step either finishes it, or returns a future to await before
+//! the next step.
 
 mod active;
 mod appends;

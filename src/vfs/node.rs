@@ -1,12 +1,11 @@
 //! The in-memory state of inodes that are open or dirty, and the table that holds them.
 //!
-//! A file is *dirty* from a write until its *commit*, which hashes the changes into blocks and
-//! stores them. While an inode has a [`Node`], readers take its attributes from there, because they
-//! include the uncommitted writes. The node is dropped once the file is closed and clean, and no
-//! commit failure is left to report.
+//! While an inode has a [`Node`], readers take its attributes from there, because they include the
+//! uncommitted writes. The node is dropped once the file is closed and clean, and no commit failure
+//! is left to report.
 //!
-//! A commit or sync holds the node's state lock during disk I/O. The node is then *busy*, and
-//! readers of its attributes use a snapshot instead of waiting.
+//! A commit or sync holds the node's state lock during disk I/O. The node is then busy, and readers
+//! of its attributes use a snapshot instead of waiting.
 
 use std::collections::HashMap;
 use std::sync::Arc;

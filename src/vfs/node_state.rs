@@ -1,10 +1,9 @@
 //! The state of an open or dirty inode, which its node's lock protects.
 //!
-//! A write makes the file *dirty*, and puts its bytes into a *staging*: an overlay, in memory or on
-//! disk, on top of the committed content. A sync may then store a *staged record* in the metadata,
-//! which holds or refers to that data, so that it survives a crash. It may also put the changes
-//! into the replicated journal, where a file's patches form its *chain*. A commit hashes the data
-//! into blocks called *leaves*, replaces the content, and makes the file clean.
+//! A write makes the file dirty, and puts its bytes into a staging, in memory or on disk. A sync
+//! may then store a staged record in the metadata, so that the data survives a crash. It may also
+//! put the changes into the replicated journal, as patches. A commit hashes the data into leaves,
+//! replaces the content, and makes the file clean.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -2,12 +2,6 @@
 //!
 //! The components are private to this layer, so each method here passes its call on to the one that
 //! owns the state, where the details are documented. Public methods of this kind are in `methods`.
-//!
-//! A *cut* is the tree at one moment, including uncommitted data. A *patch* is a small change in
-//! the replicated journal, a file's patches form its *chain*, and to *seal* a file is to commit
-//! them. A *policy* says how many copies to keep and where, and a *rule* on an inode overrides
-//! parts of its inherited policy. A *restore point* is an earlier state of the tree that is kept.
-//! A *follower* is a mount that shows the changes of another machine.
 
 use std::collections::HashSet;
 use std::io;

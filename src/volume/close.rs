@@ -1,7 +1,4 @@
 //! Drains and closes a volume: the final commit and checkpoint, then the shutdown of its threads.
-//!
-//! A *commit* stores changed files durably on the local disk, and queues them for the backends. A
-//! *checkpoint* saves the metadata, and is uploaded to the backends too.
 
 use std::sync::Arc;
 use std::time::Duration;

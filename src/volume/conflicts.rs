@@ -1,8 +1,6 @@
 //! Finds a recorded conflict and copies its checkpoint.
 //!
-//! A *conflict* arises when two copies of a volume have both changed. The other side's metadata is
-//! kept as a checkpoint until the user chooses a side. A *leftover* is a conflict that only holds
-//! changes that a cluster's former leader never acknowledged.
+//! The metadata of a conflict's other side is kept as a checkpoint until the user chooses a side.
 
 use std::fs;
 use std::path::Path;

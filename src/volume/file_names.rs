@@ -1,7 +1,7 @@
 //! Adds file paths next to the CIDs in events and alarms.
 //!
-//! The lower layers know a file only by its *root*, which is the CID of its content. Users think in
-//! paths, so these functions look the paths up when a message is shown.
+//! The lower layers know a file only by its root CID. Users think in paths, so these functions look
+//! the paths up when a message is shown.
 
 use std::collections::{HashMap, HashSet};
 

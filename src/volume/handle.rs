@@ -1,7 +1,7 @@
 //! [`Volume`], which owns the components of an open volume.
 //!
-//! A *session* lasts from opening a volume to closing it. A cluster's node starts a new session,
-//! with a new [`Volume`], whenever it becomes the leader or stops being it.
+//! A cluster's node starts a new session, with a new [`Volume`], whenever it becomes the leader or
+//! stops being it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

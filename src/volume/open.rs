@@ -5,8 +5,8 @@
 //! and then starts the [`Stages`] above them. It ends by assuming the session's [`Role`]. If any
 //! step fails, the shutdown signal stops the threads that have already started.
 //!
-//! A *session* lasts from opening a volume to closing it. When a cluster's node changes its role,
-//! it opens a new session, and the old one passes on its lock and its stores in a *handover*.
+//! When a cluster's node changes its role, it opens a new session, and the old one passes on its
+//! lock and its stores in a *handover*.
 
 mod role;
 mod stages;

@@ -4,10 +4,7 @@
 //! metadata. The new files are built in `rebuild/`. The file `rebuild/ready` is the commit point:
 //! without it the next open discards them, and with it the next open moves them into place.
 //!
-//! A *fast-forward* adopts a newer checkpoint that contains all of this folder's changes. A *head*
-//! is the newest checkpoint on a backend, and a *survey* has the heads of all reachable backends. A
-//! *pin* is a file's content, with the records of its replicas. The new metadata is called the
-//! *stage* until it has been moved into place.
+//! The new metadata is called the *stage* until it has been moved into place.
 
 pub(crate) mod repair;
 

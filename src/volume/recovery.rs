@@ -4,10 +4,6 @@
 //! checkpoints. It loads the newest complete checkpoint and the journal, and reports the files that
 //! the backends cannot supply. The identity is written last, so an interrupted recovery never looks
 //! like a volume.
-//!
-//! A *head* is the newest checkpoint on a backend, and a *survey* has the heads of all backends
-//! that were reached. A backend's *marker* holds its unique ID. The *journal* has the changes that
-//! are newer than the last checkpoint. An *orphan* is a file that was deleted while it was open.
 
 mod fit;
 pub(crate) mod held_folders;

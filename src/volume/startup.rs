@@ -1,20 +1,13 @@
 //! The steps that precede a volume's background work: opening its backends, acquiring ownership,
 //! and fast-forwarding stale metadata.
 //!
-//! The backends may have changed while this folder was closed. A session therefore *surveys* them
+//! The backends may have changed while this folder was closed. A session therefore surveys them
 //! first, reading their ownership records and newest checkpoints. A writer then takes ownership, so
 //! that no other machine can go on writing. If the backends are ahead of this folder, its metadata
 //! is rebuilt from their checkpoint.
 //!
-//! A *session* lasts from opening the volume to closing it, or until a cluster's node changes its
-//! role. A *follower* only replicates the tree (the files and directories) of another machine. Its
-//! folder takes a separate path, on which a writing session *promotes* it to the volume's writer.
-//!
-//! To *fence* another writer is to stop it from acknowledging further writes. A *head* is the
-//! newest checkpoint on a backend. A *patch* is a change to a file that is stored in the backends'
-//! journal, and to *seal* a file is to turn its patches into blocks. In a cluster, the *voters* are
-//! the nodes' own disks, of which a leader needs a majority. The *in-sync set* is those voters that
-//! have every acknowledged write.
+//! A follower's folder takes a separate path, on which a writing session *promotes* it to the
+//! volume's writer.
 
 mod alias_search;
 

@@ -1,8 +1,7 @@
 //! Moves an original file out of its place before `cairn adopt` deletes it.
 //!
-//! An *original* is a file of the adopted folder that has been copied into the volume. Once it is
-//! *set aside* under a private name, no program can open it by its usual path. It can then be
-//! compared with its copy without a race, and be either removed or put back.
+//! Once an original is set aside, no program can open it by its usual path. It can then be compared
+//! with its copy without a race, and be either removed or put back.
 //!
 //! A [`Link`] is one name of a file. Each name is set aside separately.
 

@@ -1,7 +1,5 @@
 //! Copies and compares the bytes of a plain file and a file of the volume. Holes are not read.
 //!
-//! A *plain* file is one in an ordinary directory, outside the volume.
-//!
 //! Files are processed in aligned chunks of [`CHUNK_BYTES`] bytes. A seek for data finds the next
 //! chunk that is not entirely a hole, so the work for a sparse file is proportional to its data.
 

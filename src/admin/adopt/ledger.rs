@@ -1,7 +1,7 @@
 //! The ledger: an `SQLite` database of the entries that still have to move, and of how far each has
 //! come.
 //!
-//! A *move* is one `cairn adopt`, which takes the files of an ordinary (*plain*) folder into a
+//! A *move* is one `cairn adopt`, which takes the files of an ordinary (plain) folder into a
 //! volume, or one `cairn leave`, which takes them out again. The ledger has a row for each
 //! directory, and one for each other name (a [`Link`]). The names of one inode form an [`Item`],
 //! and move together.

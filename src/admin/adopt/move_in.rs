@@ -1,7 +1,7 @@
 //! `cairn adopt`: moves a folder's files into the volume, in passes until the folder is empty.
 //!
-//! The files in the folder are the *originals*, and their counterparts in the volume the *copies*.
-//! An [`Item`] is one file with all its hard links.
+//! The files in the folder are the originals, and their counterparts in the volume the *copies*. An
+//! [`Item`] is one file with all its hard links.
 //!
 //! Each pass lists the folder, copies the new entries, waits until a backend has the copies, and
 //! removes the originals. The [`Ledger`] records each step, so an interrupted run can resume.

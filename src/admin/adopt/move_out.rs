@@ -1,7 +1,7 @@
 //! `cairn leave`: writes the volume's files into a plain folder, and frees their local blocks.
 //!
-//! The *plain folder* is an ordinary directory. Nothing is unlinked in the volume. Its local store
-//! becomes a cache, so the backends and the metadata stay as they are.
+//! Nothing is unlinked in the volume. Its local store becomes a cache, so the backends and the
+//! metadata stay as they are.
 //!
 //! [`prepare`] lists the files in the [`Ledger`], where an [`Item`] is one file with all its hard
 //! links. [`leave`] writes them in batches. Each file is written to a temporary *work directory* in

@@ -1,8 +1,7 @@
 //! Writes files of the volume into the work directory of a plain folder, and reads them back.
 //!
-//! The *plain folder* is the ordinary directory that receives the files of `cairn leave`. Each file
-//! is first created under a temporary name in its *work directory*, and is verified there. An
-//! [`Item`] is one such file, with all its hard links.
+//! Each file is first created under a temporary name in its work directory, and is verified there.
+//! An [`Item`] is one such file, with all its hard links.
 
 use std::io;
 use std::path::Path;

@@ -1,10 +1,8 @@
 //! Waits until files are *protected*: a backend could restore them if the volume's disk were lost.
 //!
-//! That takes a verified copy of their data, and a *checkpoint* (a stored copy of the metadata)
-//! with their names. `cairn adopt` and `cairn leave` free the space of a file only after both,
-//! except that `cairn leave --force` does not wait.
-//!
-//! A *content* is the data of a file, identified by its root CID. Identical files share one.
+//! That takes a verified copy of their data, and a checkpoint with their names. `cairn adopt` and
+//! `cairn leave` free the space of a file only after both, except that `cairn leave --force` does
+//! not wait.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

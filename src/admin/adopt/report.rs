@@ -1,5 +1,4 @@
-//! The progress, result and errors of a *move*: the transfer of a folder's files into a volume by
-//! `cairn adopt`, or out of it by `cairn leave`.
+//! The progress, result and errors of `cairn adopt` and `cairn leave`.
 
 use std::fmt::{self, Display};
 use std::path::Path;

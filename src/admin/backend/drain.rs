@@ -3,9 +3,7 @@
 //! Draining only marks the backend. The replicator then copies its replicas elsewhere and releases
 //! them, and the command can wait for that or predict its result.
 //!
-//! A *pin* is one distinct file content, and a *replica* is one location's copy of it. A *location*
-//! is a backend or the local store. *Restore points* are earlier states of the volume, so they may
-//! need earlier versions of files, which a drain moves too.
+//! Restore points may need earlier versions of files, which a drain moves too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! `cairn backend eject`: prepares a directory backend's disk for being unplugged.
 //!
-//! The command copies the files that the disk lacks, and a *checkpoint*, which is a stored copy of
-//! the volume's metadata. It then closes every file that the daemon has open on the disk.
+//! The command copies the files that the disk lacks, and a checkpoint. It then closes every file
+//! that the daemon has open on the disk.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,9 +1,8 @@
 //! The daemon's part of `cairn key`, and of encrypting an existing backend.
 //!
-//! The *keyring* holds the volume's encryption keys. These operations change it, store it on the
-//! encrypted backends, and start the *conversion* of a backend, which encrypts the data that it
-//! already holds. Existing data is encrypted again in *passes*, each of which consists of short
-//! steps.
+//! These operations change the keyring, store it on the encrypted backends, and start the
+//! conversion of a backend. Existing data is encrypted again in passes, each of which consists of
+//! short steps.
 
 use std::path::Path;
 use std::sync::Weak;

@@ -1,7 +1,7 @@
 //! Tells the user what a new backend will cost, in money and in latency.
 //!
-//! The cost covers storage, requests, and the downloads of the *scrub*, which periodically reads
-//! the copies back to verify them. A backend's *scrub budget* limits those downloads per month.
+//! The cost covers storage, requests, and the downloads of the scrub. A backend's *scrub budget*
+//! limits those downloads per month.
 
 use std::time::{Duration, Instant};
 

@@ -1,11 +1,10 @@
 //! `cairn heal`, `cairn backend recover`, `cairn backend read-only`, and the release of surplus
 //! replicas.
 //!
-//! A *pin* is one distinct file content, and a *replica* is the copy of it on one backend or in the
-//! local store. The replicator creates missing replicas and releases surplus ones in the
-//! background. A *heal* makes it reconsider the pins of a [`Scope`] at once, and can wait for the
-//! result. A *trim* does the same for the pins that have too many replicas. A pin is *due* while it
-//! has an upload, repair, verification or release pending.
+//! The replicator creates missing replicas and releases surplus ones in the background. A *heal*
+//! makes it reconsider the pins of a [`Scope`] at once, and can wait for the result. A *trim* does
+//! the same for the pins that have too many replicas. A pin is *due* while it has an upload,
+//! repair, verification or release pending.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;

@@ -2,7 +2,7 @@
 //!
 //! The simulation changes nothing. It counts the files that would be lost or would fall below their
 //! policy, and estimates the time and the price of restoring their copies. The work is done per
-//! *pin*, which is one distinct file content, and a [`Harm`] says how badly a pin is affected.
+//! pin, and a [`Harm`] says how badly a pin is affected.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;

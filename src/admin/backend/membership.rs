@@ -2,11 +2,10 @@
 //!
 //! The list of backends exists twice, in `cairn.toml` and in the registry of the running volume. A
 //! change takes the membership lock (`Registry::arrange`), writes the file first and then updates
-//! the registry. The replicator then plans the replicas of every *pin* (distinct file content)
-//! again.
+//! the registry. The replicator then plans the replicas of every pin again.
 //!
 //! Different URLs can refer to the same storage, so a new backend is also compared with the
-//! existing ones by its *marker*, a random identifier that is stored on the backend itself.
+//! existing ones by its marker.
 //!
 //! A *complete* backend (`complete=1`) gets a copy of every file, and a *partial* one only of some.
 //! An *adopted folder* is a volume that `cairn adopt` has made from an existing folder.

@@ -1,8 +1,8 @@
 //! Supports disks that are used in rotation, and are mounted at the same path one after another.
 //!
 //! Each disk is a backend of its own, and is recognized by the marker file on it. Before a new disk
-//! gets its marker, the earlier backends at that path are *pinned*: their URLs get the id of
-//! their own marker, so that none of them ever opens the new disk.
+//! gets its marker, the earlier backends at that path are pinned: their URLs get the id of their
+//! own marker, so that none of them ever opens the new disk.
 
 use std::path::Path;
 

@@ -2,8 +2,8 @@
 //! fencing and garbage collection need.
 //!
 //! The test is a sequence of timed steps, and ends at the first one that fails. On a writable
-//! backend it writes, reads back and deletes blocks, *names* (mutable keys whose value is a CID)
-//! and journal segments. A read-only backend is only listed and read.
+//! backend it writes, reads back and deletes blocks, names and journal segments. A read-only
+//! backend is only listed and read.
 
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;

@@ -1,7 +1,7 @@
 //! Keeps a backend from ceasing to get every file, unless the owner has chosen that.
 //!
 //! When a volume pools more backends than its policy wants copies, each of them holds only a share
-//! of the files. Such a *partial* backend cannot restore the volume by itself. A new backend
+//! of the files. Such a partial backend cannot restore the volume by itself. A new backend
 //! therefore makes the volume mirror its files to all of them instead, and is refused if the
 //! policy's `max` does not allow that. A command by which the owner chooses pooling names the
 //! backends that become partial.

@@ -1,7 +1,7 @@
 //! `cairn backup create`: connects a backup to the volume's metadata and blocks.
 //!
-//! The backup format is implemented in [`crate::archive::backup`]. This module opens the *target*
-//! (the directory or bucket that stores the backups), and supplies a consistent view of the tree.
+//! The backup format is implemented in [`crate::archive::backup`]. This module opens the target,
+//! and supplies a consistent view of the tree.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Adds a backup folder, and describes the targets in one.
 //!
-//! A *target* is a location that stores backups. A *backup folder* is a directory in which HTTP
-//! clients may name targets. The setting `backup.folders` lists them.
+//! A *backup folder* is a directory in which HTTP clients may name targets. The setting
+//! `backup.folders` lists them.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};

@@ -1,10 +1,8 @@
 //! The daemon's part of restoring a backup into a mount.
 //!
 //! Writing a file through the mount would chunk it again, which can change its CID. So the client
-//! requests a *graft* instead: the daemon creates the file from its original blocks, which the
-//! client supplies through a pair of pipes. A graft can also restore an inode's *origin*, the
-//! record of the DAG that it was imported from. The origin of a directory comes with a *block
-//! file*, which holds the directory's original DAG nodes.
+//! requests a graft instead, and supplies the file's original blocks through a pair of pipes. A
+//! graft can also restore an inode's origin. The origin of a directory comes with a block file.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;

@@ -4,9 +4,9 @@
 //! The tree is built under a hidden name, and its blocks enter the local store through an
 //! [`Intake`]. Quotas are set once it has its real name. A damaged file is reported and skipped.
 //!
-//! An entry that was once imported from a CAR archive has an *origin*, which records the CID that
-//! it was imported with. For a directory, the backup also has a *block file* with its original DAG
-//! nodes. Both are restored, so that the entry keeps that CID.
+//! An entry that was once imported from a CAR archive has an origin. For a directory, the backup
+//! also has a block file. Both are restored, so that the entry keeps the CID that it was imported
+//! with.
 
 use std::collections::HashMap;
 

@@ -1,8 +1,7 @@
 //! Stores files that arrive as ready-made blocks, from an archive or a backup.
 //!
-//! A *content* is the DAG of blocks that holds a file's data, identified by its root CID. As on the
-//! write path, blocks are stored in batches. A content is attached to its inode once its blocks are
-//! durable, which queues their upload to the backends.
+//! As on the write path, blocks are stored in batches. A content is attached to its inode once its
+//! blocks are durable, which queues their upload to the backends.
 //!
 //! If the local store is a cache and runs short of disk, the intake waits for eviction. Only a
 //! content that a file refers to can be uploaded and evicted. So a large file that is still

@@ -1,5 +1,5 @@
-//! Renews the S3 Object Lock of backup targets. A *target* is a location that stores backups. If
-//! its URL has `lock=`, its objects cannot be deleted until their lock expires.
+//! Renews the S3 Object Lock of backup targets. If a target's URL has `lock=`, its objects cannot
+//! be deleted until their lock expires.
 //!
 //! Backups share objects, so the newest backup needs objects whose first lock period ended long
 //! ago. Each backup therefore renews the locks of its whole target. Between backups, a mounted

@@ -1,7 +1,6 @@
 //! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
 //! drill (a trial restore), the disk of each directory target, the damage that was found in a
-//! target, and the targets whose object locks the volume renews. A *target* is a location that
-//! stores backups.
+//! target, and the targets whose object locks the volume renews.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};

@@ -1,11 +1,8 @@
-//! The backup commands for HTTP clients, which name a configured *target*: a location that stores
-//! backups.
+//! The backup commands for HTTP clients, which name a configured target.
 //!
 //! Each operation resolves the name to a location and its keys, opens the repository there, and
 //! runs the same code of `archive::backup` as the command line. A [`Job`] reports the progress, and
 //! stops the work when it is interrupted.
-//!
-//! A *drill* is a trial restore into a temporary directory.
 
 use std::io::Write;
 

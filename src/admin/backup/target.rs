@@ -1,6 +1,6 @@
-//! Opens backup targets inside the daemon. A *target* is a location that stores backups. This
-//! module decides which targets a client may name, finds their keys, and runs work on them as a
-//! [`Job`], which reports progress and can be interrupted.
+//! Opens backup targets inside the daemon. This module decides which targets a client may name,
+//! finds their keys, and runs work on them as a [`Job`], which reports progress and can be
+//! interrupted.
 //!
 //! A [`TargetName`] can refer only to the target of a schedule, or to a directory in one of the
 //! configured backup folders. So an HTTP client cannot make the daemon read or write anywhere else.

@@ -4,8 +4,7 @@
 //! garbage collection until the archive is written. The daemon writes directly to the client's file
 //! descriptor, which it opens through `/proc`.
 //!
-//! An export of a backend has no tree to read. It contains the backend's *pins*, which are the
-//! distinct file contents, each named by its CID.
+//! An export of a backend has no tree to read. It contains the backend's pins.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;

@@ -3,9 +3,6 @@
 //!
 //! An export with `--salvage` reads every block in advance, with [`find_unreadable`]. An export
 //! that fails on a block looks for the affected file afterwards, with [`locate_block`].
-//!
-//! A *content* is the DAG of blocks that an inode refers to: the data of a file, or the original
-//! nodes of an imported directory.
 
 use std::collections::HashSet;
 

@@ -2,8 +2,7 @@
 //!
 //! A page is produced in two steps. The first selects the entries: in storage order, in sorted
 //! order, or by a search of the subtree. Each of these has its own kind of cursor. The second step
-//! reads the attributes of the selected entries, and their *pins*: a pin is a file's content
-//! together with its replication state.
+//! reads the attributes of the selected entries, and their pins.
 
 use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;

@@ -2,8 +2,7 @@
 //!
 //! The walk keeps one [`Level`] for each directory on the current path, and reads its entries in
 //! small batches. Its position is a short list of numbers, so a listing can continue in a later
-//! request without any state in the daemon. Those numbers are *cookies*: each directory entry has
-//! one, and a directory can be read from any cookie on.
+//! request without any state in the daemon. Those numbers are the cookies of directory entries.
 
 use std::collections::VecDeque;
 

@@ -1,6 +1,6 @@
 //! Finds the copies of each file of an inventory.
 //!
-//! A *content* is the data of a file, which identical files share. Its record lists its copies.
+//! The record of a file's content lists its copies.
 //!
 //! The files come in the order of their paths, and the content records are stored in the order of
 //! their CIDs. In a large volume, each lookup would therefore decompress a table block. So a long

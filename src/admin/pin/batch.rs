@@ -1,8 +1,8 @@
 //! The in-flight limit, polling, progress and failure summary of operations on many pins.
 //!
-//! A *pin* is one distinct file content, with the copies that it must have. An operation keeps up
-//! to [`MAX_IN_FLIGHT`] pins in progress and polls them. It reports through a [`Meter`], and
-//! collects the pins that fail in [`Failures`], so that one failure does not stop the others.
+//! An operation keeps up to [`MAX_IN_FLIGHT`] pins in progress and polls them. It reports through a
+//! [`Meter`], and collects the pins that fail in [`Failures`], so that one failure does not stop
+//! the others.
 
 use std::time::{Duration, Instant};
 

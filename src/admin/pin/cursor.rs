@@ -1,7 +1,7 @@
 //! Encodes and decodes the pagination cursors of pin and queue listings.
 //!
-//! A *cursor* is the text with which a client requests the next page. Its first letter gives its
-//! kind: `t` for the position of a tree walk, and `k` for an index key in hexadecimal.
+//! The first letter of a cursor gives its kind: `t` for the position of a tree walk, and `k` for an
+//! index key in hexadecimal.
 
 use crate::types::error::{Error, Result, usage};
 use crate::types::hex;

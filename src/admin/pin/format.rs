@@ -1,7 +1,7 @@
 //! Converts pins, paths and timestamps to their form in responses.
 //!
-//! A *pin* is one distinct file content, which identical files share. The replicator describes it
-//! as a [`ShownPin`], which has no paths; they are looked up here, for many pins at a time.
+//! The replicator describes a pin as a [`ShownPin`], which has no paths; they are looked up here,
+//! for many pins at a time.
 
 use crate::protocol::operations::pins::{Copy, ListedPin, PinDetails, QueueRow};
 use crate::replication::{ShownCopy, ShownPin, ShownRow};

@@ -1,7 +1,7 @@
 //! `cairn pin ls`: one page of pins, in index order or in tree order below a path.
 //!
-//! A *pin* is one distinct file content, with the copies that it must have. Listing a pin means
-//! *planning* it: the replicator works out its replication state and the work that remains.
+//! Listing a pin means *planning* it: the replicator works out its replication state and the work
+//! that remains.
 //!
 //! A page that is not the last one ends with a cursor. In index order it encodes the key of the
 //! last pin. In tree order it is `t` followed by the position of the walk, as numbers joined by

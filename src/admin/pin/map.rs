@@ -1,7 +1,7 @@
 //! `cairn pin map`: counts files by directory, replication state and age of verification.
 //!
 //! The result is a table with a row for each entry of the requested directory. A file is counted in
-//! the column for the state of its *pin*: its content, with the copies that it must have.
+//! the column for the state of its pin.
 
 use super::format::{display_path, rfc3339};
 use super::select::content_of;

@@ -1,7 +1,7 @@
 //! `cairn queue`: lists, pauses, resumes, retries and cancels replication work.
 //!
-//! The queue holds the *pins* (distinct file contents) that still need work on some backend. Every
-//! change made here is persisted before the response, so it survives a restart.
+//! The queue holds the pins that still need work on some backend. Every change made here is
+//! persisted before the response, so it survives a restart.
 
 use super::cursor::{cursor_of_key, key_of_cursor};
 use super::format::{find_paths, pin_details};

@@ -1,6 +1,6 @@
 //! `cairn pin replicate`: retries replication, and optionally waits for the target replica count.
 //!
-//! The unit of work is the *pin*: one distinct file content, which identical files share.
+//! The unit of work is the pin.
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::replicate_to::replicate_to;

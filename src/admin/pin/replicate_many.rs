@@ -1,7 +1,7 @@
 //! Replicates pins to several backends in one request, and optionally verifies the replicas.
 //!
-//! A *pin* is one distinct file content. The request is run as one [`ReplicatePins`] for each
-//! backend, and then one [`VerifyPins`] for each. If it names no backend, the policy chooses them.
+//! The request is run as one [`ReplicatePins`] for each backend, and then one [`VerifyPins`] for
+//! each. If it names no backend, the policy chooses them.
 
 use super::select::each_content;
 use crate::admin::operation::{Context, Operation, Registered, register};

@@ -3,7 +3,7 @@
 //! Such a replica is uploaded and managed like any other. It is kept as long as the policy's
 //! maximum allows.
 //!
-//! The unit of work is the *pin*: one distinct file content, which identical files share.
+//! The unit of work is the pin.
 
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, sleep_unless_closing};
 use super::select::each_pin;

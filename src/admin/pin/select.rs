@@ -1,8 +1,7 @@
 //! Resolves the paths and CIDs in a request to pins.
 //!
-//! A *pin* is one distinct file content, which identical files share. A *selector* is a path, which
-//! stands for every file at or below it, or a CID. A visitor gets each pin with a *label*: the path
-//! or CID by which messages name it.
+//! A *selector* is a path, which stands for every file at or below it, or a CID. A visitor gets
+//! each pin with a *label*: the path or CID by which messages name it.
 
 use std::collections::HashSet;
 

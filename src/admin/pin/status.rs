@@ -1,7 +1,4 @@
 //! `cairn pin status`: the replicas of the named pins, or totals for a directory or the volume.
-//!
-//! A *pin* is one distinct file content, with the copies that it must have. Identical files share
-//! one pin.
 
 use std::collections::BTreeMap;
 

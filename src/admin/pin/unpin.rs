@@ -1,9 +1,8 @@
 //! `cairn pin unpin`: reduces files to a single replica by setting their policy.
 //!
-//! A *pin* is one distinct file content, identified by its root CID. It exists as long as a file
-//! has that content, so unpinning never removes it. The command sets [`UNPINNED_POLICY`] on paths
-//! instead, and the replicator then releases the surplus replicas. A CID stands for all files that
-//! have it.
+//! A pin exists as long as a file has its content, so unpinning never removes it. The command sets
+//! [`UNPINNED_POLICY`] on paths instead, and the replicator then releases the surplus replicas. A
+//! CID stands for all files that have it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;

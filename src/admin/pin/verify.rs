@@ -1,7 +1,7 @@
 //! `cairn pin verify`: reads replicas back and reports which were good, repaired or unreadable.
 //!
-//! The replicator does the reading. This module queues a request for each selected *pin* (distinct
-//! file content), keeps a window of the pins in flight, and counts their outcomes as they finish.
+//! The replicator does the reading. This module queues a request for each selected pin, keeps a
+//! window of the pins in flight, and counts their outcomes as they finish.
 //!
 //! A verification of the whole volume also covers the checkpoints and packs on the backends.
 

@@ -1,7 +1,7 @@
 //! `cairn policy explain`: the source of each rule of a path, and the resulting placement.
 //!
 //! A path's policy is built in steps: the volume's default, then the options of this mount, then
-//! the *rule* of each ancestor that has one, from the root down. A later step overrides the earlier
+//! the rule of each ancestor that has one, from the root down. A later step overrides the earlier
 //! ones. The explanation lists the steps, and which of them decided each option.
 
 use crate::admin::operation::{Context, Operation, Registered, register};

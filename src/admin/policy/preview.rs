@@ -1,6 +1,6 @@
 //! Predicts the effect of changing a policy, by running the planner with the new one.
 //!
-//! The preview counts *pins*. A pin is one distinct file content, which identical files share.
+//! The preview counts pins.
 
 use std::collections::HashSet;
 

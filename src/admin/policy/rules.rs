@@ -2,7 +2,7 @@
 //!
 //! The volume has a default policy and any number of named policies, which `cairn.toml` stores. A
 //! path can have a rule of its own, which is stored in its inode and applies to the tree below it.
-//! After a change, the replicator plans the affected *pins* (distinct file contents) again.
+//! After a change, the replicator plans the affected pins again.
 
 use std::collections::BTreeMap;
 

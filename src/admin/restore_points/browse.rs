@@ -1,5 +1,4 @@
-//! Lists the earlier *states* of the volume, which are its snapshots and restore points, and the
-//! entries that a directory had in one of them.
+//! Lists the earlier states of the volume, and the entries that a directory had in one of them.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! `cairn diff`: the paths that differ between two states of the tree.
 //!
-//! A *state* is a snapshot, a restore point or the current tree. The two trees are walked together.
-//! Every difference is counted, and the first ones are listed, up to the limit of the request.
+//! The two trees are walked together. Every difference is counted, and the first ones are listed,
+//! up to the limit of the request.
 
 use super::select::{State, path_of};
 use crate::admin::backup::interruption::Interruption;

@@ -1,8 +1,8 @@
 //! Chooses the state that a restore without `--at` returns to.
 //!
-//! A *state* is a snapshot or a restore point. The choice is usually the newest one that has the
-//! path. But a restore point can be taken in the middle of an `rm -r`, and then has only a part of
-//! the tree. Such states are skipped in favour of the one before the deletion began.
+//! The choice is usually the newest snapshot or restore point that has the path. But a restore
+//! point can be taken in the middle of an `rm -r`, and then has only a part of the tree. Such
+//! states are skipped in favour of the one before the deletion began.
 
 use super::select::State;
 use super::versions::{history, never_existed};

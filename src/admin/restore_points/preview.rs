@@ -1,7 +1,7 @@
 //! Reports what restoring a path over its current version would change, without changing anything.
 //!
-//! The earlier *state* (a snapshot or restore point) is compared with the current tree, and each
-//! difference is classified by the rules that [`super::in_place`] applies.
+//! The earlier state is compared with the current tree, and each difference is classified by the
+//! rules that [`super::in_place`] applies.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

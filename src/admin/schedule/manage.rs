@@ -1,7 +1,5 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
 //!
-//! A *schedule* repeats a task, such as a backup. Its *target* is where the backups are stored.
-//!
 //! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is
 //! checked against its target and its source before it is saved, so that a mistake shows at once
 //! and not at its first run.

@@ -1,7 +1,6 @@
 //! Scheduled snapshots, backups, verifications and drills.
 //!
-//! A *schedule* repeats one task while the volume is mounted. A *drill* is a trial restore of the
-//! newest backups into a scratch directory.
+//! A *schedule* repeats one task while the volume is mounted.
 
 pub(crate) mod daily;
 pub(crate) mod faults;

@@ -1,8 +1,8 @@
 //! The thread that starts the schedules of a mounted volume when they are due.
 //!
-//! The volume's *writer*, the one machine that commits changes, runs every schedule. Any other
-//! machine runs only those whose backup target is one of its own directories, but still raises the
-//! alarms of every schedule that it knows about.
+//! The volume's writer runs every schedule. Any other machine runs only those whose backup target
+//! is one of its own directories, but still raises the alarms of every schedule that it knows
+//! about.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;

@@ -2,8 +2,6 @@
 //!
 //! A task writes its results to a [`TaskOutcome`] as it goes, so the history shows what a failed
 //! run has achieved. Snapshot and backup tasks also apply their schedule's retention rules.
-//!
-//! The *target* of a schedule is the directory or backend that stores its backups.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! `cairn events` queries the event log. `cairn hooks test` sends a test alarm.
 //!
-//! Events about replication identify a file by the root CID of its data, its *content*. So a path
-//! in a filter is translated to CIDs, and the CIDs in the results are translated back to paths.
+//! Events about replication identify a file by the root CID of its content. So a path in a filter
+//! is translated to CIDs, and the CIDs in the results are translated back to paths.
 
 use std::collections::HashSet;
 use std::time::Duration;

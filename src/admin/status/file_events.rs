@@ -1,8 +1,8 @@
 //! Finds the events about a file or directory.
 //!
-//! Events about copies store CIDs, not paths. A path is therefore resolved to its *contents*: the
-//! root CIDs of the files that are now at or below it. The log is queried for the path and for
-//! those CIDs, and the results are merged.
+//! Events about copies store CIDs, not paths. A path is therefore resolved to the root CIDs of the
+//! files that are now at or below it. The log is queried for the path and for those CIDs, and the
+//! results are merged.
 
 use std::collections::{BTreeMap, HashSet};
 

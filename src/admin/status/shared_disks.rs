@@ -1,8 +1,7 @@
 //! Finds files whose copies count as separate, but are on one physical disk or only in memory.
 //!
-//! A *location* is a backend or the local store. Copies count as separate if their locations are in
-//! different *failure domains*, which are assumed to fail independently. Two domains can still
-//! share a disk. That happens on a volume with too few disks; see
+//! Copies count as separate if their locations are in different failure domains. Two domains can
+//! still share a disk. That happens on a volume with too few disks; see
 //! [`crate::volume::backend::disks`].
 
 use std::collections::{BTreeMap, BTreeSet};

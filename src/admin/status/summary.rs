@@ -1,13 +1,11 @@
 //! Derives the volume's state, the summary that explains it, and the next step.
 //!
-//! A *finding* is one problem with its remedy, and the *verdict* is the state with its explanation.
-//! The state follows from the most serious finding, and so do the summary and the next step, so
-//! they cannot contradict each other. None of them names a file, because tokens that are bound to a
-//! user can read them.
+//! A *finding* is one problem with its remedy. The state follows from the most serious finding, and
+//! so do the summary and the next step, so they cannot contradict each other. None of them names a
+//! file, because tokens that are bound to a user can read them.
 //!
-//! The counters count *pins*, not files. A pin is a file's data together with the copies that its
-//! policy requires, and files with equal data share one pin. Copies count as separate only if they
-//! are in different *failure domains*, such as different disks or machines.
+//! The counters count pins, not files. Copies count as separate only if they are in different
+//! failure domains.
 
 use std::path::Path;
 use std::sync::Arc;

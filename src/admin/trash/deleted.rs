@@ -1,13 +1,12 @@
 //! Finds the last path and attributes of deleted files.
 //!
-//! The trash holds only *contents*: file data, identified by its root CID. The current metadata has
-//! no name for them, but two kinds of older state may:
+//! The trash holds only contents. The current metadata has no name for them, but two kinds of older
+//! state may:
 //!
-//! - The local *checkpoints* are copies of the metadata rows. A *base* has every row, and a *delta*
-//!   has the rows changed since the previous checkpoint. They are searched newest first and within
-//!   fixed limits, so a path may be incomplete.
-//! - The *restore points* are earlier states of the tree. They are searched for the contents to
-//!   which the checkpoints give no complete path.
+//! - The local checkpoints are searched newest first and within fixed limits, so a path may be
+//!   incomplete.
+//! - The restore points are searched for the contents to which the checkpoints give no complete
+//!   path.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;

@@ -1,8 +1,8 @@
 //! `cairn trash ls`: lists the contents that no file refers to any more, but that can still be
 //! restored.
 //!
-//! A *content* is the data of a file, identified by its root CID. The trash has no table of its
-//! own, so a listing scans the content records and selects those without references.
+//! The trash has no table of its own, so a listing scans the content records and selects those
+//! without references.
 
 use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
 use crate::admin::operation::{Context, Operation, Registered, register};

@@ -1,7 +1,7 @@
 //! `cairn trash restore`, by CID or by last known path.
 //!
-//! A *content* is the data of a file, identified by its root CID. The *trash* consists of the
-//! contents that no file refers to any more, and that garbage collection has not deleted yet.
+//! The *trash* consists of the contents that no file refers to any more, and that garbage
+//! collection has not deleted yet.
 //!
 //! The trash has no names. A restore by path reconstructs names and attributes from older states of
 //! the metadata, the restore points and the local checkpoints, as far as those still have them. It

@@ -4,8 +4,7 @@
 //! file turns the job's progress, its error or its JSON response into the notice on that page.
 //!
 //! [`describe`] selects one function for each action. Such a function takes the action's response,
-//! and returns either a sentence or an [`Outcome`] with warnings. In the texts, a *pin* is a file's
-//! content together with the copies that it must have.
+//! and returns either a sentence or an [`Outcome`] with warnings.
 
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;

@@ -1,8 +1,7 @@
 //! Renders the responses that need a table or a list of figures.
 //!
 //! These are the results of jobs that change nothing: the map of pins, a simulated loss and the
-//! preview of a policy. A *pin* is a file's content together with the copies that it must have;
-//! responses count pins in fields named `contents`.
+//! preview of a policy. Responses count pins in fields named `contents`.
 
 use maud::{Markup, html};
 

@@ -1,8 +1,5 @@
 //! Routes that list, add, configure, test and remove backends.
 //!
-//! A *backend* is a store that holds copies of the volume's data, such as a disk or an S3 bucket. A
-//! *location* is a backend or the local store.
-//!
 //! Reads are answered directly. A change is submitted as a job through [`ChangeRequest`], so its
 //! route responds with the result, or with 202 and the job if that takes long. Fields marked "IPFS
 //! Kit" exist for the clients of that API.

@@ -1,7 +1,7 @@
 //! Routes that list, explain, set and remove replication policies.
 //!
-//! A *policy* says how many copies a file must have, and where. The volume has a default policy,
-//! which a file or a directory tree can override, either directly or with a *named* policy.
+//! The volume has a default policy, which a file or a directory tree can override, either directly
+//! or with a *named* policy.
 
 use axum::extract::State;
 use axum::response::Response;

@@ -2,9 +2,8 @@
 //! clients pin their content in this volume. Configure a client with `ipfs pin remote service add
 //! NAME http://HOST:PORT/psa TOKEN`.
 //!
-//! A *pin request* asks the volume to fetch and keep the content with a given CID. The
-//! specification has its own error format, which [`Problem::for_pins`] adds. A handler therefore
-//! takes its query or body as a `Result`, so that it can convert a rejection too.
+//! The specification has its own error format, which [`Problem::for_pins`] adds. A handler
+//! therefore takes its query or body as a `Result`, so that it can convert a rejection too.
 
 use std::collections::BTreeMap;
 

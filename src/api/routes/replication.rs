@@ -1,6 +1,5 @@
 //! Routes that report the replication status, the pins and the queue.
 //!
-//! A *pin* is a file's content, identified by its CID, together with the copies that it must have.
 //! The *queue* holds the pins whose replication is pending.
 
 use axum::extract::State;

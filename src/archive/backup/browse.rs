@@ -1,8 +1,5 @@
 //! Reads the names and blocks of a backup without restoring it to a directory.
 //!
-//! A *target* is the storage that holds backups. It keeps their blocks in archives called *parts*,
-//! and the manifest of each backup in an object called its *head*.
-//!
 //! A [`Browser`] finds entries by path, lists directories and loads blocks. A [`Walk`] visits a
 //! whole subtree through it. The other types are the forms in which the CLI and the API show
 //! backups and their files.

@@ -1,8 +1,4 @@
-//! Verifies a *target* (the storage of backups), and finds the files and backups that are damaged.
-//!
-//! A target stores blocks in archives called *parts*, and has one *head* per backup with its
-//! manifest. Tree parts hold directories and interior nodes, and data parts hold leaves. A
-//! *suspect* part is one that is missing or was found damaged earlier.
+//! Verifies a target, and finds the files and backups that are damaged.
 //!
 //! Verification reads parts and checks their blocks against their CIDs. It then walks the tree of
 //! each backup with a [`BlockMarker`] to find the paths that need a lost block. A prune uses the

@@ -3,7 +3,7 @@
 //!
 //! The second copy, or *spare*, is `spare/NAME`. It consists of that name on a line, followed by
 //! the object. The line keeps a content-addressed store from sharing its blocks with the original.
-//! A read that has to fall back on the spare leaves a *marker* object, which requests a repair.
+//! A read that has to fall back on the spare leaves a marker, which requests a repair.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};

@@ -1,8 +1,6 @@
 //! Creates a backup in two phases.
 //!
-//! The *target* (the backups' storage) keeps blocks in archives called *parts*. Each directory is
-//! stored twice over: as a `UnixFS` node, and as a *listing* of its entries with their attributes.
-//! The *head* is the object with the manifest, whose existence makes a backup visible.
+//! Each directory is stored twice over: as a `UnixFS` node, and as a listing.
 //!
 //! The first phase ([`TreeWriter`]) walks one frozen view of the metadata, stores each directory's
 //! node and listing, and queues the files in a temporary file. The second ([`store_leaves`]) reads

@@ -2,7 +2,7 @@
 //!
 //! Most errors end the operation. *Damage*, which is stored data that is missing or does not
 //! decode, usually affects only some files, and [`catch_damage`] lets an operation continue past
-//! it. A *target* is the storage that holds the backups.
+//! it.
 
 use std::path::Path;
 use std::{fmt, io};

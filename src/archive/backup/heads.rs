@@ -1,7 +1,6 @@
-//! Stores, lists, selects and removes the heads of a *target*, the storage that holds backups.
+//! Stores, lists, selects and removes the heads of a target.
 //!
-//! A *head* is a small CAR with one backup's manifest and the links to its top directory. A backup
-//! exists exactly as long as its head does. A *hold* protects a head from being removed.
+//! A backup exists exactly as long as its head does.
 //!
 //! Each head is stored twice, as a [`Duplicated`] object. Holds and known damage are recorded by
 //! *markers*, objects that carry their meaning in their name.

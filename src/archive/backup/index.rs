@@ -1,12 +1,11 @@
 //! Finds the parts that hold a block.
 //!
-//! A *target* (the storage of backups) keeps its blocks in *parts*, which are compressed CARs that
-//! can only be read from their start. Each part has a [`PartIndex`] that lists its blocks, and that
-//! can be rebuilt from the part. [`Index`] loads all of them into a temporary `SQLite` database, so
-//! memory does not grow with the number of blocks.
+//! A part is a compressed CAR that can only be read from its start. Each part has a [`PartIndex`]
+//! that lists its blocks, and that can be rebuilt from the part. [`Index`] loads all of them into a
+//! temporary `SQLite` database, so memory does not grow with the number of blocks.
 //!
-//! A command that finds a damaged part records this in a *marker* object. Later commands treat the
-//! part as *suspect*, and prefer other copies of its blocks.
+//! A command that finds a damaged part records this in a marker. Later commands treat the part as
+//! *suspect*, and prefer other copies of its blocks.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::Read;

@@ -1,4 +1,4 @@
-//! The `age` keys of a *target*, the storage that holds backups.
+//! The `age` keys of a target.
 //!
 //! [`Credentials`] are the keys as the user supplies them, and [`Keys`] are their parsed form. A
 //! recipient (public key) is enough to add a backup. Reading one needs an identity (private key),

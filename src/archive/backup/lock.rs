@@ -1,7 +1,7 @@
 //! Locks that keep a prune from deleting data that another process uses.
 //!
-//! A lock covers a whole *target*, the storage that holds backups. Processes that read or add
-//! objects share it, and a process that deletes backups or their data holds it exclusively.
+//! A lock covers a whole target. Processes that read or add objects share it, and a process that
+//! deletes backups or their data holds it exclusively.
 //!
 //! A lock is an object named `MODE-MACHINE-PID-NONCE`. A process stores its lock and then lists the
 //! others, so of two conflicting processes at least one sees the other. Locks do not expire: a

@@ -1,8 +1,8 @@
 //! The JSON records of a backup: its manifest, and the entries of its directory listings.
 //!
-//! The manifest describes the backup as a whole. It is stored in the backup's *head*, the object
-//! whose existence makes the backup visible. Each directory has a *listing*: a file with one
-//! [`Entry`] per line, which holds the attributes that `UnixFS` cannot express.
+//! The manifest describes the backup as a whole. It is stored in the backup's head. Each directory
+//! has a *listing*: a file with one [`Entry`] per line, which holds the attributes that `UnixFS`
+//! cannot express.
 
 use std::collections::BTreeMap;
 

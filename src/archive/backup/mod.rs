@@ -1,9 +1,8 @@
 //! Incremental backups as CAR archives, in a directory or on a storage backend.
 //!
-//! The storage that receives the backups is the *target*. It holds *parts* (CARs of blocks), one
-//! index per part, and one *head* per backup. A head is a small CAR that links the `UnixFS` tree of
-//! the files and a tree of directory listings with their attributes. Backups share parts, but no
-//! backup refers to another.
+//! A backup target holds *parts* (CARs of blocks), one index per part, and one *head* per backup. A
+//! head is a small CAR that links the `UnixFS` tree of the files and a tree of directory listings
+//! with their attributes. Backups share parts, but no backup refers to another.
 //!
 //! Objects are immutable and appear atomically. A part is stored before its index, and the head
 //! last, so an interrupted backup is not listed and its parts are reused. Indexes can be rebuilt

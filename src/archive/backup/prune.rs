@@ -2,11 +2,10 @@
 //!
 //! A prune is a mark and sweep. It decides which backups stay, applying the rules to each *series*
 //! (the backups of one source) separately, and marks the blocks that they need. It then deletes or
-//! rewrites the *parts* (archives of blocks) that are wholly or largely unused.
+//! rewrites the parts that are wholly or largely unused.
 //!
 //! A backup is *incomplete* if some files were unreadable when it was made, and *sound* if all its
-//! files can be restored. A part is *suspect* if it is missing or was found damaged. A *head*
-//! is the object with a backup's manifest, and a *hold* keeps a backup whatever the rules say.
+//! files can be restored.
 //!
 //! Nothing is deleted unless the trees of all kept backups were read. A part that still has live
 //! blocks is deleted only after another copy of each was stored or verified.

@@ -1,9 +1,9 @@
 //! Reads the directory listings and file DAGs of backups.
 //!
-//! A *target* (the storage of backups) keeps its blocks in *parts*, archives that can only be read
-//! from their start. A *tree* part holds directories and interior nodes, and is copied into the
-//! temporary database when one of its blocks is first needed. Leaves are in *data* parts. The walk
-//! of a file reports its leaves without loading them, so that callers can read them part by part.
+//! Parts can only be read from their start. A *tree* part holds directories and interior nodes, and
+//! is copied into the temporary database when one of its blocks is first needed. Leaves are in
+//! *data* parts. The walk of a file reports its leaves without loading them, so that callers can
+//! read them part by part.
 
 pub(super) mod blocks;
 

@@ -1,16 +1,11 @@
 //! An open backup target: its configuration and keys, and the encoding of its objects.
 //!
-//! A *target* is the directory or backend that holds a series of backups.
-//!
 //! The configuration records how the target is encrypted. Opening a target checks the user's keys
 //! against it, and a [`Repository`] then compresses, encrypts and decodes every object on its way
 //! to and from the [`Store`].
 //!
-//! The objects are *parts* (archives of blocks), their indexes, and one *head* per backup with its
-//! manifest. The configuration and the key file have a second, *spare* copy.
-//!
-//! Encryption uses the age format, in which a *recipient* is a public key and an *identity* is a
-//! private key.
+//! The objects are parts, their indexes, and one head per backup. The configuration and the key
+//! file have a spare.
 
 mod archive_reader;
 #[cfg(any(test, fuzzing))]

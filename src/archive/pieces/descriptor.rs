@@ -1,6 +1,6 @@
 //! Builds and recognises the root of one piece of a split export.
 //!
-//! A tree that is too large for one Filecoin *piece* is exported as several CAR files. The root of
+//! A tree that is too large for one Filecoin piece is exported as several CAR files. The root of
 //! each is a directory with two entries: the subtrees that this piece holds, and a *descriptor*
 //! file that names the root of the whole tree.
 

@@ -1,12 +1,11 @@
-//! Assigns the blocks of a DAG to *pieces*: CAR files of a limited size, as Filecoin stores them.
+//! Assigns the blocks of a DAG to Filecoin pieces, which are CAR files of a limited size.
 //!
 //! Blocks are assigned children first, and a new piece starts when the current one is full. Each
 //! piece gets a root directory that links to its topmost blocks, so space for such a link is
 //! reserved with each block, and released once its parent joins the same piece. Planning takes
 //! about 200 bytes of memory per block.
 //!
-//! A *section* is the record of one block in a CAR. An *inline* block is contained in its own CID,
-//! and needs no section.
+//! An *inline* block is contained in its own CID, and needs no section.
 
 use std::collections::HashMap;
 

@@ -1,6 +1,6 @@
 //! Writes the pieces of a DAG and their manifest into a directory.
 //!
-//! A *piece* is a CAR file that fits a Filecoin sector. It is named after its *commitment*
+//! Each piece is a CAR file that fits a Filecoin sector. It is named after its *commitment*
 //! (`CommP`), the Merkle root by which Filecoin identifies it. Each file is written under a
 //! temporary name, and renamed once it is synced.
 

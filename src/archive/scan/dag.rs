@@ -4,9 +4,7 @@
 //! [`Totals`] that the limits are checked against. It keeps its own stack of [`Frame`]s, and
 //! reuses the totals of a block that it has completed before.
 //!
-//! An *inline* block is contained in its identity CID. A *long inline* CID is one that is too large
-//! for the [`Cid`] type, so its block is added to the block table when the walk first needs it. A
-//! *section* is the record of one block in a CAR.
+//! The block of a long inline CID is added to the block table when the walk first needs it.
 
 use std::collections::HashSet;
 

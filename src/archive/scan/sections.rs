@@ -1,8 +1,7 @@
 //! Reads the sections of one or more archives into one table of blocks.
 //!
-//! A *section* is a block as a CAR stores it: a length, a CID and the data. The [`Scanner`] checks
-//! each block against its hash, records where it is, and validates the index of a `CARv2`. It then
-//! walks the DAG to find what is missing.
+//! The [`Scanner`] checks each block against its hash, records where it is, and validates the index
+//! of a `CARv2`. It then walks the DAG to find what is missing.
 //!
 //! Several archives are laid end to end in one space of offsets, which the [`Spool`] can read again
 //! later. With [`Tolerance::Damage`], the scanner *salvages*: after the first damage, it searches

@@ -1,7 +1,6 @@
 //! Rereads the blocks of one or more archives after they have been scanned.
 //!
-//! A *section* is the record of one block in a CAR: a length prefix, the CID and the data. The
-//! [`Spool`] lays the archives end to end, so that one offset identifies any section.
+//! The [`Spool`] lays the archives end to end, so that one offset identifies any section.
 //!
 //! A plain regular file is reread in place. Other input is copied to an unlinked file, which a
 //! crash cannot leave behind.

@@ -1,7 +1,6 @@
 //! Parses and generates age keys, and encrypts small documents with them.
 //!
-//! age is a file encryption format. It calls a private key an *identity*, and a public key a
-//! *recipient*. A key is either *classic* (X25519) or post-quantum.
+//! age is a file encryption format. A key is either *classic* (X25519) or post-quantum.
 #![allow(deprecated, reason = "X25519 keys are the ones that Debian's `age` reads")]
 
 use std::io::{Read, Write};

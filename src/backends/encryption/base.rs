@@ -1,15 +1,14 @@
 //! Encrypts the names and the journal of a backend.
 //!
 //! An encrypted backend has two layers. The *pack layout* on top stores blocks in encrypted
-//! archives. [`EncryptedBase`], below it, handles the rest: the *names* that point to CIDs, and the
-//! *journal* of recent changes, whose objects are called *segments*.
+//! archives. [`EncryptedBase`], below it, handles the rest: the names and the segments of the
+//! journal.
 //!
 //! This layer stores no block. Requests for blocks would show their CIDs to the provider, so they
-//! are passed on only while a *conversion* is unfinished: the encryption of a backend that already
-//! holds plaintext.
+//! are passed on only while a conversion is unfinished.
 //!
-//! Each key belongs to a numbered *epoch*. After a key rotation, the data is rewritten with the new
-//! key, and only then are the older epochs rejected.
+//! After a key rotation, the data is rewritten with the new key, and only then are the older epochs
+//! rejected.
 
 use std::ops::Range;
 use std::sync::Arc;

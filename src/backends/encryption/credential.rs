@@ -1,8 +1,6 @@
 //! The credentials that open a volume's keyring: a passphrase, or age identities.
 //!
-//! The *keyring* holds a volume's encryption keys, and each of its *slots* grants access to one
-//! credential. An *identity* is a private key in the format of the `age` encryption tool, and a
-//! *recovery key* is an identity that Cairn generates for the user to keep.
+//! A *recovery key* is an identity that Cairn generates for the user to keep.
 
 use std::path::Path;
 

@@ -1,7 +1,6 @@
 //! The parsed keys of an epoch, and the keys that are derived from them.
 //!
-//! An *epoch* is the period between two key rotations. Each has its own keys, so a rotation
-//! protects new data from the holders of older keys.
+//! Each epoch has its own keys, so a rotation protects new data from the holders of older keys.
 
 use std::sync::Arc;
 

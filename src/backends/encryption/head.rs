@@ -1,14 +1,12 @@
 //! Authenticates the pack head, and detects an older one that was put back.
 //!
-//! The *head* is the one mutable object of the pack layout, and records which blocks are deleted.
-//! Here it is signed, together with a *generation* that grows with each write. This machine
+//! The head is signed, together with a *generation* that grows with each write. This machine
 //! remembers the highest generation that it has seen, so an older head is recognised as a replay.
 //!
 //! A head that fails these checks is read as an empty one, under which every stored block is live.
 //! That loses nothing: garbage collection deletes the dead blocks again.
 //!
-//! An *epoch* is the set of keys in use between two key rotations. A signature counts only while
-//! its epoch is still accepted.
+//! A signature counts only while its epoch is still accepted.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Encrypts and authenticates the records of the journal, the replicated log of recent changes.
 //!
 //! Records are stored in *envelopes*. An envelope holds one zstd frame, encrypted in the age
-//! format, and an HMAC. A *segment* is one object of the journal, and holds a series of envelopes.
+//! format, and an HMAC. Each segment of the journal holds a series of envelopes.
 //!
 //! A record names its stream, its sequence and its predecessor, so an authentic envelope that is
 //! moved or replayed changes nothing.

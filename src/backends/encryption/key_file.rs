@@ -1,8 +1,6 @@
 //! The key files of a backend: two copies of the keyring, encrypted once for each slot.
 //!
-//! They let a machine that has only the backend and one credential recover all keys. A *slot* is
-//! the public key of one credential, such as a passphrase. An *epoch* is the set of keys that
-//! encrypts data between two key rotations.
+//! They let a machine that has only the backend and one credential recover all keys.
 
 use std::collections::HashSet;
 

@@ -3,8 +3,7 @@
 //! The volume folder holds every file in plaintext, so locking the keyring there would protect
 //! nothing, and mounts could not start unattended.
 //!
-//! The keyring has *slots*, one for each credential that opens it, and *epochs*, one for each key
-//! rotation. To *endorse* a rotation is to authenticate it with the secrets of the slots.
+//! To *endorse* a rotation is to authenticate it with the secrets of the slots.
 //!
 //! The daemon and `cairn key` may both change the files. Each change therefore reads the file and
 //! replaces it atomically while it holds an exclusive lock on the folder.

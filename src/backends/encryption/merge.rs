@@ -1,9 +1,8 @@
 //! Decides what another copy of the keyring may change in this one. See
 //! `src/docs/design/storage.md`.
 //!
-//! A keyring has *epochs*, which are its keys for data, and *slots*, which are the credentials that
-//! open it. Whoever has a slot in the merged keyring can read every epoch. Slots are therefore only
-//! taken from a copy whose author already had all of our epochs.
+//! Whoever has a slot in the merged keyring can read every epoch. Slots are therefore only taken
+//! from a copy whose author already had all of our epochs.
 //!
 //! Two copies have *diverged* if each has an epoch that the other lacks. The other copy may then
 //! come from the holder of a removed slot, so it is accepted only with further [`Evidence`].

@@ -1,14 +1,13 @@
 //! Encrypts the CIDs that names point to, and binds each to its name.
 //!
-//! A *name* is a small mutable entry on a backend, whose value must be a CID. The encrypted value
-//! is therefore an *identity CID*, which contains its data in place of a hash. That data is a nonce
-//! and a ChaCha20-Poly1305 ciphertext, so reading it takes no further request.
+//! The value of a name must be a CID. The encrypted value is therefore an *identity CID*, which
+//! contains its data in place of a hash. That data is a nonce and a ChaCha20-Poly1305 ciphertext,
+//! so reading it takes no further request.
 //!
 //! The nonce is an HMAC of the name and the target. A recovery script that cannot decrypt can thus
 //! still find the target, by computing that HMAC for each stored block.
 //!
-//! Each key rotation starts a numbered *epoch* with new keys. Values from retired epochs are
-//! rejected.
+//! Values from retired epochs are rejected.
 
 use multihash::Multihash;
 use ring::aead::{Aad, NONCE_LEN, Nonce};

@@ -1,8 +1,7 @@
 //! Builds a compressed or encrypted backend on an unencrypted one.
 //!
-//! Both work on *packs*, which are large objects of many blocks. A new [`PackBackend`] is therefore
-//! built over the [`Storage`] of the plain backend. Encryption also wraps that storage, to protect
-//! the names, the journal and the *head*, which records deleted blocks and retired packs.
+//! Both work on packs. A new [`PackBackend`] is therefore built over the [`Storage`] of the plain
+//! backend. Encryption also wraps that storage, to protect the names, the journal and the head.
 
 use std::path::Path;
 use std::sync::Arc;

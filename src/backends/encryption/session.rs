@@ -3,12 +3,8 @@
 //! Data is only ever encrypted with a key that the backend's key files already hold. Otherwise a
 //! machine that is lost just after a rotation would leave data that nobody can read.
 //!
-//! The *key files* are the backend's own signed copies of the keyring. Each key rotation starts a
-//! numbered *epoch*, and each change of the keyring increments its *revision*. A local state file
-//! remembers the latest of both, so that older data which is put back is detected.
-//!
-//! A *slot* is a credential that opens the keyring. The *pack head* is the backend's record of
-//! deleted blocks and retired packs, and its *generation* counts its versions.
+//! Each change of the keyring increments its *revision*. A local state file remembers the latest
+//! epoch and revision, so that older data which is put back is detected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

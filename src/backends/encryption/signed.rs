@@ -1,12 +1,11 @@
-//! The authenticated form of two kinds of document on an encrypted backend: its key files, and the
-//! *head* that records its deleted blocks and retired packs.
+//! The authenticated form of two kinds of document on an encrypted backend: its key files and its
+//! pack head.
 //!
 //! A document is a line of JSON, followed by a line with its SHA-256. An unencrypted head has the
 //! same form with a lower format number, so older releases refuse an encrypted backend. The
 //! checksum distinguishes a damaged document from one whose HMAC was made with an unknown key.
 //!
-//! Each key rotation starts a numbered *epoch* with new keys, and a document names the key that has
-//! signed it.
+//! A document names the key that has signed it.
 
 use serde::{Deserialize, Serialize};
 

@@ -2,10 +2,7 @@
 //!
 //! Signatures cannot reveal that a provider has put back older, authentic data. This machine
 //! therefore records the newest state that it has seen of each backend, in a file in the volume's
-//! `keys` folder. An *epoch* is the period between two key rotations.
-//!
-//! A backend's *key files* are its signed copies of the keyring. Its *pack head* records deleted
-//! blocks and retired packs.
+//! `keys` folder.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -1,8 +1,7 @@
 //! The storage below an encrypted backend. It only ever receives ciphertext.
 //!
-//! An encrypted backend keeps its blocks in *packs*, which are large objects of many blocks. Its
-//! *names* are small mutable entries that point to CIDs. Most kinds of backend store packs and
-//! names directly. On IPFS, both go through a [`UnixfsStore`].
+//! An encrypted backend keeps its blocks in packs. Most kinds of backend store packs and names
+//! directly. On IPFS, both go through a [`UnixfsStore`].
 
 use std::any::Any;
 use std::sync::Arc;

@@ -3,9 +3,6 @@
 //! IPFS backends store only blocks and names, but encryption works on packs. Each object of the
 //! pack layout is therefore imported as a file, and its root is recorded under a name that starts
 //! with [`PREFIX`]. A read looks up the root, and fetches only the leaves that overlap its range.
-//!
-//! A *pack* is an immutable object of many blocks. A *name* is a mutable entry that points to a
-//! CID. The *leaves* of a file are its data blocks.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -4,8 +4,7 @@
 //! Each kind of server describes its URL conventions in a [`Scheme`]. An [`Address`] is parsed from
 //! the scheme, host, port and path of a URL, and then receives the URL's settings one at a time.
 //!
-//! Kubo is the reference IPFS node. A *folder* is a namespace that separates the volumes which
-//! share a server.
+//! Kubo is the reference IPFS node.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! Maps HTTP statuses and transport failures to backend errors.
 //!
-//! The status or failure determines the [`ErrorKind`]. The message ends with a *hint*, which tells
-//! the user the likely cause or remedy. Each kind of server supplies its own in [`ErrorHints`].
+//! The status or failure determines the [`ErrorKind`]. The message ends with a hint. Each kind of
+//! server supplies its own in [`ErrorHints`].
 
 use reqwest::StatusCode;
 

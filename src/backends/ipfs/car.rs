@@ -1,8 +1,7 @@
 //! Builds the request body for `dag/import`: a `CARv1` in a multipart form, without copying block
 //! data.
 //!
-//! `dag/import` is the call by which Kubo, an IPFS node, accepts blocks. A CAR is the IPFS archive
-//! format: a header, and then one *section* per block, with its length, its CID and its data.
+//! `dag/import` is the call by which Kubo, an IPFS node, accepts blocks.
 
 use std::collections::{HashMap, VecDeque};
 

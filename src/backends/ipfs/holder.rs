@@ -22,11 +22,10 @@
 //! A batch of blocks shares one holder. It links to the batch's *inventory*, a dag-cbor node that
 //! lists the blocks, and stores the block count in place of the length.
 //!
-//! A *name* is a backend's mutable pointer to a CID. It is stored as a direct (non-recursive) pin
-//! named `cairn:FOLDER:NAME`. That pins an inlined dag-cbor list `[F..8, number, CID]`, where F is
-//! 8 bytes of the sha2-256 of the pin's name. If a name has several pins, the highest number wins.
-//! The pin is direct so that its target need not exist, and so that names can be listed without the
-//! block pins.
+//! A name is stored as a direct (non-recursive) pin named `cairn:FOLDER:NAME`. That pins an inlined
+//! dag-cbor list `[F..8, number, CID]`, where F is 8 bytes of the sha2-256 of the pin's name. If a
+//! name has several pins, the highest number wins. The pin is direct so that its target need not
+//! exist, and so that names can be listed without the block pins.
 
 use ::cid::multibase::Base;
 use ipld_core::ipld::Ipld;

@@ -6,8 +6,7 @@
 //! If the stream is lost, the listing restarts and skips past the cursor. This requires pins to
 //! arrive in the order of the server's index; any other order is an error.
 //!
-//! A pin does not name a block directly, but its *holder*: a small node that links to the block and
-//! identifies the backend's folder on the server. See the module `holder`.
+//! A pin does not name a block directly, but its holder. See the module `holder`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
-//! Stores a backend's *names*, its mutable pointers to CIDs, as IPFS pins.
+//! Stores a backend's names as IPFS pins.
 //!
 //! A pin cannot be changed, so each value of a name has a pin of its own with a version number, and
-//! the highest number is current. The pinned CID, called the *holder*, encodes the number and the
-//! target. See the module `holder` for that encoding.
+//! the highest number is current. The pinned CID, its holder, encodes the number and the target.
+//! See the module `holder` for that encoding.
 
 use std::collections::BTreeMap;
 

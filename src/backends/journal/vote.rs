@@ -3,9 +3,6 @@
 //! A node remembers the newest leader's [`Term`], so that it can refuse the writes of former
 //! leaders. It also remembers the [`InSyncSet`], which tells a new leader which nodes have every
 //! acknowledged write.
-//!
-//! A *store* is one node's storage. A *voter* is a store that counts towards the majority which a
-//! leader needs. To *fence* a term is to refuse its requests from then on.
 
 use std::collections::{BTreeMap, BTreeSet};
 

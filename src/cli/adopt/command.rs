@@ -3,7 +3,7 @@
 //! The command makes a [`Plan`], has the user confirm it, moves the files into a volume, and mounts
 //! that volume on the emptied folder. After an interruption, the same command continues.
 //!
-//! While it is not mounted, an adopted folder is *closed*: only root can list or write to it.
+//! While it is not mounted, an adopted folder is closed to everyone but root.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,7 @@
 //! `cairn heal` and `cairn trim`: create missing replicas and release surplus ones.
 //!
-//! Both commands send one request and summarize its [`HealReport`]. The report counts *contents*,
-//! which are files with identical ones counted once. A content is *due* if it needed work when the
-//! request began.
+//! Both commands send one request and summarize its [`HealReport`]. The report counts contents, so
+//! identical files count once.
 
 use std::path::PathBuf;
 

@@ -3,9 +3,6 @@
 //! The groups that several subcommands share, such as retention rules, exclusions and keys, are
 //! separate types. Each converts itself to the form that the backup code takes. A passphrase comes
 //! from a file or the environment, and never from an argument.
-//!
-//! A *target* is the directory or bucket that stores backups. Their data is split into archive
-//! files, which are called *parts*.
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};

@@ -1,7 +1,6 @@
 //! Runs the `cairn backup` commands. Only `create` uses a volume.
 //!
-//! A *target* is the directory or bucket that stores backups. The type [`Target`] is unrelated: it
-//! addresses a volume. A *drill* is a trial restore into a scratch directory.
+//! The type [`Target`] is unrelated to a backup target: it addresses a volume.
 //!
 //! `create` asks the volume to write the backup. The commands that read or prune a target open it
 //! in this process, so they work after the volume is lost. Those that find damage print their

@@ -1,9 +1,9 @@
 //! Restores a backup into a mount with the help of its daemon.
 //!
 //! A file that is written to a mount is hashed anew, and could get another CID than it had. Such a
-//! file is *grafted* instead: the volume creates it directly from the backup's blocks. This process
-//! sends the grafts to the daemon, and supplies the blocks that they need through two pipes. After
-//! the restore, it waits for the copies that the policy requires.
+//! file is grafted instead. This process sends the grafts to the daemon, and supplies the blocks
+//! that they need through two pipes. After the restore, it waits for the copies that the policy
+//! requires.
 
 use std::cell::OnceCell;
 use std::os::fd::AsRawFd;

@@ -3,9 +3,8 @@
 //! Each function converts one command's result to the lines that are printed without `--json`. A
 //! summary comes first, and any problems follow as lists of paths.
 //!
-//! A *part* is one of the files in which a backup target stores data, and a *head* is the root
-//! object of one backup. A *drill* is a trial restore. Where a function takes `has_archived`, it
-//! says whether some of the unreadable parts are only in an archive tier.
+//! Where a function takes `has_archived`, it says whether some of the unreadable parts are only in
+//! an archive tier.
 
 use std::path::Path;
 

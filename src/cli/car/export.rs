@@ -1,7 +1,7 @@
 //! `cairn export`: writes a CAR archive or Filecoin pieces.
 //!
-//! A CAR archive holds the blocks of a directory tree in one file. A Filecoin *piece* is an archive
-//! of limited size, so a large tree is spread over several pieces, which a manifest lists.
+//! A CAR archive holds the blocks of a directory tree in one file. A Filecoin piece has a limited
+//! size, so a large tree is spread over several pieces, which a manifest lists.
 //!
 //! This process opens the destination with the user's permissions, and passes its descriptor to the
 //! volume, which writes the data.

@@ -1,7 +1,6 @@
 //! `cairn car`: lists, verifies and extracts archives without a volume.
 //!
-//! A CAR archive is a header that names root CIDs, followed by *sections*, each of which holds one
-//! block and its CID. This module lists the sections and verifies them; `extract` handles files.
+//! This module lists an archive's sections and verifies them; `extract` handles files.
 
 use std::io::{BufWriter, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf};

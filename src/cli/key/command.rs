@@ -4,7 +4,7 @@
 //! change takes two steps: the keyring in the volume is edited, and then copied to every encrypted
 //! backend. `cairn key sync` repeats the second step if it has failed.
 //!
-//! A *rotation* starts a new key *epoch*: new data is encrypted with a new key, and old data is
+//! A rotation starts a new key epoch: new data is encrypted with a new key, and old data is
 //! re-encrypted in the background.
 
 use std::io::Write;

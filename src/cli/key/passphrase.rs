@@ -1,6 +1,6 @@
 //! Obtains a passphrase or a key from a file, a command, the environment or a prompt.
 //!
-//! The volume's encryption key is stored in *slots*. Each slot holds the key wrapped for one
+//! The volume's encryption key is stored in slots. Each slot holds the key wrapped for one
 //! passphrase, recovery key or age key, and any of them unlocks the backends.
 
 use std::cell::OnceCell;

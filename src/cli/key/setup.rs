@@ -1,8 +1,4 @@
 //! Sends changes of the keyring to the volume's writer, and creates the first keys.
-//!
-//! The keyring holds the keys of the encrypted backends. It has one *slot* for each passphrase,
-//! recovery key or age key that can unlock them. The *writer* is the process that may change the
-//! volume: its daemon, or in a cluster the leader.
 
 use std::path::Path;
 

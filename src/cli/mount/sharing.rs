@@ -2,9 +2,7 @@
 //!
 //! A follower is a read-only mount that tracks a backend which another machine writes. A node of a
 //! cluster shares the volume with others, and writes only while it leads or forwards to the leader.
-//! A *leecher* is a node that only reads, and a *store* is a node's own full copy of the volume,
-//! which it serves to the others. A volume remembers its cluster, so a later mount rejoins without
-//! the options.
+//! A volume remembers its cluster, so a later mount rejoins without the options.
 
 use std::fmt::Display;
 use std::path::Path;

@@ -1,7 +1,4 @@
 //! `cairn checkpoint`: waits for a metadata checkpoint, or writes one.
-//!
-//! A checkpoint is a copy of the volume's metadata. It is either a full *base*, or a *delta* with
-//! the changes since the previous checkpoint.
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;

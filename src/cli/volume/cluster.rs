@@ -1,8 +1,8 @@
 //! `cairn cluster`: shows the nodes of a cluster, hands over its leadership and removes nodes.
 //!
 //! A cluster is a set of mounts of one volume that elect a single writer through etcd. Each
-//! election starts a new *epoch*. The subcommands are requests to the local node, except for
-//! `certs`, which has a module of its own.
+//! election starts a new epoch. The subcommands are requests to the local node, except for `certs`,
+//! which has a module of its own.
 
 use clap::Subcommand;
 

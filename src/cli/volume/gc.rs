@@ -4,8 +4,8 @@
 //! unreferenced. The content that waits in between is the trash, from which files can still be
 //! restored. `cairn gc` is a dry run unless `--run` is given, and `--no-grace` skips the wait.
 //!
-//! The report has one line per *location*, which is a backend or the local store. The trash has one
-//! entry per *content*: the data of a file, identified by its CID, whichever paths it had.
+//! The report has one line per location. The trash has one entry per content, whichever paths it
+//! had.
 
 use std::path::{Path, PathBuf};
 

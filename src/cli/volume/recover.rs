@@ -3,8 +3,8 @@
 //! The recovery itself is in `volume::recovery`. This file selects the state to recover, reports
 //! which files are missing or unreadable, and chooses the exit code.
 //!
-//! The backends may lack the data of some recent changes. `--whole` then selects the *last whole
-//! state*: the newest restore point for which they have all the data.
+//! The backends may lack the data of some recent changes. `--whole` then selects the last whole
+//! state.
 
 use std::path::{Path, PathBuf};
 

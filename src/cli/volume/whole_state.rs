@@ -1,9 +1,8 @@
 //! The part of `cairn recover` that concerns the last whole state.
 //!
 //! The backends may lack the data of some recent changes, so the newest state can have gaps. The
-//! *last whole state* is the newest restore point for which they have all the data. The functions
-//! here decide whether a recovery counts as a success, and tell the user how to return to that
-//! state.
+//! functions here decide whether a recovery counts as a success, and tell the user how to return to
+//! the last whole state.
 
 use std::path::Path;
 

@@ -1,8 +1,7 @@
 //! `[restore_points]`, which controls the automatic restore points of a volume, and `[backup]`,
 //! which limits where HTTP clients may keep backups.
 //!
-//! A *restore point* is a past state of the volume to which files can be restored. One is taken
-//! before each burst of changes, and periodically while files change.
+//! A restore point is taken before each burst of changes, and periodically while files change.
 
 use std::path::Path;
 use std::time::Duration;

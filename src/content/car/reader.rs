@@ -1,8 +1,8 @@
 //! A strict streaming CAR reader.
 //!
-//! A CAR is a header followed by *sections*, each of which is a length, a CID and a block. A
-//! `CARv2` wraps such a payload in a fixed header, and may append an index. The input is untrusted,
-//! so [`CarReader`] validates every length and varint before allocating, and hashes every block.
+//! A `CARv2` wraps the payload of a `CARv1` in a fixed header, and may append an index. The input
+//! is untrusted, so [`CarReader`] validates every length and varint before allocating, and hashes
+//! every block.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read};
 

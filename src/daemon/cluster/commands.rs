@@ -3,8 +3,7 @@
 //! Any node can run these commands. It reads the cluster's state from etcd, and sends requests to
 //! the nodes that are concerned.
 //!
-//! A *view* is a snapshot of that state. A *successor* is a node that could take over from the
-//! leader. A node with the role *leecher* only reads, and never leads.
+//! A *successor* is a node that could take over from the leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

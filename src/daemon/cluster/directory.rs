@@ -1,9 +1,7 @@
 //! A cluster's keys in etcd, below `/cairn/NAME/`. Their values are JSON and hold no secret.
 //!
-//! A *lease* is etcd's timer: a key that is attached to one is deleted unless the lease is renewed.
-//! The *epoch* grows with each election. A node's *store* is its own disk, used as a backend. The
-//! *in-sync set* names the stores that have every acknowledged write. A *guest* is a node that
-//! reads from the stores before it is a member, and the *founder* is the cluster's first node.
+//! A *guest* is a node that reads from the stores before it is a member, and the *founder* is the
+//! cluster's first node.
 //!
 //! | key | value | expires |
 //! |---|---|---|

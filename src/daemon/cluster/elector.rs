@@ -1,19 +1,15 @@
 //! Takes part in elections, and changes the volume's session to match their results.
 //!
-//! A node is in one of three states. The *leader* writes. A *follower* applies the leader's
-//! changes. A *standby* is a former leader whose term has ended: it keeps its own tree, but accepts
-//! no writes.
+//! A node is in one of three states. The leader writes. A follower applies the leader's changes. A
+//! *standby* is a former leader whose term has ended: it keeps its own tree, but accepts no writes.
 //!
 //! A follower that wins an election becomes the leader. A standby may win again while the backends
 //! have nothing newer than its tree, and otherwise becomes a follower.
 //!
 //! A node also has a fixed role. A *master* is preferred in elections, a *worker* may lead too, and
-//! a *leecher* never does. A *session* is the open volume in one state, so each change of state
-//! replaces it. A *voter* is a node's own disk that counts towards the majority which writes need.
+//! a *leecher* never does. Each change of state replaces the session.
 //!
-//! To *campaign* is to try to become the leader in etcd. Each election starts a *term*, which is
-//! numbered by its *epoch*. A *conflict* is a set of changes that a former leader has and its
-//! successor lacks.
+//! To *campaign* is to try to become the leader in etcd.
 
 mod duties;
 

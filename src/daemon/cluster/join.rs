@@ -2,10 +2,6 @@
 //!
 //! The first node *founds* the cluster: it creates or opens the volume, and registers it in etcd. A
 //! later node reads that record, and builds its own folder from one of the volume's backends.
-//!
-//! A node's *store* is a directory on its own disk that the other nodes use as a backend. The
-//! stores that count in elections are the *voters*, and the *in-sync set* names those that have
-//! every acknowledged write.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,6 @@
 //! Keeps the keyring of each node equal to the leader's.
 //!
-//! The *keyring* holds the keys with which a volume's backends are encrypted. Its *fingerprint*
-//! lets two nodes compare their copies without sending them.
+//! A keyring's *fingerprint* lets two nodes compare their copies without sending them.
 //!
 //! The leader announces a change before it stores the new keys on the backends, and a node that has
 //! missed that finds it by polling. Without a leader, the nodes ask each other: one that lacks the

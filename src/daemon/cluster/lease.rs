@@ -2,9 +2,7 @@
 //!
 //! A node counts as running for as long as it renews its lease in etcd. Its member record, and its
 //! leader key if it has one, expire with the lease. The node itself treats the lease as expired
-//! slightly earlier than etcd does, so that its *term* as the leader ends before another can start.
-//!
-//! The *view* is the node's last snapshot of the cluster's keys in etcd.
+//! slightly earlier than etcd does, so that its term as the leader ends before another can start.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

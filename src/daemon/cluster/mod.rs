@@ -5,8 +5,7 @@
 //! The nodes talk to each other directly (`peer`): to forward changes (`forward`), to wake
 //! followers, to copy journal records and blocks (`workers`), and to share `keys` and `settings`.
 //!
-//! An election only decides who tries to write. Safety rests on the *claims* at the backends: the
-//! records by which a new writer takes ownership of the volume and fences the former one.
+//! An election only decides who tries to write. Safety rests on the claims at the backends.
 
 mod commands;
 mod directory;

@@ -1,11 +1,8 @@
 //! Connects a mount with `writes=forward` to the cluster's leader.
 //!
-//! Such a mount sends its filesystem calls to the leader over a *link*, so that programs on every
+//! Such a mount sends its filesystem calls to the leader over a link, so that programs on every
 //! node can write. This file replaces the link when the leader changes. On the leader, it also
 //! admits the links of the other nodes: the [`Host`] is the leader's end of them.
-//!
-//! A node counts as running while it holds a *lease* in etcd. A leader's *term* is numbered by its
-//! *epoch*. A node with the role *leecher* only reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

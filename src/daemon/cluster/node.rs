@@ -1,8 +1,8 @@
 //! [`Node`]: this process's state as a member of a cluster.
 //!
 //! A node keeps a *view*, its last snapshot of the cluster's keys in etcd, and a connection to each
-//! running node in that view. It counts as running while it holds a *lease*, and leads during a
-//! *term*. A term ends when the lease may have expired or etcd names another leader, and
+//! running node in that view. It counts as running while it holds a lease, and leads during a term.
+//! A term ends when the lease may have expired or etcd names another leader, and
 //! [`Node::leading_epoch`] then fences the session so that it stops writing.
 
 use std::collections::BTreeMap;

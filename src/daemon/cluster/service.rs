@@ -4,9 +4,8 @@
 //! etcd. Elections and the periodic tasks start in a second step. The shutdown has two steps too:
 //! elections stop first, and the lease is released only after the volume has been closed.
 //!
-//! The *lease* keeps the node's registration in etcd alive, and expires unless it is renewed.
-//! A node may also have a *store*, a directory that it serves to the others as a backend. To
-//! *enlist* the store is to add it to the volume's backends.
+//! The lease keeps the node's registration in etcd alive. A node may also have a store. To *enlist*
+//! the store is to add it to the volume's backends.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};

@@ -1,12 +1,11 @@
 //! Keeps the shared settings and the history of the schedules the same across a cluster.
 //!
-//! Masters and workers, the nodes that can be elected, take part. *Leechers*, the nodes that only
-//! read, keep their own settings.
+//! Masters and workers, the nodes that can be elected, take part. Leechers keep their own settings.
 //!
-//! Each node makes an *offer* of its state to the others. In it, the settings are *registers*:
-//! values with a version, so that two nodes' states can be merged. A node announces a change before
-//! its command returns, and a node that misses the announcement finds the change by polling. If
-//! etcd is *open* to clients without credentials, some changes wait until the owner confirms them.
+//! Each node makes an *offer* of its state to the others. In it, the settings are registers, so
+//! that two nodes' states can be merged. A node announces a change before its command returns, and
+//! a node that misses the announcement finds the change by polling. If etcd is open, some changes
+//! wait until the owner confirms them.
 //!
 //! A schedule whose target is a directory stays on its node. The others learn only its *deadline*:
 //! when its next successful run is due.

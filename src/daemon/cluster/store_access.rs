@@ -1,9 +1,8 @@
 //! The credentials and routes with which the nodes reach each other's stores.
 //!
-//! A *store* is a directory that one node serves to the others as a backend. Members authenticate
-//! with their own tokens. A process that is not a member yet, or only reads, registers its token in
-//! etcd for a short time as a *guest*. A *route* tells this process how to reach a node's store:
-//! through that node's server, or directly on the local disk.
+//! Members authenticate with their own tokens. A process that is not a member yet, or only reads,
+//! registers its token in etcd for a short time as a guest. A *route* tells this process how to
+//! reach a node's store: through that node's server, or directly on the local disk.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,8 +1,6 @@
 //! Serves a node's own store, adds it to the volume, and describes the voters for the status.
 //!
-//! A node's *store* is a directory on its own disk, which the other nodes use as a backend. A store
-//! is filled with the volume's data and then becomes a *voter*: it counts towards the majority that
-//! writes and elections need. A voter is *in sync* while it has every acknowledged write.
+//! A store is filled with the volume's data, and then becomes a voter.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Copies a leader's journal records to the workers, and reads blocks from their local stores.
 //!
-//! A *worker* here is any other node that could be elected, not a thread. The *journal* has the
-//! leader's recent changes as numbered records. This file counts how many workers have stored each
-//! record, so that the acknowledgement of a write can wait for them.
+//! A worker here is any other node that could be elected, not a thread. This file counts how many
+//! workers have stored each journal record, so that the acknowledgement of a write can wait for
+//! them.
 
 use std::collections::BTreeMap;
 use std::io;

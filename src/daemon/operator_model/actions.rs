@@ -5,8 +5,7 @@
 //! invariants: no acknowledged file is deleted from its last backend, and whenever a status is
 //! `ok`, a recovery from a reachable backend returns the acknowledged files.
 //!
-//! A *folder* is one machine's local state of the volume, and the *owner* is the folder that may
-//! write. A file is *acknowledged* once its `fsync` has succeeded.
+//! A *folder* is one machine's local state of the volume.
 //!
 //! Folders, backends and files are identified by numbers. Each action returns a description of what
 //! it did, for the trace that a failure prints.

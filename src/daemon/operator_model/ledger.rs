@@ -1,8 +1,8 @@
 //! The operator model's own record of which files must not be lost.
 //!
 //! The model is a test that acts as an operator, in numbered *steps*. Files and backends are
-//! identified by numbers, and a *tree* is the set of files that the volume has at some moment.
-//! A file reaches a backend as a block, or before that as a *patch* that carries its bytes.
+//! identified by numbers, and a *tree* is the set of files that the volume has at some moment. A
+//! file reaches a backend as a block, or before that as a patch.
 
 use std::collections::{BTreeMap, BTreeSet};
 

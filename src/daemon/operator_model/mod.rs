@@ -5,9 +5,8 @@
 //! 2. Whenever an owner's status is `ok`, a recovery returns every acknowledged file.
 //! 3. An owner that was replaced acknowledges no write.
 //!
-//! A file is *acknowledged* once its `fsync` has succeeded. The *owner* is the mount that may write
-//! to the backends. If two mounts have written independently, each has its own *history*, until the
-//! operator resolves the conflict by keeping one.
+//! If two mounts have written independently, each has its own *history*, until the operator
+//! resolves the conflict by keeping one.
 //!
 //! The seed fixes the operator's choices, but not the timing of background threads.
 //! `CAIRN_SEED` is the first seed, and `CAIRN_SEEDS` their number.

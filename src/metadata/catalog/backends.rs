@@ -4,8 +4,7 @@
 //! whole volume are kept here too: whether the replication queue is paused, and whether the local
 //! store is a cache.
 //!
-//! A replica is *trusted* only if it was checked at or after its backend's `trusted_since` time.
-//! Raising that time therefore makes all of a backend's replicas suspect with a single write.
+//! Raising a backend's `trusted_since` time makes all of its replicas suspect with a single write.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! The rows that let a cluster's next leader resume the calls that were sent to the previous one.
 //!
-//! A *client* is a mount on another node, which forwards its calls to the leader and gives each a
-//! serial number. After a failover it repeats the calls that may be lost, and these rows tell the
-//! new leader which of them have already taken effect. See `src/docs/design/clusters.md`.
+//! A client forwards its calls to the leader, and gives each a serial number. After a failover it
+//! repeats the calls that may be lost, and these rows tell the new leader which of them have
+//! already taken effect. See `src/docs/design/clusters.md`.
 //!
 //! The rows are extended attributes of inode 0, so journal records and checkpoints include them. A
 //! journal record that has one of these rows also covers every row that was written earlier.

@@ -1,8 +1,8 @@
 //! Reads and updates the content records, which describe the data of files.
 //!
-//! A *content* is one version of a file's bytes, named by its root CID. Its record counts the
-//! references to it and lists its replicas, and it has a queue row while replication has work to
-//! do. [`Catalog`] runs the transactions, and `references` has the steps within them.
+//! A content's record counts the references to it and lists its replicas, and it has a queue row
+//! while replication has work to do. [`Catalog`] runs the transactions, and `references` has the
+//! steps within them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

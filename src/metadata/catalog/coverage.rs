@@ -4,10 +4,6 @@
 //! copy, without a scan. Both follow from this table, which has one row per distinct set of
 //! holders. Every commit updates it in memory. It is saved at a clean shutdown and recounted
 //! after a crash, so it adds no write to a transaction.
-//!
-//! A *location* is a backend or the local store. A *pin* is a content to which at least one file
-//! refers; identical files share one pin. A *good* copy is one that its location is recorded as
-//! holding, whether or not it has been verified.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;

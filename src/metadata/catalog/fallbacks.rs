@@ -1,7 +1,5 @@
 //! Tracks the earlier contents of a file that lagging backends still have as their newest version.
 //!
-//! A *content* is one version of a file's bytes, named by its root CID.
-//!
 //! If a recovery cannot find a file's present content, it uses a *fallback*: an earlier content
 //! that did reach a backend. The newest fallback is [`InodeRecord::former`], which is replaced as
 //! soon as any backend has a newer content. Another backend may have only the content that was

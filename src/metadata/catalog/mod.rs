@@ -1,8 +1,5 @@
 //! The tables beside the POSIX tree: contents and their replicas, pins, backends, policies,
 //! migration jobs, staged files and volume-wide counters.
-//!
-//! A *content* is one version of a file's bytes, named by its root CID. A *pin* is a content that
-//! has at least one reference, and so must be replicated.
 
 pub(super) mod backends;
 pub(super) mod clients;

@@ -1,11 +1,9 @@
-//! *Notes* are small JSON values that upper layers keep beside the *tree*, which is the volume's
-//! inodes and directory entries. Notes share the tree's write-ahead log, so after a crash they are
-//! exactly as old as the tree. They describe this machine's volume directory, and are not part of
-//! checkpoints.
+//! *Notes* are small JSON values that upper layers keep beside the tree. Notes share the tree's
+//! write-ahead log, so after a crash they are exactly as old as the tree. They describe this
+//! machine's volume directory, and are not part of checkpoints.
 //!
-//! A *checkpoint* is a copy of the metadata on the backends, whose parts a *manifest* lists. A
-//! *journal record* holds recent changes until a checkpoint has them. A *following* tree applies
-//! both to mirror the tree of another machine. A *content* is one version of a file's bytes.
+//! A *following* tree applies checkpoints and journal records to mirror the tree of another
+//! machine.
 
 use std::sync::Arc;
 

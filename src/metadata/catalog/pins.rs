@@ -1,11 +1,9 @@
 //! Secondary indexes of pins: by risk, damage, backend, size and age.
 //!
-//! A *pin* is a content record that has at least one reference. The indexes let the replication
-//! queue and the listings find pins in a useful order without scanning every record. They are
-//! updated in the same transaction as the record.
+//! The indexes let the replication queue and the listings find pins in a useful order without
+//! scanning every record. They are updated in the same transaction as the pin's record.
 //!
-//! A pin is *at its target* if it has the replicas that its policy requires. A *released* replica
-//! is one that is no longer kept, so that garbage collection can delete it.
+//! A pin is *at its target* if it has the replicas that its policy requires.
 //!
 //! An index row has an empty value, and its key ends with the pin's root CID. In the layouts below,
 //! a number after a colon is a length in bytes, and a backend id ends with a zero byte.

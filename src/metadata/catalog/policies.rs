@@ -1,10 +1,8 @@
 //! Stores replication policies, and the pending tree walks that apply them.
 //!
-//! A *policy* says how many copies of a file to keep, and where.
-//!
 //! A user sets a policy on an inode, and it applies to everything below. Content records refer to
-//! policies by number, and a table maps each number to its expression. After a change, a *walk*
-//! must visit the affected files to update their records. The request for it is stored in the same
+//! policies by number, and a table maps each number to its expression. After a change, a walk must
+//! visit the affected files to update their records. The request for it is stored in the same
 //! transaction as the change, so that a crash cannot lose it.
 
 use std::ops::ControlFlow;

@@ -3,12 +3,10 @@
 //! The pin indexes and the volume's counters are updated in the same transaction. A content whose
 //! last reference is dropped keeps its record until garbage collection removes it.
 //!
-//! A *content* is one version of a file's bytes, named by its root CID, and it is a *pin* while it
-//! has references. It is *settled* once it is replicated well enough for a recovery to rely on it.
-//! A file's last settled content is its *fallback*, which a recovery uses if a newer one is lost.
+//! A content is *settled* once it is replicated well enough for a recovery to rely on it. A file's
+//! last settled content is its fallback.
 //!
-//! A *queue row* is a content's entry in the replication queue. Only a pin can have one. In names,
-//! a *copy* is a replica.
+//! Only a pin can have a queue row. In names, a *copy* is a replica.
 
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;

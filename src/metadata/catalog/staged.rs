@@ -1,9 +1,8 @@
-//! Records the *staged* data of files: bytes that were written but are not yet stored in blocks.
+//! Records the staged data of files.
 //!
 //! The bytes are normally in a staging file. These rows say which of them are durable, so that
 //! synced writes survive a crash. Each file has one [`StagedRecord`]. It is followed by one row for
-//! each *leaf* (a fixed-size range of the file) with staged data, which says which of the leaf's
-//! pages are valid.
+//! each leaf with staged data, which says which of the leaf's pages are valid.
 //!
 //! Some leaf numbers, beyond the size of any file, are reserved for other values, such as the id of
 //! the staging file or the bytes of a small file. This module treats all leaf values as opaque.

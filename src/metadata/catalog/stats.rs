@@ -3,8 +3,7 @@
 //! A transaction collects its changes in a [`StatsDelta`]. The commit adds that to [`Stats`] and
 //! stores the result with the changed rows, so reading the counters needs no scan.
 //!
-//! A *pin* is a content to which at least one file refers. A change to a row is counted by
-//! subtracting the old row and adding the new one.
+//! A change to a row is counted by subtracting the old row and adding the new one.
 //!
 //! A replica is *good* if it is *verified*, or if its backend only *claims* to hold it. A good
 //! replica is *trusted* if it was checked at or after its backend's `trusted_since`. That time

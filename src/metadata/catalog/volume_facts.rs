@@ -3,8 +3,6 @@
 //! Each fact is stored as an extended attribute of inode 0, which no file uses, so that checkpoints
 //! and the journal include it. A key is therefore `X`, eight zero bytes for the inode number, and a
 //! short name.
-//!
-//! To *adopt* a folder is to turn it into a mount at the same path. `cairn leave` reverses that.
 
 use std::sync::Arc;
 

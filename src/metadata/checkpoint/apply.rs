@@ -1,12 +1,8 @@
-//! Applies the writer's rows to the tree of a *follower*: a read-only mount on another machine that
-//! keeps up with the writer's checkpoints and journal records.
+//! Applies the writer's checkpoints and journal records to the tree of a follower.
 //!
 //! An update is one transaction, so readers and a crash see all of it or none. It maintains the
 //! rows that reads need. The rest (quota usage, the parents of hard links) is rebuilt only when the
 //! tree becomes a writer's.
-//!
-//! A checkpoint consists of a *base*, which has every row, and of *deltas*, which have the rows
-//! that changed later. Journal records have the changes that are in no checkpoint yet.
 
 use std::collections::{BTreeMap, HashSet};
 use std::iter::Peekable;

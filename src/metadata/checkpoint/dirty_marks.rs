@@ -4,8 +4,8 @@
 //! checkpoint snapshot starts a new epoch. Once the checkpoint is durable, the marks of earlier
 //! epochs are cleared; later changes keep theirs.
 //!
-//! The marked rows make up a *delta*. A *base* has every row, and replaces all earlier deltas.
-//! Both also carry entries of the event log, which are selected by their numbers and have no marks.
+//! The marked rows make up a delta. A base has every row, and replaces all earlier deltas. Both
+//! also carry entries of the event log, which are selected by their numbers and have no marks.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! The manifest, which names the files of one checkpoint and their CIDs.
 //!
-//! The manifest is published last, and a recovery starts from it. It lists a *base*, which has
-//! every row of the metadata, and the *deltas* that follow it, which have the rows changed since.
-//! It also carries the volume's policies and backends.
+//! The manifest is published last, and a recovery starts from it. It lists a base and the deltas
+//! that follow it. It also carries the volume's policies and backends.
 
 use std::collections::BTreeMap;
 

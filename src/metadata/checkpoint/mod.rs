@@ -1,7 +1,7 @@
 //! Metadata checkpoints in Parquet format.
 //!
-//! A *base* contains every row, in one Parquet file per table. A *delta* contains the rows changed
-//! since the previous checkpoint, in one file for all tables. The *manifest* lists these files with
+//! A base contains every row, in one Parquet file per table. A delta contains the rows changed
+//! since the previous checkpoint, in one file for all tables. The manifest lists these files with
 //! their CIDs. The columns are described in `src/docs/reference/formats.md`, "Parquet checkpoints".
 //!
 //! This module tracks changed rows, writes and reads the files, and restores rows from them. The

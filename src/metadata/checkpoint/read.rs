@@ -1,9 +1,8 @@
 //! Reads the Parquet files of a base and its deltas.
 //!
-//! A *base* has every row, in one file per table. A *delta* has the rows that changed afterwards,
-//! in one file with a struct column per table. Each file can be read alone. [`load_checkpoint`]
-//! combines them into the state that a manifest describes, in which a row of a later delta replaces
-//! or deletes the earlier row with its key.
+//! A base has one file per table. A delta is one file, with a struct column per table. Each file
+//! can be read alone. [`load_checkpoint`] combines them into the state that a manifest describes,
+//! in which a row of a later delta replaces or deletes the earlier row with its key.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,7 +1,6 @@
 //! Column schemas of the checkpoint tables, and conversion between rows and records.
 //!
-//! A checkpoint consists of a *base*, which has every row in one Parquet file per table, and of
-//! *deltas*, each of which has the rows that changed later in a single file.
+//! A base has one Parquet file per table, and a delta is a single file.
 //!
 //! Each [`Table`] has a fixed list of columns. [`visit_encoded_rows`] encodes a record as cells in
 //! that order, and [`decode_change`] and [`decode_replica`] decode them in the same order, so the

@@ -1,7 +1,6 @@
 //! Writes bases and deltas as Parquet files.
 //!
-//! A *base* has every row of the metadata, in one file per table. A *delta* has the rows that
-//! changed since the previous checkpoint, in one file for all tables.
+//! A base has one file per table, and a delta one file for all tables.
 //!
 //! [`BaseWriter`] and [`DeltaWriter`] take rows one at a time and encode them in batches, so their
 //! memory does not grow with the volume. A file gets its final name only once it is durable.

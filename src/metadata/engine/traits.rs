@@ -1,7 +1,6 @@
 //! The traits of a storage engine: point reads, snapshots and optimistic transactions.
 //!
-//! An engine holds all the metadata of a volume as *rows*, which are pairs of a key and a value. It
-//! also holds the *block index*, the rows that locate data blocks in the local store. A commit is
+//! An engine holds all the metadata of a volume as rows. It also holds the block index. A commit is
 //! atomic and visible at once, but is only guaranteed to be durable after [`Engine::persist`].
 
 use std::ops::ControlFlow;

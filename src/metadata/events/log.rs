@@ -1,8 +1,8 @@
 //! The event log, which is a volume's audit trail.
 //!
 //! A new event is a row in the metadata engine. Once there are many rows, or the oldest is a day
-//! old, they are *sealed*: moved into an immutable Parquet file. Retention deletes whole files,
-//! oldest first. A query reads both the rows and the files, and pages through them by event number.
+//! old, they are sealed into an immutable Parquet file. Retention deletes whole files, oldest
+//! first. A query reads both the rows and the files, and pages through them by event number.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs;

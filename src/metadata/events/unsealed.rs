@@ -1,9 +1,7 @@
-//! Stores recent events as rows in the engine, until they are *sealed*: moved into an immutable
-//! Parquet file.
+//! Stores recent events as rows in the engine, until they are sealed.
 //!
-//! Each event gets the next number of a rising sequence. Checkpoints, the copies of the metadata
-//! from which a volume is recovered, include these rows. A recovery therefore restores the events
-//! that are not in a file yet.
+//! Each event gets the next number of a rising sequence. Checkpoints include these rows. A recovery
+//! therefore restores the events that are not in a file yet.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;

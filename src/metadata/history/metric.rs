@@ -1,7 +1,4 @@
 //! The metrics that the history records, and their units.
-//!
-//! A *pin* is a file's content together with the copies that its policy requires. A *backend* is a
-//! disk, server or bucket that holds such copies.
 
 use crate::types::macros::named_enum;
 

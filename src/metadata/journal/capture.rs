@@ -1,12 +1,12 @@
 //! Numbers journal records, and reads the rows that changed since the previous one.
 //!
-//! A *checkpoint* is a periodic copy of the metadata. A journal *record* is a small upload that
-//! takes changed rows to the backends sooner than the next checkpoint would. This module supplies
-//! the rows, and the replication layer builds and uploads the record.
+//! A journal record is a small upload that takes changed rows to the backends sooner than the next
+//! checkpoint would. This module supplies the rows, and the replication layer builds and uploads
+//! the record.
 //!
-//! The records of one writer session form a *stream*, in which each record names its predecessor.
-//! Records and checkpoints take their sequence numbers from one counter. The metadata is *covered*
-//! while some record or checkpoint contains every file change so far.
+//! Each record of a stream names its predecessor. Records and checkpoints take their sequence
+//! numbers from one counter. The metadata is *covered* while some record or checkpoint contains
+//! every file change so far.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,7 @@
-//! The row that ties a file to its *patches*: the acknowledged writes that are stored in journal
-//! records and not yet in replicated blocks. A recovery replays them onto the file's base content.
-//! (Journal records are the small, numbered uploads that take recent changes to the backends.)
+//! The row that ties a file to its patches. A recovery replays them onto the file's base content.
 //!
-//! A file's patches, in order, form its *chain*. The rows are stored as extended attributes of
-//! inode 0, which no file uses, so that checkpoints include them.
+//! The rows are stored as extended attributes of inode 0, which no file uses, so that checkpoints
+//! include them.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,11 +1,10 @@
 //! Reads and writes the rows of patch chains within a transaction.
 //!
-//! A *patch* is an acknowledged write that is stored in a journal record. A file's [`Chain`] lists
-//! the patches that a recovery must replay onto it. The journal mirrors these rows in memory, so
-//! each change is also noted in the transaction, whose commit updates the mirror.
+//! A file's [`Chain`] lists the patches that a recovery must replay onto it. The journal mirrors
+//! these rows in memory, so each change is also noted in the transaction, whose commit updates the
+//! mirror.
 //!
-//! If a recovery cannot find a file's content, it uses the file's *fallback*: the earlier content
-//! in [`InodeRecord::former`].
+//! If a recovery cannot find a file's content, it uses the fallback in [`InodeRecord::former`].
 
 use super::chain::Chain;
 use crate::metadata::catalog::references::settled_content;

@@ -3,11 +3,7 @@
 //! A [`Chain`] describes the acknowledged writes to a file that are in journal records and not yet
 //! in replicated blocks. The rows are mirrored in memory, so most lookups need no engine read.
 //!
-//! On the machine that wrote them, the same bytes are *staged*: kept in a local staging file until
-//! the file is committed. Once the file has been committed, its chain is *sealed*.
-//!
-//! A *patch* is one write in a chain. A *session* is one run of the writer, and numbers its journal
-//! records in a *stream* of its own.
+//! On the machine that wrote them, the same bytes are staged until the file is committed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

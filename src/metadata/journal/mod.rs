@@ -1,9 +1,8 @@
 //! The metadata side of the replicated journal.
 //!
-//! The journal consists of small numbered *records*, which backends keep until a checkpoint and the
-//! files' blocks replace them. A record carries the rows that changed since the previous one
-//! (`capture`, `tracker`), and *patches*: recent writes to files. A file's patches form a *chain*
-//! (`chain`, `chains`). See `src/docs/design/writes.md`.
+//! Backends keep the journal's records until a checkpoint and the files' blocks replace them. A
+//! record carries the rows that changed since the previous one (`capture`, `tracker`), and patches.
+//! A file's patches form a chain (`chain`, `chains`). See `src/docs/design/writes.md`.
 
 pub(super) mod capture;
 pub(super) mod chain;

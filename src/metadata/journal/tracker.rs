@@ -1,16 +1,15 @@
 //! The in-memory state from which journal records are captured.
 //!
-//! A journal *record* carries the rows that changed since the previous record, so that they reach
-//! the backends before the next checkpoint. It can be applied to any checkpoint from its *anchor*
-//! on. Checkpoints and records share one series of sequence numbers, and a checkpoint with a higher
+//! A journal record carries the rows that changed since the previous record, so that they reach the
+//! backends before the next checkpoint. It can be applied to any checkpoint from its anchor on.
+//! Checkpoints and records share one series of sequence numbers, and a checkpoint with a higher
 //! number than a record contains that record's rows.
 //!
-//! Records also carry *patches*, which are acknowledged writes to files. A file's patches form its
-//! [`Chain`], and a record must be kept for as long as any chain needs it.
+//! Records also carry patches. A file's patches form its [`Chain`], and a record must be kept for
+//! as long as any chain needs it.
 //!
-//! Each record and each checkpoint reads its rows from a *snapshot* of the engine, which this file
-//! identifies by the sequence number of that record or checkpoint. A *session* is one run of the
-//! writer, and its records form a *stream*.
+//! Each record and each checkpoint reads its rows from a snapshot of the engine, which this file
+//! identifies by the sequence number of that record or checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;

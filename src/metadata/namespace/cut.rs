@@ -1,8 +1,7 @@
 //! Adds the uncommitted data of open files to a view of the tree.
 //!
-//! A *cut* fixes the moment of a snapshot or a backup. Files that had uncommitted writes at that
-//! moment are hashed afterwards, and their new contents are laid over the view without being
-//! committed to the live tree.
+//! Files that had uncommitted writes at the moment of a cut are hashed afterwards, and their new
+//! contents are laid over the view without being committed to the live tree.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;

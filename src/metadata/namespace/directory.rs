@@ -1,12 +1,11 @@
 //! Reads inodes, lists directories and resolves inodes to paths.
 //!
-//! A directory is listed in the order of its entries' *cookies*: numbers that rise with each new
-//! entry and stay fixed while the entry exists. A listing can therefore resume after any entry,
-//! even if the directory has changed.
+//! A directory is listed in the order of its entries' cookies, which rise with each new entry and
+//! stay fixed while the entry exists. A listing can therefore resume after any entry, even if the
+//! directory has changed.
 //!
-//! *Restore points* are earlier states of the tree, which users browse under a hidden folder. Their
-//! inodes have numbers in a reserved range, and [`Views`] supplies their rows. An *orphan* is an
-//! inode that has no name.
+//! Users browse restore points under a hidden folder. Their inodes have numbers in a reserved
+//! range, and [`Views`] supplies their rows.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,11 +1,10 @@
 //! Creates, links and removes directory entries.
 //!
-//! Each entry is stored twice: by name for lookups, and by its *cookie*, its position in the
-//! directory, for listings. An inode that loses its last link becomes an *orphan*, which keeps its
-//! rows until it is *reaped* (deleted) once nobody has it open.
+//! Each entry is stored twice: by name for lookups, and by its cookie for listings. An inode that
+//! loses its last link becomes an orphan, which keeps its rows until it is reaped.
 //!
-//! A quota limits the usage below a directory. Each inode is *charged* to a *chain* of quotas,
-//! those of its ancestors. An orphan has no ancestors, so its row stores its chain.
+//! A quota limits the usage below a directory. Each inode is *charged* to a chain of quotas, those
+//! of its ancestors. An orphan has no ancestors, so its row stores its chain.
 //!
 //! Changes are made in a transaction, [`Tx`]. Rows that are written through `tx.inner` are not
 //! marked for the next checkpoint, and `tx.delta` collects changes to the volume's counters.

@@ -1,7 +1,7 @@
 //! Updates inode attributes, and removes orphaned inodes.
 //!
-//! An *orphan* is an inode without any link. It stays while the file is open, and is then *reaped*:
-//! its rows are deleted, and its reference to its content is released.
+//! An orphan stays while the file is open, and is then *reaped*: its rows are deleted, and its
+//! reference to its content is released.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Finds the paths of files by their content, for messages and listings.
 //!
-//! A *content* is one version of a file's bytes, named by the CID of its *root* block. There is no
-//! index from roots to inodes, so a lookup scans the inode table. The scan is bounded, and its
-//! results are cached.
+//! There is no index from roots to inodes, so a lookup scans the inode table. The scan is bounded,
+//! and its results are cached.
 
 use std::collections::{HashMap, hash_map};
 use std::sync::Arc;

@@ -2,9 +2,8 @@
 //!
 //! A rename is one transaction with the semantics of renameat2(2). It checks the flags, the kinds
 //! of both inodes and that no directory becomes its own ancestor. It also moves the quota charges,
-//! and lets a file inherit the recovery fallback of the file that it replaces. The *fallback* is
-//! the earlier content that a recovery uses if the newest one did not reach a backend. The
-//! file also inherits its policy rule and its keep mark; see [`RuleTransfer`].
+//! and lets a file inherit the recovery fallback of the file that it replaces. The file also
+//! inherits its policy rule and its keep mark; see [`RuleTransfer`].
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Changes the policy rule and the keep mark of an inode as a part of its rename.
 //!
-//! A *rule* is the policy override that is set on an inode. A *keep mark* makes this machine's
-//! cache keep a file. Both are stored by inode, but users attach them to a name, which an editor
-//! gives to a new inode with every save. The VFS decides on a [`RuleTransfer`], and this module
-//! stores its effect.
+//! A *keep mark* makes this machine's cache keep a file. Marks and rules are stored by inode, but
+//! users attach them to a name, which an editor gives to a new inode with every save. The VFS
+//! decides on a [`RuleTransfer`], and this module stores its effect.
 
 use serde::{Deserialize, Serialize};
 

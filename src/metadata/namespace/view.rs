@@ -2,8 +2,6 @@
 //!
 //! A [`TreeView`] wraps one reader of rows: a snapshot of the engine, or the rows as of a restore
 //! point. It lists directories in name order, so that two views can be walked side by side.
-//!
-//! A *content* is one version of a file's bytes, named by the CID of its *root* block.
 
 use std::ops::ControlFlow;
 

@@ -1,9 +1,8 @@
 //! Opens views of the tree, and shows the restore points as read-only directories below
 //! [`Ino::RESTORE_POINTS`].
 //!
-//! Nothing is stored for this. Each point that is visited gets a *slot*, a range of inode numbers
-//! like a snapshot's, and reads in that range are translated to reads at the point. An entry's
-//! *cookie* is its position in a directory listing.
+//! Nothing is stored for this. Each point that is visited gets a slot, and reads in its range of
+//! inode numbers are translated to reads at the point.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;

@@ -1,10 +1,9 @@
 //! Stores the previous value of each row that a transaction is the first to change since the newest
 //! restore point.
 //!
-//! Such a value is a *version*, and is numbered with the newest point. Each point *sees* the first
-//! version of a row that has its own number or a higher one. A point is *pinned* if the user holds
-//! it or a schedule created it. If such a point sees the version of a file, that version holds a
-//! reference to the file's content, which is therefore kept.
+//! Such a value is a version, and is numbered with the newest point. If a pinned point sees the
+//! version of a file, that version holds a reference to the file's content, which is therefore
+//! kept.
 
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
 use crate::metadata::catalog::references::{

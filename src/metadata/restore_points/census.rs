@@ -1,8 +1,8 @@
 //! Counts the lost or unreadable files of all restore points in one pass.
 //!
 //! The points share most of their rows, so this is much cheaper than walking the tree of each one.
-//! When a row changes, its earlier value is stored as a *version*. A point *sees* either one
-//! version of a file's inode or the present row, so it is enough to visit each of those once.
+//! A point sees either one version of a file's inode or the present row, so it is enough to visit
+//! each of those once.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::ControlFlow;

@@ -1,12 +1,12 @@
 //! The rows of versions whose content is stored as a delta. See `src/docs/design/history.md`.
 //!
 //! A *delta* holds the bytes in which an open file differs from its state at the previous restore
-//! point, or from its committed content, the *base*. The successive deltas on one base form a
+//! point, or from its committed content, the base. The successive deltas on one base form a
 //! *chain*.
 //!
 //! A delta's row is keyed by the root CID that it rebuilds, and holds a reference to the content in
 //! which the delta itself is stored. The first row of a chain also holds one to the base, until a
-//! backend has that, and again while a *pinned* point (user-held or scheduled) depends on it.
+//! backend has that, and again while a pinned point depends on it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

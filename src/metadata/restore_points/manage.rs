@@ -1,8 +1,8 @@
 //! Creates, holds and removes restore points.
 //!
-//! A *restore point* is an earlier state of the whole tree. It is not a copy: when a row changes
-//! after a point, its earlier value is stored as a *version*. Users see the *listed* points. An
-//! *unlisted* one exists only to record how far a backend has caught up.
+//! A restore point is not a copy: when a row changes after a point, its earlier value is stored as
+//! a version. Users see the *listed* points. An *unlisted* one exists only to record how far a
+//! backend has caught up.
 //!
 //! A point is created in two steps. The first fixes its moment in constant time: changes store
 //! versions from then on. The second adds the files that had uncommitted data at that moment, and

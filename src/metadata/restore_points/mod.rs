@@ -5,12 +5,12 @@
 //! (`capture`). The value of a row at point P is its first version numbered P or higher, or else
 //! its current value (`reader`). A version is deleted once no point sees it (`sweep`).
 //!
-//! A version that a *pinned* point sees holds a reference to its content, which is therefore
+//! A version that a pinned point sees holds a reference to its content, which is therefore
 //! replicated and repaired like a file. Other points only keep garbage collection from deleting
 //! their content (`needed`). See `src/docs/design/history.md`. An open file may be stored as a
 //! delta instead (`deltas`).
 //!
-//! A point that is the last whole state of a backend outlives its expiry as an *unlisted* point,
+//! A point that is the last whole state of a backend outlives its expiry as an unlisted point,
 //! which keeps data on that backend alone (`whole`).
 
 pub(super) mod browse;

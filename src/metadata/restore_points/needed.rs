@@ -1,7 +1,7 @@
 //! Lists the contents that are still needed, although no file may refer to them.
 //!
-//! A *content* is one version of a file's bytes. After the file has changed, a restore point, a
-//! recovery or the journal may still depend on it; [`Need`] lists the reasons.
+//! After a file has changed, a restore point, a recovery or the journal may still depend on its
+//! earlier content; [`Need`] lists the reasons.
 //!
 //! Whatever deletes or moves data reads this list: both garbage collectors, the expiry of content
 //! rows, draining, replacing and removing a backend, and the simulation of a loss.

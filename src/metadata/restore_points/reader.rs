@@ -1,8 +1,7 @@
 //! Reads the rows of the tree as they were at a restore point.
 //!
-//! A *version* is a value that a row had before a change, numbered with the restore point that was
-//! newest at the time. A point sees a row's first version whose number is at least its own. If
-//! there is none, the row has not changed since, and the point sees its current value.
+//! A point *sees* a row's first version whose number is at least its own. If there is none, the row
+//! has not changed since, and the point sees its current value.
 
 use std::ops::{ControlFlow, Deref};
 

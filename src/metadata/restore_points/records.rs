@@ -1,8 +1,7 @@
 //! The rows of restore points and versions.
 //!
 //! A [`RestorePoint`] is an earlier state of the whole tree, and a [`Version`] is the value that a
-//! row had at such a point, before it changed. A point *sees* the version that was the row's value
-//! when the point was created. [`Points`] keeps all points of a volume in memory.
+//! row had at such a point, before it changed. [`Points`] keeps all points of a volume in memory.
 //!
 //! A point can be protected in three ways:
 //!
@@ -11,9 +10,6 @@
 //! - It is *held* if the user has protected it, or while it is kept. A held point does not expire.
 //! - It is *pinned* if the user holds it or a schedule created it. A pinned point has references
 //!   to its contents, like a snapshot.
-//!
-//! A backend's *whole point* is the last point of which it has all data, and its *goal* is the
-//! point that it is catching up to.
 //!
 //! Points and versions are stored as extended attributes of inode 0, which no file uses, so that
 //! checkpoints include them without a new table.

@@ -1,8 +1,8 @@
 //! Describes where the data of a restore point or snapshot can be read from at present.
 //!
-//! The metadata knows which locations hold a *content*, one version of a file's bytes, but not
-//! which of them are reachable. A higher layer supplies that through [`Sources`], so that a restore
-//! can tell readable files from unreachable and lost ones.
+//! The metadata knows which locations hold a content but not which of them are reachable. A higher
+//! layer supplies that through [`Sources`], so that a restore can tell readable files from
+//! unreachable and lost ones.
 
 use crate::metadata::error::Result;
 use crate::types::{BackendId, Cid};

@@ -1,9 +1,7 @@
 //! Deletes the versions that no restore point sees, and reports the content that versions keep.
 //!
-//! A *version* is a value that a row had before a change, and a point *sees* it if that was the
-//! row's value at the point. After a point has been removed or held, a *sweep* goes through all
-//! versions. It deletes the unseen ones, and gives a reference to the content of exactly those that
-//! a *pinned* point sees: one that the user holds or a schedule created.
+//! After a point has been removed or held, a *sweep* goes through all versions. It deletes the
+//! unseen ones, and gives a reference to the content of exactly those that a pinned point sees.
 //!
 //! This module also finds the directory entries that were removed or replaced after a point. It
 //! reads only their versions, so the cost follows the changes and not the size of the tree.

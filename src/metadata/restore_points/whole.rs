@@ -1,13 +1,8 @@
 //! Stores the whole point and the goal of each backend.
 //!
-//! A *restore point* is an earlier state of the tree. A *content* is the data of one version of a
-//! file, and is identified by its root CID. A copy of a content is *trusted* if it was checked at
-//! or after its backend's `trusted_since` time.
-//!
-//! A backend receives metadata at once and data later, so the newest state on it may have gaps. Its
-//! *whole point* is the last restore point of which it has all data, and is recorded as a
-//! [`WholeMark`] on that point. Its *goal* is the point that it is catching up to.
-//! `replication::history_data::whole` decides when they change.
+//! A backend receives metadata at once and data later, so the newest state on it may have gaps. A
+//! backend's whole point is recorded as a [`WholeMark`] on that restore point.
+//! `replication::history_data::whole` decides when the whole point and the goal change.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Tests of the pin indexes: listings, their cost, and the refusal of a format without them.
-//!
-//! A *pin* is a content to which at least one file refers.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

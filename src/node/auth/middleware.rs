@@ -1,8 +1,8 @@
 //! The auth middleware of a storage node and a gateway.
 //!
 //! It maps the bearer token of a request to a [`Role`], and attaches that role to the request for
-//! the handler to check. The *owner* is a local client that runs as the server's own user or as
-//! root. By default, a server without tokens serves only the owner.
+//! the handler to check. By default, a server without tokens serves only the owner: a local client
+//! that runs as the server's own user or as root.
 
 use std::sync::Arc;
 

@@ -1,8 +1,5 @@
 //! Streams a DAG as a CAR in depth-first order, with or without duplicate blocks.
 //!
-//! A *CAR* (content-addressable archive) is a header that names the root CID, followed by one
-//! *section* for each block: its length, its CID and its data.
-//!
 //! A task walks the DAG and passes each section to the response through a bounded channel, so a
 //! slow client slows down the walk. The status has been sent by then, and an error can only abort
 //! the response.

@@ -1,8 +1,7 @@
 //! Reads DAG nodes and resolves a path through directories, HAMT shards and IPLD links.
 //!
 //! A *DAG* is a graph of blocks that link to each other by CID. A large directory is stored as a
-//! hash array mapped trie (*HAMT*), whose nodes are called *shards*: the hash of a name selects the
-//! shard to read at each level.
+//! hash array mapped trie (*HAMT*): the hash of a name selects the shard to read at each level.
 
 use axum::body::Bytes;
 

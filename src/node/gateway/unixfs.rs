@@ -2,7 +2,7 @@
 //!
 //! `UnixFS` is the format in which IPFS stores files and directories as blocks. A file is a tree of
 //! nodes, in which each link declares how many bytes of the file lie below it. A large directory is
-//! split into *shards*, the nodes of a hash trie (HAMT).
+//! split into the shards of a HAMT.
 //!
 //! A file is streamed block by block, and subtrees before the requested range are skipped without
 //! being loaded. A directory is served as its `index.html` if it has one, and otherwise as a

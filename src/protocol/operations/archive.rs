@@ -1,11 +1,8 @@
 //! Requests that export and import CAR archives.
 //!
-//! A *CAR* (content-addressable archive) is the IPFS file format for blocks: it names one or more
-//! root CIDs, and holds the blocks of their DAGs. The client opens the archive itself, and passes
-//! the number of its file descriptor.
+//! The client opens an archive itself, and passes the number of its file descriptor.
 //!
-//! A *pin* is file data to which at least one file refers; identical files share one pin. A
-//! *salvage* is an export or import that skips damaged files instead of failing.
+//! A *salvage* is an export or import that skips damaged files instead of failing.
 
 pub(crate) mod publication;
 

@@ -1,8 +1,6 @@
 //! Requests for backups. Of the commands, only `cairn backup create` needs a volume; the other
 //! requests come from HTTP clients.
 //!
-//! A *target* is a directory or bucket that stores backups, and a *drill* is a trial restore.
-//!
 //! [`CreateBackup`] carries the location of its target and the credentials for it. An HTTP client
 //! may not choose a location freely, so its requests carry a [`TargetName`], which the daemon
 //! resolves through the schedules and the backup folders in `cairn.toml`.

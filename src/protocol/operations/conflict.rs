@@ -1,7 +1,7 @@
 //! Requests and responses of `cairn conflict`.
 //!
-//! A *conflict* arises when two copies of a volume have both changed. Its two *sides* are this
-//! volume's tree ("mine") and the other copy's ("theirs"). Both are kept until the user chooses.
+//! A conflict's two *sides* are this volume's tree ("mine") and the other copy's ("theirs"). Both
+//! are kept until the user chooses.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,5 @@
 //! Requests and responses that list and edit directories, return CIDs and wait for replication.
 //!
-//! A file's *pin* is its stored content, which identical files share, together with its replicas.
-//!
 //! A listing has two types. The daemon encodes the crate-private [`FileListing`], and clients
 //! decode the same JSON as the public [`Tree`].
 

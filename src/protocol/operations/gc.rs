@@ -4,8 +4,7 @@
 //! deletes its blocks, that content is in the trash, and can be restored by its CID or its last
 //! known path.
 //!
-//! A *pin* is one distinct file content. A backend's *last whole state* is the newest restore point
-//! for which it has all the data. It is kept while the backend lacks some current files.
+//! A backend's last whole state is kept while the backend lacks some current files.
 
 use std::collections::BTreeMap;
 

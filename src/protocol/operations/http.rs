@@ -1,6 +1,4 @@
 //! Requests that only the HTTP API sends, and their responses.
-//!
-//! A *pin* is one distinct file content, and a *replica* is its copy in one location.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,8 +1,7 @@
 //! The request and response of `cairn info`: one file or directory and its replicas.
 //!
-//! A file's data is stored as a DAG of blocks, which its root CID identifies. A *replica* is one
-//! location's copy of that DAG. It is *claimed* if its backend has acknowledged it, but it still
-//! awaits verification.
+//! A file's data is stored as a DAG of blocks, which its root CID identifies. A replica is
+//! *claimed* if its backend has acknowledged it, but it still awaits verification.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,10 +1,7 @@
 //! Requests of `cairn checkpoint`, `cairn fsck` and `cairn cache`, and the download of all files.
 //!
-//! A *checkpoint* is a copy of the metadata on the backends, from which the volume can be
-//! recovered. It is either a full *base*, or a *delta* with the changes since the previous one.
-//!
-//! When the local store is a cache, it evicts data that the backends have. The files of a *kept*
-//! path are exempt, so that they can be used offline.
+//! When the local store is a cache, it evicts data that the backends have. The files of a kept path
+//! are exempt, so that they can be used offline.
 
 use serde::{Deserialize, Serialize};
 

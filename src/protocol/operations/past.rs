@@ -1,8 +1,8 @@
 //! Requests that find deleted files, browse earlier states and prepare a restore.
 //!
-//! An earlier *state* is a snapshot of a directory, or a *restore point* of the whole volume. A
-//! [`Moment`] identifies one. A *restore in place* writes that state over the current files,
-//! instead of beside them.
+//! A [`Moment`] identifies an earlier state: a snapshot of a directory, or a restore point of the
+//! whole volume. A *restore in place* writes that state over the current files, instead of beside
+//! them.
 
 use std::collections::BTreeMap;
 

@@ -2,8 +2,7 @@
 //!
 //! A policy says how many replicas a file gets, where they go, and what a write waits for. The
 //! volume has a default policy, and a rule on a path overrides it for the tree below that path.
-//! Policies travel in their text form, such as `min=1,target=2`. They are enforced per *pin*: one
-//! distinct file content, which identical files share.
+//! Policies travel in their text form, such as `min=1,target=2`. They are enforced per pin.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,6 +1,6 @@
 //! Requests and responses of `cairn queue`.
 //!
-//! The queue holds the *pins* (distinct file contents) that still need work on some backend.
+//! The queue holds the pins that still need work on some backend.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

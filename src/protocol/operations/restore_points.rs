@@ -1,8 +1,7 @@
 //! Requests and responses of `cairn versions`, `cairn diff` and `cairn restore`.
 //!
-//! A *restore point* is an earlier state of the whole volume. A request selects a state with a
-//! *moment*: a time, the name of a restore point or a snapshot, or `now`. A restore *in place*
-//! writes that state over the current files.
+//! A request selects a state with a *moment*: a time, the name of a restore point or a snapshot, or
+//! `now`. A restore *in place* writes that state over the current files.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

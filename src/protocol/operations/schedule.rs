@@ -1,7 +1,6 @@
 //! Requests and responses of `cairn schedule`.
 //!
-//! A *schedule* repeats a snapshot, backup, verification or *drill* (a trial restore). A *run* is
-//! one execution of it.
+//! A schedule repeats a snapshot, backup, verification or drill. A *run* is one execution of it.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -5,7 +5,7 @@
 //!
 //! Sensitive settings that arrive from elsewhere stay inactive until the owner sends
 //! [`ConfirmSettings`]. They come from a recovery, or from another node of a cluster whose etcd is
-//! *open*, which means that it accepts clients without credentials.
+//! open.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,6 @@
 //! Requests and responses of `cairn snapshot`.
 //!
-//! A *snapshot* is a frozen copy of a directory tree. The commands also treat a *restore point*, an
-//! earlier state of the whole volume, as a snapshot if a schedule created it or the user has *held*
-//! it to keep it from expiring.
+//! The commands also treat a pinned restore point as a snapshot.
 
 use serde::{Deserialize, Serialize};
 

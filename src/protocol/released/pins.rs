@@ -1,6 +1,4 @@
 //! The requests of `cairn pin` and `cairn queue`, in the form that earlier releases made public.
-//!
-//! A *pin* is one distinct file content, with the copies that it must have.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,11 +1,11 @@
 //! Waits until one backend has the verified copies that it should have.
 //!
-//! A *content* is the data of a file, identified by its root CID. The planner decides which
-//! backends get a copy of it, and the worker threads upload those. This module wakes them, requests
-//! verifications, and watches the records until nothing is left to do.
+//! The planner decides which backends get a copy of a content, and the worker threads upload those.
+//! This module wakes them, requests verifications, and watches the records until nothing is left to
+//! do.
 //!
 //! A *pass* lists the contents page by page, and keeps those that it still waits for in a bounded
-//! *window*. It visits each content once, so it ends even while files are being written.
+//! window. It visits each content once, so it ends even while files are being written.
 
 use std::collections::HashMap;
 

@@ -3,8 +3,7 @@
 //! The volume's own commits bypass this adapter. It serves code that moves blocks between locations
 //! without regard to which one is local.
 //!
-//! Besides blocks, a backend stores *names*, each of which points to a CID. Here each name is a
-//! file in one directory, with `/` encoded as `%`, which cannot occur in a name.
+//! Each name is a file in one directory, with `/` encoded as `%`, which cannot occur in a name.
 
 use std::io::Write;
 use std::ops::Range;

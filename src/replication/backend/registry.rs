@@ -4,11 +4,10 @@
 //! take a handle from it, and report the result of each call back. A backend that the table marks
 //! as down has its calls in flight cancelled, and [`Registry::get`] withholds it until it returns.
 //!
-//! The registry also knows whether this session (this mount of the volume) may write to backends. A
-//! *passive* session only reads, and a *follower* is a passive one that shows another node's
-//! changes. A session is *fenced*, and writes no more, once another has taken over the volume.
+//! The registry also knows whether this session may write to backends. A *passive* session only
+//! reads, and a follower's session is passive.
 //!
-//! Each backend stores a *marker* with a unique id. Two URLs that lead to one marker are *aliases*.
+//! Two URLs that lead to one marker are *aliases*.
 
 use std::collections::BTreeMap;
 use std::path::Path;

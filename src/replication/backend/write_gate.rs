@@ -1,8 +1,8 @@
 //! Blocks every write to the backends of a session that does not own the volume.
 //!
-//! A *session* is one mount of the volume. It does not own the volume if it is read-only, or if it
-//! is *fenced*: another session has taken over. The planner and the checkpointer start no writes in
-//! such a session. The gate also stops the work that was in flight when the session was fenced.
+//! A session does not own the volume if it is read-only or fenced. The planner and the checkpointer
+//! start no writes in such a session. The gate also stops the work that was in flight when the
+//! session was fenced.
 
 use std::sync::{Arc, OnceLock};
 

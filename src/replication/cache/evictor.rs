@@ -1,7 +1,7 @@
 //! Evicts least recently used data when the local store is a cache and exceeds its limit.
 //!
-//! The unit of eviction is a *pin*: a file's content, with the record of its replicas. The blocks
-//! that are selected for eviction are the *victims*. A pass proceeds as follows:
+//! The unit of eviction is a pin. The blocks that are selected for eviction are the *victims*. A
+//! pass proceeds as follows:
 //!
 //! 1. Select the least recently used pins among those recently verified on enough distinct,
 //!    readable backends. A pin whose blocks were all downloaded needs the replicas, but no recent
@@ -13,13 +13,11 @@
 //!    store. It keeps the blocks of concurrent commits, and removes index entries before data, so
 //!    the index stays correct after a crash.
 //!
-//! A content is a tree of blocks: *leaves* hold the data, and *nodes* link to other blocks. A large
-//! file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted with its
-//! last leaves. Leaves that a sequential reader is about to read stay. Memory use is the victim set
-//! (at most [`MAX_VICTIMS`]) plus the set of marked blocks.
+//! A large file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted
+//! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the
+//! victim set (at most [`MAX_VICTIMS`]) plus the set of marked blocks.
 //!
-//! A *follower* is a mount that shows another node's changes. All of its data came from backends,
-//! so it evicts without checking replicas.
+//! All of a follower's data came from backends, so it evicts without checking replicas.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;

@@ -1,6 +1,4 @@
 //! The part of a file's DAG that the local store holds, from which eviction picks blocks to remove.
-//!
-//! The *leaves* of the DAG hold the file's data, and its *nodes* link to other blocks.
 
 use std::collections::HashSet;
 

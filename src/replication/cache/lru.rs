@@ -1,6 +1,6 @@
 //! Selects the least recently used pins of a scan in bounded memory.
 //!
-//! A *pin* is a file's content, identified by its root CID. It is the unit of eviction.
+//! A pin is the unit of eviction.
 
 use std::collections::BinaryHeap;
 

@@ -1,19 +1,15 @@
 //! Writes metadata checkpoints and replicates them to the backends.
 //!
-//! A *checkpoint* is the metadata at one moment: a *base* with every row, *deltas* with the later
-//! changes, and a *manifest* that lists these files. A backend's *head* is its newest manifest.
-//!
-//! The metadata *marks* each row that has changed since the last checkpoint. One thread at a time
+//! The metadata marks each row that has changed since the last checkpoint. One thread at a time
 //! collects the changes into a delta or a base, makes it and its manifest durable locally, and then
 //! clears the marks. Callers of [`Checkpointer::acknowledge`] that arrive meanwhile share the next
 //! write (group commit). Each manifest has a *sequence* number, higher than the one before.
 //!
 //! One `publisher` thread per backend uploads the newest manifest. It does so only while this
-//! *session* (this mount of the volume) holds the backend's *claim*, which makes it the only writer
-//! there. A session whose claim another has taken is *fenced*, and writes to no backend again.
+//! session holds the backend's claim, which makes it the only writer there. A fenced session writes
+//! to no backend again.
 //!
-//! Between checkpoints, small changes reach the backends through the *journal*, in which each
-//! session has its own *stream* of records.
+//! Between checkpoints, small changes reach the backends through the journal.
 //!
 //! The `state` lock is never held across file or backend I/O.
 

@@ -1,9 +1,8 @@
 //! Chooses which deltas of a checkpoint to merge.
 //!
-//! A checkpoint consists of a *base* with every row, and of *deltas* with the later changes. Each
-//! checkpoint adds a delta, and the base is rarely rewritten. To keep the list of files short, the
-//! rows of the most recent deltas are sometimes copied into the new one, which replaces them. See
-//! `src/docs/design/metadata.md`.
+//! Each checkpoint adds a delta, and the base is rarely rewritten. To keep the list of files short,
+//! the rows of the most recent deltas are sometimes copied into the new one, which replaces them.
+//! See `src/docs/design/metadata.md`.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! Replicates sealed event files to the backends, and restores them.
 //!
-//! The event log *seals* its older events by moving them into immutable files. On a backend, each
-//! such file is stored as a DAG under the name `volumes/<volume>/events-<first>-<last>`. The events
-//! that are not sealed yet, roughly the last day's, reach a backend only through the checkpoint.
+//! On a backend, each event file is stored as a DAG under the name
+//! `volumes/<volume>/events-<first>-<last>`. The events that are not sealed yet, roughly the last
+//! day's, reach a backend only through the checkpoint.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs;

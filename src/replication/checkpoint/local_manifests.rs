@@ -1,8 +1,7 @@
 //! Reads and prunes the manifests in the volume's `checkpoints` directory.
 //!
-//! A checkpoint of the metadata consists of a *base* with every row, *deltas* with the later
-//! changes, and a *manifest* that lists those files. They are named `base-`, `delta-` or
-//! `manifest-`, followed by the checkpoint's sequence number.
+//! A checkpoint's files are named `base-`, `delta-` or `manifest-`, followed by the checkpoint's
+//! sequence number.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

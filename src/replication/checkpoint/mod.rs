@@ -1,9 +1,7 @@
 //! Replicates the metadata: checkpoints, their manifests and sealed event files.
 //!
-//! A *checkpoint* is a copy of the metadata in Parquet files: a *base* with all rows, and *deltas*
-//! with the rows that have changed since. Its *manifest* lists those files. The `checkpointer`
-//! writes checkpoints and uploads them, and `remote_check` makes sure that the backends still have
-//! them.
+//! The `checkpointer` writes checkpoints and uploads them, and `remote_check` makes sure that the
+//! backends still have them.
 
 pub(super) mod checkpointer;
 mod delta_merge;

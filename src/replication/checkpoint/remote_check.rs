@@ -4,9 +4,8 @@
 //! this for file data. Without this check, a backend would keep receiving deltas for a base that it
 //! has lost until the next base is written, which can take years on a volume that does not change.
 //!
-//! A checkpoint consists of a *base* with all metadata, *deltas* with the later changes, and a
-//! *manifest* that lists them. A backend stores a *name* that points to the manifest. An hourly
-//! check confirms that these exist, and a daily *read-back* verifies every block.
+//! A backend stores a name that points to the checkpoint's manifest. An hourly check confirms that
+//! the name and the checkpoint's files exist, and a daily *read-back* verifies every block.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,14 +1,11 @@
 //! Uploads and downloads metadata files as `UnixFS` DAGs.
 //!
-//! `UnixFS` is the file format of IPFS: *leaves* (raw blocks) hold the data, and *nodes* (dag-pb
-//! blocks) link them into a tree.
-//!
 //! An upload splits a local file into blocks and stores them in batches, children before their
 //! parents, so a root on a backend implies a complete upload. A download goes through a [`Source`],
 //! which verifies each block against its CID. All calls block, and fail if the backend stalls.
 //!
 //! Some backends can store metadata blocks twice, so that one bad sector does not lose a
-//! checkpoint. Those are the *second copies*. A *marker* is the object that identifies a backend.
+//! checkpoint. Those are the second copies.
 
 use std::fs::File;
 use std::io::Write;

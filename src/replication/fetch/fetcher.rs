@@ -4,8 +4,8 @@
 //! flight that a reader waits for, and a *prefetch* is one that no reader waits for yet. Semaphore
 //! permits bound the memory that prefetches use.
 //!
-//! A flight ends when its block is stored. Readers get a large leaf (a block of file data) before
-//! that, as soon as it is verified.
+//! A flight ends when its block is stored. Readers get a large leaf before that, as soon as it is
+//! verified.
 
 mod reported_damage;
 

@@ -8,8 +8,8 @@
 //! first stays in flight. A response *hangs* after twice that time, and at least one second; the
 //! next backend is then tried regardless of the budget.
 //!
-//! A *prefetch* is a read for which no reader waits yet. It is not hedged, and uses only a share of
-//! a backend's concurrent calls and the spare capacity of the link.
+//! A prefetch is not hedged, and uses only a share of a backend's concurrent calls and the spare
+//! capacity of the link.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

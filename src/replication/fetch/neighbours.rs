@@ -1,8 +1,7 @@
 //! Downloads a block together with the other missing blocks of its pack.
 //!
-//! A *pack* is an object on a backend that holds many blocks. When the local store is refilled,
-//! files are requested in an order that is unrelated to their packs. Fetching them one by one, with
-//! readahead, would download the same ranges many times.
+//! When the local store is refilled, files are requested in an order that is unrelated to their
+//! packs. Fetching them one by one, with readahead, would download the same ranges many times.
 
 use crate::replication::error::ReplicationError;
 use crate::replication::policy::Strategy;

@@ -1,19 +1,14 @@
 //! [`Follower`], which moves a tree forward along the writer's history.
 //!
-//! A follower is a node that shows the changes of another, the *writer*. The *tree* is its local
-//! copy of the metadata. The writer publishes checkpoints, each described by a *manifest*, and
-//! between them a *stream* of journal records. The follower downloads the records into a local
-//! *spool*.
+//! The writer publishes checkpoints, and between them a stream of journal records. The follower
+//! downloads the records into a local *spool*.
 //!
-//! The tree is always one manifest (its *head*) plus the consecutive records after it, as a
-//! recovery would load them. Both positions are stored in the transaction that applies their rows.
-//! In a cluster, the leader's *watermark* limits them to changes that no failover can take back.
-//! Those are the changes that have reached its whole *in-sync set*: the nodes' stores for which an
-//! acknowledgement waits.
+//! The tree is always one manifest (its head) plus the consecutive records after it, as a recovery
+//! would load them. Both positions are stored in the transaction that applies their rows. In a
+//! cluster, the leader's *watermark* limits them to changes that no failover can take back. Those
+//! are the changes that have reached its whole in-sync set.
 //!
-//! A checkpoint consists of a *base* with all rows of the metadata, and *deltas* with later
-//! changes. A record holds changed rows, and *patches*, which are edits of file data. A file whose
-//! newest data is only in the journal is read from its patches.
+//! A file whose newest data is only in the journal is read from its patches.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};

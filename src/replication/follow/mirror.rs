@@ -1,7 +1,5 @@
 //! Keeps the files of the followed checkpoint in the volume's `checkpoints` folder. A follower that
 //! becomes the writer then adds a delta to them, and need not write a base first.
-//!
-//! A checkpoint is a *base* with all metadata, later *deltas*, and a *manifest* that lists them.
 
 use std::collections::HashSet;
 use std::fs::{self, File};

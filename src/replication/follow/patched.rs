@@ -1,11 +1,7 @@
 //! The data of a file whose newest bytes are in the journal: a base content with patches on top.
 //!
-//! A *patch* is one edit of a file in a journal record. A *chain* is the sequence of patches since
-//! the file's last committed content, which is its *base*. The chain is *sealed* once the writer
-//! has committed the result.
-//!
 //! A writer that recovers such a file commits it again. A follower must not change the metadata, so
-//! it reads the patches in place, from its local *spool* of records.
+//! it reads the patches in place, from its local spool of records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

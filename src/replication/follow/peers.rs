@@ -3,8 +3,7 @@
 //! The daemon implements [`Peers`]. The trait lets replication reach the other nodes and etcd
 //! without depending on the cluster's code.
 //!
-//! The *in-sync set* is the set of the nodes' stores for which the leader waits before it
-//! acknowledges a write. It always includes a majority of those stores.
+//! The in-sync set always includes a majority of the nodes' stores.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,10 +1,5 @@
 //! Reads the new manifests and journal records of one backend for a follower.
 //!
-//! A follower is a node that shows the changes of the volume's writer. A *manifest* describes a
-//! checkpoint, and the journal records after it are stored in *segments*. A backend finds its
-//! manifests through *names*, each of which points to a CID. A *fence* is a marker among the
-//! segments with which a new writer stops the previous one from appending.
-//!
 //! A [`BackendCursor`] remembers what has been read. While nothing is new, a poll costs only two
 //! concurrent listings.
 

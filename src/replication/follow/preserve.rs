@@ -1,8 +1,7 @@
 //! Compares a former writer's tree with the backends, and saves what only it has as a conflict.
 //!
-//! The *tree* is the local metadata, and a *pin* is a file's content with the record of its
-//! replicas. A [`Survey`] holds what was read from the reachable backends. A *conflict* is a
-//! checkpoint that is kept on the backends under a name of its own, beside the current history.
+//! A [`Survey`] holds what was read from the reachable backends. A conflict is kept on the backends
+//! as a checkpoint under a name of its own, beside the current history.
 //!
 //! The upload needs no ownership of the backends: it adds blocks and one conflict name, and deletes
 //! nothing. The grace period of garbage collection protects the blocks until the owner sees that

@@ -1,11 +1,10 @@
-//! Turns a follower's metadata (its *tree*) into a writer's, as a recovery would have loaded it.
+//! Turns a follower's tree into a writer's, as a recovery would have loaded it.
 //!
 //! The tree may name file contents that the previous writer never uploaded. Those files are rolled
 //! back to an earlier content. Only the contents without a recorded replica are checked against the
 //! backends, so a takeover needs few requests.
 //!
-//! In a cluster, the *voters* are the nodes' own stores. The *in-sync set* is a majority or more of
-//! them, and the leader acknowledges a write only once all its members have it.
+//! In a cluster, the leader acknowledges a write only once all members of the in-sync set have it.
 
 use std::fs;
 use std::io::Write;

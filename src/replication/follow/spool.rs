@@ -1,8 +1,7 @@
 //! A follower's local copy of journal records, one per file, with an index of their patches.
 //!
-//! A record holds changed metadata rows and *patches*, each of which is one edit of a file's data.
-//! The patches since a file's last commit form a *chain*. A record stays here while its rows may
-//! still be needed, or a file is still read from its patches.
+//! A record stays here while its rows may still be needed, or a file is still read from its
+//! patches.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};

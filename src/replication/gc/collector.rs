@@ -6,12 +6,11 @@
 //! 1. Track concurrent uploads, so that the blocks they use are not deleted.
 //! 2. Mark the *live* blocks, which must stay. All other blocks are *garbage*.
 //! 3. Write a checkpoint of the metadata that references no garbage.
-//! 4. Delete the *released* replicas: those that are no longer wanted on this backend.
+//! 4. Delete the released replicas.
 //! 5. List the blocks and *condemn* the garbage: record when it was first found. Delete the blocks
 //!    that an earlier pass condemned at least one grace period ago.
 //!
-//! Only the *session* (one mount of the volume) that owns a backend may delete there. It must first
-//! *reconcile* the backend: compare the backend's history with the local one.
+//! Only the session that owns a backend may delete there. It must first reconcile the backend.
 
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;

@@ -1,11 +1,7 @@
 //! Decides which blocks of a backend are live, and marks them.
 //!
-//! A *pin* is a file's content with the record of its replicas. Besides the blocks of referenced
-//! pins, the live blocks include those of work in progress, of retained earlier versions, and of
-//! the metadata that the backend's *names* (its named pointers to blocks) refer to.
-//!
-//! A replica is *released* when it is no longer wanted on the backend. A content is *lost* once
-//! every location has answered that it cannot supply it.
+//! Besides the blocks of referenced pins, the live blocks include those of work in progress, of
+//! retained earlier versions, and of the metadata that the backend's names refer to.
 //!
 //! A missed block would be deleted, so every approximation here keeps too much.
 //! `src/docs/design/garbage-collection.md` lists what is live, and why.

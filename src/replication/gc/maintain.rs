@@ -1,8 +1,8 @@
 //! Maintains a backend's packs between garbage collection passes.
 //!
-//! A pack is an object that holds many blocks. Maintenance updates the stored index of the packs,
-//! deletes those that have been replaced, and checks the structure of a few others at each step.
-//! That check is the *scrub*, and a *round* is one scrub of all packs.
+//! Maintenance updates the stored index of the packs, deletes those that have been replaced, and
+//! checks the structure of a few others at each step. That check is the *scrub*, and a *round* is
+//! one scrub of all packs.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,5 @@
 //! Mark-and-sweep garbage collection on backends.
 //!
-//! A *pin* is a file's content with the record of its replicas. A replica is *released* when it is
-//! no longer wanted on its backend. A block is *condemned* when a pass first finds it unmarked. A
-//! *name* is an entry on a backend that points to a block, such as a checkpoint's manifest.
-//!
 //! A pass over one backend has these steps:
 //!
 //! 1. Start tracking the blocks that are uploaded or queried ([`Tracker`]), and wait for metadata

@@ -1,13 +1,11 @@
-//! Re-encrypts a backend's data after its keyring (the set of encryption keys) has changed.
+//! Re-encrypts a backend's data after its keyring has changed.
 //!
-//! File data is stored in *packs*, which are objects that hold many blocks. On an encrypted
-//! backend, [`Backend::compact`] stores the current keyring and rewrites packs with the current
-//! key. It runs in short steps. Only one mount of a volume, the backend's *owner*, may write there,
-//! so each step begins with a check that this mount is still the owner.
+//! File data is stored in packs. On an encrypted backend, [`Backend::compact`] stores the current
+//! keyring and rewrites packs with the current key. It runs in short steps. Only the backend's
+//! owner may write there, so each step begins with a check that this mount is still the owner.
 //!
-//! Compaction never rewrites the *journal*, the log of changes since the last metadata checkpoint.
-//! Its files keep the key that they were written with, so they are deleted instead, once a new
-//! checkpoint has made them obsolete.
+//! Compaction never rewrites the journal. Its files keep the key that they were written with, so
+//! they are deleted instead, once a new checkpoint has made them obsolete.
 
 use std::sync::Arc;
 use std::time::Duration;

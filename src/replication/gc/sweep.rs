@@ -1,8 +1,5 @@
 //! The sweep phase of a GC pass, which deletes released replicas and condemned blocks.
 //!
-//! A *pin* is a file's content with the record of its replicas. A replica is *released* when it is
-//! no longer wanted on the backend. A block is *condemned* when a listing finds it unreferenced.
-//!
 //! Blocks are deleted in batches, parents before children, so that an interrupted sweep never
 //! leaves a node whose children are gone. Before each batch, the sweep checks again that the
 //! session owns the backend and that no pin needs the blocks.

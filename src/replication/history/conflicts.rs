@@ -1,7 +1,6 @@
 //! Keeps the other side of each unresolved conflict in the volume folder.
 //!
-//! A conflict arises when two copies of a volume have both changed. The other side is represented
-//! by its *head*: the manifest of its newest checkpoint.
+//! The other side is represented by its head.
 //!
 //! `conflicts/<id>/` holds the diverged head's checkpoint files and, written last, its
 //! `manifest.json`. From there the head is copied to every backend under a `conflict-<id>` name.

@@ -1,11 +1,7 @@
 //! Reads the manifests that a backend's names point to.
 //!
-//! A *manifest* lists the files of one metadata checkpoint: a *base* with all rows, and *deltas*
-//! with later changes. A *name* is an entry on a backend that points to a CID.
-//!
-//! A *head* is a manifest from which a history can be continued: the newest one on a backend, or a
-//! diverged one that was preserved as a conflict. The journal records after it can be applied to
-//! it. They hold changed rows, and *patches*, which are edits of file data.
+//! A history can be continued from the newest head on a backend, or from a diverged one that was
+//! preserved as a conflict. The journal records after a head can be applied to it.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,8 +1,5 @@
 //! Compares a volume's history with the heads on its backends.
 //!
-//! A *manifest* describes one checkpoint, and a *head* is the newest manifest of a history. A
-//! *session* is one mount of the volume, and the *tree* is its local metadata.
-//!
 //! Every session writes its manifests under a new writer id. Each manifest carries a *version
 //! vector*, which maps each session that it descends from to the last sequence number that it
 //! includes. Histories are compared by these vectors. Sequence numbers only order the manifests of

@@ -1,7 +1,6 @@
 //! The names under which a backend lists the manifests of a volume.
 //!
-//! A *manifest* describes one metadata checkpoint, and a *name* is an entry on a backend that
-//! points to a CID. Each manifest has the name `manifest-<sequence>`.
+//! Each manifest has the name `manifest-<sequence>`.
 //!
 //! The journal before the newest manifest is deleted, so losing its name would lose changes. It
 //! therefore has a *second name*, which ends with a checksum of the CID. A flipped bit can turn a

@@ -1,9 +1,8 @@
 //! Notices a backend whose replication backlog does not shrink.
 //!
-//! Each backend works towards having all data of some restore point, which is its *goal* (see the
-//! `whole` module). Its *backlog* is the number of file contents that it lacks. While the backlog
-//! is too long, the backend is given no goal. That is normal after a burst of writes, but needs an
-//! alarm if it lasts.
+//! Each backend works towards its goal (see the `whole` module). Its *backlog* is the number of
+//! file contents that it lacks. While the backlog is too long, the backend is given no goal. That
+//! is normal after a burst of writes, but needs an alarm if it lasts.
 
 /// The length of one period of observation, in seconds. It is long enough to work off a burst of
 /// new files.

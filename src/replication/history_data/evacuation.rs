@@ -3,8 +3,7 @@
 //! The replication queue moves only the present contents of files. Before a backend is removed, the
 //! earlier versions that only it holds must be moved too, or they would be lost with it.
 //!
-//! A *location* is a backend or the local store. A *listed* restore point is one that users can
-//! see. Only the versions in those are moved.
+//! Only the versions in listed restore points are moved.
 
 use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;

@@ -1,12 +1,10 @@
 //! Replicates the earlier versions of files in held restore points, as their policies require.
 //!
-//! A *restore point* is an earlier state of the tree, and a *hold* protects one from expiry.
-//!
-//! The replication queue covers only the contents (file versions) whose reference count is above
-//! zero, and a hold does not always increment that count. The automatic hold after a mass change
-//! never does, because that would download everything that was deleted and count it in the status.
-//! A user's hold does not for a version that only a cache has. This module uploads the versions
-//! that the queue therefore leaves out.
+//! The replication queue covers only the contents whose reference count is above zero, and a hold
+//! does not always increment that count. The automatic hold after a mass change never does, because
+//! that would download everything that was deleted and count it in the status. A user's hold does
+//! not for a version that only a cache has. This module uploads the versions that the queue
+//! therefore leaves out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

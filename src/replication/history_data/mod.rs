@@ -1,8 +1,7 @@
 //! Stores the data of earlier file versions where it is needed.
 //!
-//! A *content* is the data of one version of a file, and a *restore point* is an earlier state of
-//! the whole tree. The replication queue covers only the contents that a file refers to now. These
-//! modules look after the others:
+//! The replication queue covers only the contents that a file refers to now. These modules look
+//! after the others:
 //!
 //! - `retention` decides which locations must keep them.
 //! - `held` replicates those of the restore points that are protected from expiry.

@@ -1,8 +1,6 @@
 //! Decides which locations must keep a content that no file refers to any more.
 //!
-//! A *content* is the data of one version of a file, identified by its root CID, and a *location*
-//! is a backend or the local store. An unreferenced content may still be needed, and each reason is
-//! a [`Need`]:
+//! An unreferenced content may still be needed, and each reason is a [`Need`]:
 //!
 //! - `Listed`, `Held`: it is in a restore point that users can see, or that must not expire.
 //! - `Whole`: it is in the last restore point of which some backend has all data.

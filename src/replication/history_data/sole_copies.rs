@@ -1,6 +1,6 @@
 //! Frees local space by uploading the earlier file versions that only the local store has.
 //!
-//! Such a version is a *sole copy* if a *listed* restore point, one that users can see, needs it.
+//! Such a version is a *sole copy* if a listed restore point needs it.
 //!
 //! A version that was superseded before its upload has left the replication queue. Uploading every
 //! such version would multiply the traffic of a busy file, so it stays local while there is space.

@@ -1,16 +1,15 @@
-//! Advances the *whole point* of each backend: the newest restore point of which it has all data.
+//! Advances the whole point of each backend.
 //!
-//! A *restore point* is an earlier state of the tree, and a *content* is the data of one version of
-//! a file. A backend gets metadata at once and contents later, so the newest state on a backend
-//! that lags has gaps. Its garbage collection therefore keeps the data of its whole point, until
-//! the backend has reached the next one in these steps:
+//! A backend gets metadata at once and contents later, so the newest state on a backend that lags
+//! has gaps. Its garbage collection therefore keeps the data of its whole point, until the backend
+//! has reached the next one in these steps:
 //!
-//! 1. The newest point becomes the backend's *goal*.
+//! 1. The newest point becomes the backend's goal.
 //! 2. The replication queue uploads the contents that were referenced at that time.
 //! 3. Those that were *superseded* first, because their files changed again, have left that queue.
 //!    They are uploaded here, unless a newer goal makes that unnecessary.
-//! 4. The point is *marked* as whole on the backend. The next checkpoint (a copy of the metadata)
-//!    records the mark on the backend, and only then is the previous whole point given up.
+//! 4. The point is *marked* as whole on the backend. The next checkpoint records the mark on the
+//!    backend, and only then is the previous whole point given up.
 //!
 //! A content that is lost, or that its folder's or file's rule keeps off the backend, is not waited
 //! for: the backend would never get another whole point.

@@ -1,12 +1,11 @@
 //! The thread that writes a session's records to one backend.
 //!
-//! Records are stored in *segments*, which are numbered files or objects on the backend. A *run* is
-//! an unbroken sequence of records that the backend has received. A failed write ends the run, and
-//! the next run begins in a new segment.
+//! Records are stored in numbered segments. A *run* is an unbroken sequence of records that the
+//! backend has received. A failed write ends the run, and the next run begins in a new segment.
 //!
 //! A write must fail once another session has taken over the backend. The new owner stores its
-//! *claim* of ownership, and then *fences* the old journal by taking the name of its next segment.
-//! On a store that refuses to overwrite a segment, creating one therefore doubles as the ownership
+//! claim of ownership, and then fences the old journal by taking the name of its next segment. On a
+//! store that refuses to overwrite a segment, creating one therefore doubles as the ownership
 //! check. A new owner only fences a journal of which it finds a segment, so the claim is still
 //! checked after the first segment of a run. On other stores, it is checked after each new segment.
 

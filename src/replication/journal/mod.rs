@@ -6,13 +6,9 @@
 //! for. Hashing, block uploads and checkpoints (copies of the metadata) follow in the background,
 //! and make the records obsolete.
 //!
-//! A session's records form a *stream*, which each backend stores in `segments`. The `writer`
-//! captures records, `streams` queues them per backend, and an `appender` thread stores them.
-//! Recovery downloads them with the `reader`, and keeps the file data as `patches` until it is
-//! replayed.
-//!
-//! A *patch* is one edit of a file's data within a record. A *chain* is the sequence of patches
-//! that turns a file's last committed content into its last acknowledged one.
+//! Each backend stores a session's stream of records in `segments`. The `writer` captures records,
+//! `streams` queues them per backend, and an `appender` thread stores them. Recovery downloads them
+//! with the `reader`, and keeps the file data as `patches` until it is replayed.
 
 mod appender;
 #[cfg(any(test, fuzzing))]

@@ -1,8 +1,6 @@
 //! The file data of a downloaded journal, kept beside its checkpoint until it is replayed.
 //!
-//! A *patch* is one edit of a file's data, and a *chain* is the sequence of patches to one file
-//! since its last commit. A recovery saves the journal records that have patches in one file, which
-//! this module indexes.
+//! A recovery saves the journal records that have patches in one file, which this module indexes.
 //!
 //! A chain is replayed only with all of its patches. If some are missing, the replay of its file is
 //! postponed, because another backend may have them. Once the journal of every backend has been

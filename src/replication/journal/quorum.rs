@@ -1,8 +1,7 @@
 //! Describes the copies of a journal record that an acknowledgement requires.
 //!
-//! The *level* of a policy says how many copies of file data a write waits for. Copies in one
-//! failure domain count as one. An `fsync` also waits for the *metadata quorum*, the number of
-//! failure domains that must have the metadata.
+//! Besides the policy's level, an `fsync` waits for the *metadata quorum*, the number of failure
+//! domains that must have the metadata.
 
 use crate::replication::machine::{Candidate, LevelProgress, Locations};
 use crate::replication::policy::{Policy, Strategy};

@@ -1,12 +1,7 @@
 //! Downloads the journal, and turns the records after a checkpoint into one more delta.
 //!
-//! A *checkpoint* is a copy of the metadata: a base, later *deltas* of changed rows, and a
-//! *manifest* that lists them. The journal has the changes since, as records in files called
-//! *segments*.
-//!
-//! A *stream* is the journal of one writer session. Each record names its predecessor, and its
-//! *anchor*: the oldest checkpoint to which it can be applied. A segment of the journal is *torn*
-//! if its end cannot be decoded.
+//! Each record names its predecessor and its anchor. A segment of the journal is *torn* if its end
+//! cannot be decoded.
 //!
 //! The result is an ordinary checkpoint manifest whose writer is the stream, so recovery,
 //! fast-forwards and conflicts treat it like any other.

@@ -1,8 +1,7 @@
 //! The encoding of a journal record; see `src/docs/reference/journal-format.md`.
 //!
-//! A record holds the changes to a volume since the previous record of the same *stream*, which is
-//! the journal of one writer session. Backends store records back to back in files called
-//! *segments*.
+//! A record holds the changes to a volume since the previous record of the same stream. Backends
+//! store records back to back in segments.
 //!
 //! A record consists of a fixed prefix and three parts: a JSON [`Header`], the changed metadata
 //! rows, and the file data of its patches. The prefix has the magic, a SHA-256 checksum of all that

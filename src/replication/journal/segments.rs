@@ -1,9 +1,8 @@
 //! Names, lists, reads and fences the segments of a volume's journal on one backend.
 //!
-//! A *stream* is the journal of one writer session, and a *segment* is a file or object with some
-//! of its records. A writer creates its segments with consecutive numbers. A new owner ends the
-//! stream by storing a *fence* under the next number, so the writer's next request fails. Fences
-//! are never deleted, because a suspended writer can resume at any time.
+//! A writer creates its segments with consecutive numbers. A new owner ends a stream by storing a
+//! *fence* under the next number, so the writer's next request fails. Fences are never deleted,
+//! because a suspended writer can resume at any time.
 
 use bytes::Bytes;
 

@@ -1,13 +1,11 @@
 //! The state of this session's stream on each backend: its queue, and the segments stored there.
 //!
-//! A *stream* is the journal of one writer session, and a *segment* is a file or object that holds
-//! some of its records. Each backend has a queue of records, which an *appender* thread writes.
+//! Each backend has a queue of records, which an *appender* thread writes.
 //!
-//! Records are not retried. A backend that misses one ends its *run* of consecutive records, and
-//! starts another later. A recovery can use the new run only once the backend has a checkpoint (a
-//! copy of the metadata) that covers the missed records. Even then the run lacks the start of any
-//! earlier *chain* (the edits to a file since its last commit), so it protects only the chains that
-//! began within it.
+//! Records are not retried. A backend that misses one ends its run of consecutive records, and
+//! starts another later. A recovery can use the new run only once the backend has a checkpoint that
+//! covers the missed records. Even then the run lacks the start of any earlier chain, so it
+//! protects only the chains that began within it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

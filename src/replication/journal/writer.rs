@@ -1,20 +1,13 @@
 //! Writes the journal: collects changes into records, and waits until enough backends have them.
 //!
-//! A *record* holds the metadata rows that have changed since the previous one, and *patches* of
-//! file data. The patches to one file since its last commit form a *chain*. The records of one
-//! writer session form its *stream*, and a backend's *run* is the unbroken series of them that it
-//! has received.
-//!
-//! A *checkpoint* is a copy of all metadata. Records and checkpoints share one sequence of numbers,
-//! and a record can be applied only on top of a checkpoint that is at least its *anchor*.
+//! Records and checkpoints share one sequence of numbers, and a record can be applied only on top
+//! of a checkpoint that is at least its anchor.
 //!
 //! One caller at a time builds a record for all that have arrived (group commit). A record leaves
 //! the machine only after the local metadata is durable, so a backend is never ahead of its owner.
 //!
-//! A cluster adds one of two requirements. Either the other nodes, called *workers*, get copies of
-//! the records. Or the nodes' own disks are backends, called *voters* or *voting stores*, and a
-//! write waits for the *in-sync set*: a majority or more of them, which has every acknowledged
-//! write.
+//! A cluster adds one of two requirements. Either the other nodes, the workers, get copies of the
+//! records. Or the nodes' own disks are voters, and a write waits for the in-sync set.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

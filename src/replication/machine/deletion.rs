@@ -1,8 +1,7 @@
 //! Updates content records when garbage collection deletes their blocks from a backend.
 //!
-//! A content is a file's data, identified by the CID of its *root* block. Its replica on a backend
-//! is first marked as *released*, so that nothing relies on it any more. Its blocks are deleted
-//! next, and the replica's entry in the record is removed last.
+//! A content's replica on a backend is first marked as released, so that nothing relies on it any
+//! more. Its blocks are deleted next, and the replica's entry in the record is removed last.
 
 use super::state::Machine;
 use crate::metadata::{CopyRecord, CopyState, MetadataError};

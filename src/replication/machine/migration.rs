@@ -1,7 +1,6 @@
 //! Runs migration jobs, which move replicas between backends.
 //!
-//! A *content* is the data of a file, and a *tier* is a named group of backends. There are three
-//! kinds of job:
+//! There are three kinds of job:
 //!
 //! - A *replacement* waits until a backend that is being replaced can be removed.
 //! - A *migration* moves contents from one backend to another.

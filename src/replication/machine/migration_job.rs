@@ -1,7 +1,7 @@
 //! Progress and reports of migration jobs, which move replicas between backends.
 //!
-//! A job repeatedly *scans* the volume's file contents, and admits those that should move to a
-//! bounded *window*, from which the planner works. It is finished when the window is empty and a
+//! A job repeatedly scans the volume's file contents, and admits those that should move to a
+//! bounded window, from which the planner works. It is finished when the window is empty and a
 //! whole scan finds no content that can move or that waits to.
 
 use std::collections::BTreeMap;

@@ -1,8 +1,7 @@
 //! The replication core: a deterministic state machine without I/O.
 //!
-//! A *content* is a file's data, and a *replica* is a copy of it on a backend or in the local
-//! store. The core decides which replica to upload, repair, verify or release next, starting with
-//! the contents that are most at risk. Its inputs are a clock, the content and queue records, and
+//! The core decides which replica to upload, repair, verify or release next, starting with the
+//! contents that are most at risk. Its inputs are a clock, the content and queue records, and
 //! reports of successes, failures and completed work.
 //!
 //! The code that drives the core (the *executor*) owns all threads, sockets and disks, which lets

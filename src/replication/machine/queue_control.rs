@@ -1,6 +1,6 @@
 //! User operations on the replication queue: pause, resume, retry, cancel and verify.
 //!
-//! Each file content that needs replication has a durable queue *row* in the metadata, and some of
+//! Each file content that needs replication has a durable queue row in the metadata, and some of
 //! them also have tasks in the in-memory queues. A retry or a cancellation changes the row first,
 //! and the tasks afterwards. A caller that requests a verification can *watch* the content to get
 //! its outcomes.

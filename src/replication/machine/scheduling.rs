@@ -1,12 +1,12 @@
 //! Connects the planner to the content records and the durable queue.
 //!
-//! Each file content has a *record*, which lists its replicas, and a queue *row* while it needs
-//! work. Newly submitted roots, and the rows that a *scan* finds due, are planned into tasks. Job
+//! Each file content has a record, which lists its replicas, and a queue row while it needs work.
+//! Newly submitted roots, and the rows that a *scan* finds due, are planned into tasks. Job
 //! outcomes are written back to the records, with a retry backoff per backend. A periodic *sweep*
 //! replans all contents, including those without a row.
 //!
-//! A content is identified by its *root* CID. Its *pin state* compares its number of replicas with
-//! the policy. To *reconcile* it is to plan it and store the result in its record and row.
+//! A content's *pin state* compares its number of replicas with the policy. To *reconcile* it is to
+//! plan it and store the result in its record and row.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,13 +1,11 @@
 //! The replication state machine: its state, its options and one scheduler tick.
 //!
-//! The [`Machine`] decides which replicas of each *content* (a file's data) to upload, verify or
-//! release. A *scan* reads the durable queue for work that is due, and a *sweep* replans all
-//! contents.
+//! The [`Machine`] decides which replicas of each content to upload, verify or release. A scan
+//! reads the durable queue for work that is due, and a sweep replans all contents.
 //!
-//! An *executor*, which does the actual I/O, drives the [`Machine`]. It calls [`Machine::tick`] to
-//! plan the work that is due, takes tasks with [`Machine::take`], and reports their outcomes with
-//! [`Machine::record`]. The sibling modules add the operations on the queue, on verification and on
-//! migrations.
+//! An executor drives the [`Machine`]. It calls [`Machine::tick`] to plan the work that is due,
+//! takes tasks with [`Machine::take`], and reports their outcomes with [`Machine::record`]. The
+//! sibling modules add the operations on the queue, on verification and on migrations.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

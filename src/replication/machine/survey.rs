@@ -1,7 +1,5 @@
 //! Surveys and heals contents at an administrator's request.
 //!
-//! A *content* is a file's data. Its policy sets a *minimum* and a *target* number of replicas.
-//!
 //! A survey plans each content without changing anything, and groups the blocked ones by their
 //! reason. Healing also makes the unhealthy contents due at once; the scheduler then does the work.
 

@@ -1,6 +1,6 @@
-//! Tracks the progress of the sweep, which periodically checks the replicas of every file's data
-//! (its *content*) against the policy. It finds the work that no write has queued, such as after a
-//! change of the backends or of the policy.
+//! Tracks the progress of the sweep, which periodically checks the replicas of every content
+//! against the policy. It finds the work that no write has queued, such as after a change of the
+//! backends or of the policy.
 
 use crate::types::{Cid, Timestamp};
 

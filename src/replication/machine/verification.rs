@@ -2,11 +2,10 @@
 //!
 //! A replica is due if it was only acknowledged by its backend, if its backend was unreachable for
 //! too long, or if its last verification is older than the scrub period. Such replicas are queued
-//! after an upload, and by the *sweep*, a periodic pass over all contents (the data of files).
+//! after an upload, and by the sweep.
 //!
-//! The queue is bounded. If it overflows, a *search* of the content records later finds the
-//! replicas that were dropped. A daily random *sample* of each location detects widespread damage
-//! early.
+//! The queue is bounded. If it overflows, a search of the content records later finds the replicas
+//! that were dropped. A daily random sample of each location detects widespread damage early.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! The names by which sessions claim ownership of a backend.
 //!
-//! A *session* is one mount of the volume. It stores a *claim* on each backend, under the name
-//! `volumes/<volume>/life-<epoch>-<session>`. The *epoch* is a counter that increases with each
-//! change of owner, and the claim with the highest epoch owns the backend.
+//! A session stores a claim on each backend, under the name
+//! `volumes/<volume>/life-<epoch>-<session>`. The claim with the highest epoch owns the backend.
 //!
 //! A *ping*, `volumes/<volume>/life-ping-<session>`, requests the owner to show that it is alive.
 //! Claims and pings share a prefix, so that one listing returns both.

@@ -1,10 +1,7 @@
 //! Enforces a single writer per volume through ownership claims and fencing.
 //!
-//! A *session* is one mount of the volume. Its *claim* is a named entry on a backend, which points
-//! to an *owner record* that describes the session. Claims are ordered by their *epoch*, a counter
-//! that increases with each change of owner. A session is *fenced*, and must stop writing, once
-//! another has a higher claim. A *manifest* lists the parts of a metadata checkpoint, and the
-//! *heads* are the newest manifests on a backend.
+//! A session's claim points to an *owner record*, which describes the session. Claims are ordered
+//! by their epoch. A session is fenced, and must stop writing, once another has a higher claim.
 //!
 //! A session owns a backend while it has the highest claim there. It acquires a backend by writing
 //! a higher claim and listing the claims again, so if two sessions race, at least one sees the
@@ -13,8 +10,8 @@
 //! manifest, or the old owner finds that it is fenced.
 //!
 //! Safety depends on this protocol alone. Liveness checks only decide whether to acquire a backend
-//! without an explicit takeover. An owner on another host is checked with a *ping*: an entry on the
-//! backend, which the owner answers by rewriting its record when it next polls its claim.
+//! without an explicit takeover. An owner on another host is checked with a ping, which it answers
+//! by rewriting its record when it next polls its claim.
 //!
 //! Methods that access a backend take its `id`, and a [`Source`] through which they call it.
 

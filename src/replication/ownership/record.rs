@@ -1,9 +1,7 @@
 //! The owner record that a claim points to, and the local liveness check of its session.
 //!
-//! A session takes ownership of a backend by storing a *claim* there. The record tells a would-be
-//! owner who has the volume, and how long the owner may take to answer a *ping*, which is a
-//! liveness request left on the backend. If both run on one host, a socket shows at once whether
-//! the owner is alive.
+//! The record tells a would-be owner who has the volume, and how long the owner may take to answer
+//! a ping. If both run on one host, a socket shows at once whether the owner is alive.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};

@@ -1,8 +1,7 @@
 //! Assigns policies to contents as the files that reference them change.
 //!
-//! A *content* is a file's data, identified by its root CID. Identical files share one content, so
-//! a content can have several policies. Its record stores them as numbers, which the [`PolicyBook`]
-//! resolves and merges.
+//! Identical files share one content, so a content can have several policies. Its record stores
+//! them as numbers, which the [`PolicyBook`] resolves and merges.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! Maps the policy numbers in content records to effective policies.
 //!
-//! A *content* is a file's data, which identical files share. A *definition* is a named policy. A
-//! *rule* is the setting on a file or directory: a list of `key=value` parts, optionally preceded
-//! by the name of a definition. An *expression* is the `;`-separated list of rules from the root
-//! down. A rule from the mount options is listed first and starts with `@`.
+//! A *definition* is a named policy. The text of a rule is a list of `key=value` parts, optionally
+//! preceded by the name of a definition. An *expression* is the `;`-separated list of rules from
+//! the root down. A rule from the mount options is listed first and starts with `@`.
 //!
 //! Records store expression numbers, so changing a definition or the volume's default policy
 //! affects all contents at once, without a tree walk. This module performs no I/O: the caller that

@@ -1,10 +1,6 @@
 //! Replication policies: how many replicas a content has, where they are, and what an
 //! acknowledgement waits for.
 //!
-//! A *content* is a file's data. A *replica* is a copy of it at a *location*: on a backend, or in
-//! the local store. A write is *acknowledged* when `fsync` or `close` returns success. A *tier* is
-//! a named group of backends, such as `ssd` or `archive`.
-//!
 //! This file defines [`Policy`] and its parts. `text` and `syntax` parse and print the text form,
 //! `book` resolves the rules on files and directories into effective policies, and `assign` applies
 //! them to contents. `conflicts` finds the rules that a change would invalidate, and `backends`

@@ -1,8 +1,6 @@
 //! Checks the replica records of a newly loaded tree against the backends.
 //!
-//! The *tree* is the volume's metadata, and a *pin* is a file's content with the record of its
-//! replicas. The *surveyed* backends are those that responded when the recovery began. A
-//! *checkpoint* is the copy of the tree that was stored on the backends.
+//! The *surveyed* backends are those that responded when the recovery began.
 //!
 //! A checkpoint records where the replicas were when it was written. Since then, a backend may have
 //! been restored from a backup, garbage collected or become unreachable.

@@ -1,9 +1,8 @@
 //! Checks that the backends have every block of the files in a recovered tree.
 //!
-//! A file's *content* is a DAG of blocks, whose leaves hold the data. A backend that has the root
-//! block may still lack leaves, for example if it is an incomplete copy of another backend. This
-//! check needs requests for each file of several blocks, so `cairn recover` begins it and the mount
-//! completes it.
+//! A backend that has the root block may still lack leaves, for example if it is an incomplete copy
+//! of another backend. This check needs requests for each file of several blocks, so
+//! `cairn recover` begins it and the mount completes it.
 //!
 //! The contents are checked in order. The CID of the last one checked is stored in the metadata as
 //! [`Note::BlockCheck`], so that the check resumes after a restart.

@@ -1,8 +1,5 @@
 //! Finds the newest complete checkpoint on the backends and loads it. Writes to no backend.
 //!
-//! A *head* is a checkpoint's manifest, and the *tree* is the metadata that it describes. A *patch*
-//! is an edit of a file's data that is stored in the journal.
-//!
 //! Heads are tried newest first, each with the journal records that follow it. A head whose
 //! manifest or files are damaged is skipped and reported. Any other failure of a backend to return
 //! them ends the recovery, because that checkpoint may be intact.

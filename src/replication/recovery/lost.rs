@@ -1,8 +1,8 @@
 //! The rule for a content that exists nowhere.
 //!
-//! A *content* is one version of a file's data. It is *lost* once every location has answered that
-//! it lacks one of its blocks, or has it only damaged. Nothing is decided while a backend is
-//! unreachable, fails a request or has archived objects.
+//! A content is *lost* once every location has answered that it lacks one of its blocks, or has it
+//! only damaged. Nothing is decided while a backend is unreachable, fails a request or has archived
+//! objects.
 //!
 //! A lost content holds up nothing: garbage collection and eviction keep what remains of it, and no
 //! backend's whole point waits for it. While a present file has it, it stays in the replication

@@ -1,7 +1,5 @@
 //! Rebuilds a volume's metadata from the checkpoints on its backends.
 //!
-//! A *checkpoint* is a copy of the metadata at one moment, and its *manifest* lists its parts.
-//!
 //! `survey` reads the newest manifests of every backend, and `load` loads the best one.
 //! `availability` and `block_check` then compare its replica records with what the backends really
 //! have. `rollback` gives an earlier content to each file whose data never reached a backend, or

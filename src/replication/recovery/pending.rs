@@ -4,8 +4,8 @@
 //! unreachable backend may hold that newest content, even if no replica of it is recorded. The
 //! rollback therefore waits until each backend has responded or has been removed.
 //!
-//! The state is stored in *notes*, which are keyed values in the metadata. `Note::PendingRollback`
-//! holds a number of pages, and each `Note::UnrecordedContents` holds one page of root CIDs.
+//! The state is stored in notes. `Note::PendingRollback` holds a number of pages, and each
+//! `Note::UnrecordedContents` holds one page of root CIDs.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;

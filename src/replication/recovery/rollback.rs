@@ -1,14 +1,13 @@
 //! Rolls back files whose latest content was never uploaded from the lost disk.
 //!
-//! A *content* is one version of a file's data, identified by its root CID. When writes do not wait
-//! for replicas, a checkpoint of the metadata can reach a backend before the contents that it
-//! references. If the local disk is then lost, recovery repairs such a file in up to two steps:
+//! When writes do not wait for replicas, a checkpoint of the metadata can reach a backend before
+//! the contents that it references. If the local disk is then lost, recovery repairs such a file in
+//! up to two steps:
 //!
-//! 1. [`rewind_to_chains`] prepares to rebuild it from the journal, the log of recent changes on
-//!    the backends. The journal stores a file's edits as a *chain* of patches on top of a base
-//!    content. A chain is *sealed* once its result has been committed as the file's new content.
-//! 2. [`roll_back`] gives a file that is still lost a *fallback*: the newest of its earlier
-//!    contents that a backend has.
+//! 1. [`rewind_to_chains`] prepares to rebuild it from the journal. The journal stores a file's
+//!    edits as a chain of patches on top of a base content.
+//! 2. [`roll_back`] gives a file that is still lost a fallback: the newest of its earlier contents
+//!    that a backend has.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;

@@ -2,13 +2,6 @@
 //! any data. From the result, the caller decides whether to refuse to start, to load a newer
 //! checkpoint (a *fast-forward*), or to proceed.
 //!
-//! A *session* is one mount of the volume. A *claim* names the session that owns a backend, and the
-//! highest claim wins. To *fence* a session is to stop its further writes.
-//!
-//! A *checkpoint* is a copy of the metadata, and a *head* is the manifest of the newest checkpoint
-//! on a backend. The changes since then are records in the backend's *journal*, in which each
-//! session has its own *stream*. A *tombstone* marks a backend that was removed from the volume.
-//!
 //! The backends are read in parallel, and one that fails or stays silent is left out of the
 //! [`Survey`]. Its heads are provisional while another session owns the backends, so a takeover
 //! fences that session first, and then surveys them again.

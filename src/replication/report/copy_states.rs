@@ -1,7 +1,7 @@
 //! Derives the status of a recorded replica, so that every interface shows the same one.
 //!
 //! A record says what was last seen. Whether that still holds also depends on its backend, which
-//! may have been unreachable for too long, or be *draining*: having its replicas moved elsewhere.
+//! may have been unreachable for too long, or be draining.
 
 use std::sync::Arc;
 

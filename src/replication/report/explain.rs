@@ -1,7 +1,7 @@
 //! Explains placement: why each location does or does not hold a replica.
 //!
-//! A *content* is a file's data, and a *location* (in field names, a *place*) is a backend or the
-//! local store. Replicas are *distinct* if they are in different failure domains.
+//! In field names, a place is a location. Replicas are *distinct* if they are in different failure
+//! domains.
 //!
 //! The explanation comes from the planner itself. A [`Forecast`] plans the content repeatedly, as
 //! if every job succeeded, and records the jobs and the reason why each location was skipped.

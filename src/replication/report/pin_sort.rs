@@ -1,8 +1,7 @@
 //! Sorts pin listings by size or age.
 //!
-//! A *pin* is a file's content with the record of its replicas. A sorted listing normally scans the
-//! index for its sort order. If the query's filter matches few pins, it is cheaper to find them
-//! through another index and sort them in memory.
+//! A sorted listing normally scans the index for its sort order. If the query's filter matches few
+//! pins, it is cheaper to find them through another index and sort them in memory.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

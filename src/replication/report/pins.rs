@@ -1,8 +1,7 @@
 //! Lists pins, with the status of each replica and the reason for it.
 //!
-//! A *pin* is a file's content with the record of its replicas. A *location* (in field names, a
-//! *place*) is a backend or the local store. A replica's [`Standing`] says whether it counts
-//! towards the policy. The `Shown*` types are the entries of a listing, as users see them.
+//! In field names, a place is a location. A replica's [`Standing`] says whether it counts towards
+//! the policy. The `Shown*` types are the entries of a listing, as users see them.
 //!
 //! Statuses such as `queued` and `blocked` are not stored, but derived by planning the pin. A query
 //! therefore filters in three steps of rising cost: an index range, a check of each record, and a

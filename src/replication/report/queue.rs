@@ -1,7 +1,7 @@
 //! Lists the replication queue and forwards the user's queue commands to the scheduler.
 //!
-//! The queue has one row for each *pin* (a file's content) that needs work. A listing combines each
-//! row with the tasks that are queued or running for it in memory.
+//! The queue has one row for each pin that needs work. A listing combines each row with the tasks
+//! that are queued or running for it in memory.
 
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Estimates when a queued content will be replicated, and describes its pending work.
 //!
-//! A *content* is a file's data. A *job* is one piece of work on it at one backend, such as an
-//! upload, and a *task* is a job that is already queued or running.
+//! A *job* is one piece of work on a content at one backend, such as an upload, and a *task* is a
+//! job that is already queued or running.
 //!
 //! Each job gets its own estimate, from its backend's backlog and throughput and from any retry
 //! delay. The content is finished when its slowest job is. Its time is therefore unknown if the

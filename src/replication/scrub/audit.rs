@@ -1,7 +1,5 @@
 //! Audits a replica: checks its structure and reads only a random sample of its leaves.
 //!
-//! A file is stored as a DAG of blocks: *leaves* hold the data, and *nodes* hold links.
-//!
 //! An audit downloads every node, and asks the backend for the length of each leaf. That finds any
 //! missing or truncated block at a fraction of the cost of a full verification. Only the sample can
 //! find a leaf with the right length and the wrong bytes.

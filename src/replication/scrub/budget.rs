@@ -1,9 +1,8 @@
 //! Decides how much of a replica the scrub reads from a backend with an egress budget.
 //!
-//! The *scrub* is the periodic verification of replicas. An *egress budget* limits the bytes that
-//! it downloads per month from a backend that charges for them. The scrub reads a random selection
-//! of replicas in full, as far as the budget allows, and for the others mostly checks that their
-//! blocks exist.
+//! An *egress budget* limits the bytes that the scrub downloads per month from a backend that
+//! charges for them. The scrub reads a random selection of replicas in full, as far as the budget
+//! allows, and for the others mostly checks that their blocks exist.
 
 use super::audit::SAMPLE_LEAVES;
 use crate::backends::Scrub;

@@ -1,9 +1,9 @@
 //! Finds the blocks that the verification of an edited file need not read back: those that it
 //! shares with its previous content, if that was verified on the same backend.
 //!
-//! A *content* is one version of a file's data, stored as a DAG of blocks. Its *ancestors* are the
-//! earlier contents of the same file. A newly uploaded replica is `Claimed`, and becomes `Verified`
-//! once it has been checked. The *scrub* repeats that check periodically.
+//! A content's *ancestors* are the earlier contents of the same file. A newly uploaded replica is
+//! `Claimed`, and becomes `Verified` once it has been checked. The scrub repeats that check
+//! periodically.
 
 use std::collections::HashSet;
 

@@ -1,8 +1,7 @@
 //! Verifies a replica by downloading and hashing every block.
 //!
-//! A file is stored as a DAG of blocks: *leaves* hold the data, and *nodes* hold links. Nodes are
-//! hashed at once, because the walk follows their links. Leaves are hashed in batches where that is
-//! faster, so a corrupt one may be noticed only some blocks later.
+//! Nodes are hashed at once, because the walk follows their links. Leaves are hashed in batches
+//! where that is faster, so a corrupt one may be noticed only some blocks later.
 
 use std::collections::HashSet;
 use std::sync::Arc;

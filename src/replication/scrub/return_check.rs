@@ -1,10 +1,9 @@
 //! Checks a backend that has returned after its grace period, without reading its data back.
 //!
-//! The *grace period* is the time for which the replicas on an unreachable backend still count. A
-//! backend may have been changed during a longer outage. Its identity and its newest checkpoint are
-//! compared elsewhere, by the thread that publishes checkpoints. This check searches for every
-//! recorded block in a listing, and reads a sample. If it finds damage, every replica there is
-//! suspect until it has been verified.
+//! A backend may have been changed during such a long outage. Its identity and its newest
+//! checkpoint are compared elsewhere, by the thread that publishes checkpoints. This check searches
+//! for every recorded block in a listing, and reads a sample. If it finds damage, every replica
+//! there is suspect until it has been verified.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
 //! Summarizes scrub results once an hour, because one event per replica would flood the event log.
 //!
-//! The *scrub* is the periodic verification of replicas. A pending summary is dropped at unmount,
-//! so that the unmount event stays last.
+//! A pending summary is dropped at unmount, so that the unmount event stays last.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

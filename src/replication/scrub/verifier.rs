@@ -1,7 +1,7 @@
 //! The background thread that verifies new replicas and scrubs old ones.
 //!
 //! An uploaded replica is `claimed`. This thread reads it back at the lowest priority and marks it
-//! `verified`, or else requests a repair. It also *scrubs*: it rereads replicas whose last
+//! `verified`, or else requests a repair. It also scrubs: it rereads replicas whose last
 //! verification is older than the scrub period. The replication state machine (`shared.machine`)
 //! keeps the queue of replicas to verify.
 //!

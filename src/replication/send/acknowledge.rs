@@ -1,13 +1,12 @@
 //! Waits until a pin has the replicas that its policy's consistency level requires.
 //!
-//! A *pin* is a file's content with the record of its replicas. The *level* is the number of
-//! replicas that a write waits for. In a cluster, the write must also be on every store of the
-//! *in-sync set*, from which a failover may load the volume.
+//! In a cluster, a write must also be on every store of the in-sync set, from which a failover may
+//! load the volume.
 //!
 //! The waiter uploads nothing itself. It moves the pin ahead of the backlog, and checks the pin's
 //! record after each change and at a fixed interval. It waits for as long as an upload that it needs
 //! advances. Once no further replica can arrive, the policy decides whether the write fails, or
-//! succeeds with fewer replicas (is *degraded*).
+//! succeeds with fewer replicas.
 //!
 //! A backend may be configured to delay uploads, to batch them. A wait ends a long delay of that
 //! kind only if the level needs such a backend, or if the wait has lasted some seconds.

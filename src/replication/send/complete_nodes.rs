@@ -1,7 +1,5 @@
 //! Caches the nodes whose entire subtree a backend is known to hold.
 //!
-//! A file is stored as a DAG of blocks, and a *node* is a block with links to others.
-//!
 //! A node is uploaded after its children, so a present node was complete at that time. Blocks below
 //! it may since have been lost or corrupted, and that damage would spread to every new file that
 //! shares the node. An upload therefore checks below a present node again once its cache entry has

@@ -1,16 +1,15 @@
 //! The workers that execute the tasks of the per-backend queues.
 //!
-//! A *pin* is a file's content: a DAG of blocks, identified by its root CID. A task uploads,
-//! repairs, verifies or releases one replica of a pin. To *release* a replica is to stop keeping
-//! it. Each pin that needs work has a *queue row* in the metadata, so the work outlives a crash.
+//! A task uploads, repairs, verifies or releases one replica of a pin. Each pin that needs work has
+//! a queue row in the metadata, so the work outlives a crash.
 //!
 //! Each backend has a few worker threads for its own queue, so a slow backend delays only its own
 //! replicas. The local store has workers too, which download files that exist only on backends. A
 //! worker records the outcomes of a batch of tasks in one transaction. A crash before that repeats
 //! the batch, which then finds its blocks already stored.
 //!
-//! A *location* is a backend or the local store. The `down` token that goes with a backend is
-//! cancelled when the backend goes down, which ends the calls to it.
+//! The `down` token that goes with a backend is cancelled when the backend goes down, which ends
+//! the calls to it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

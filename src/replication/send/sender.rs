@@ -5,9 +5,9 @@
 //! `put_many` preserves the order within a batch. A backend therefore never holds a node without
 //! its children, wherever the upload is interrupted.
 //!
-//! A *leaf* is a block of file data, and a *node* is a block that links to other blocks. A *put* is
-//! the upload of one batch. Some backends can read large leaves on demand during a put. Such *lazy*
-//! leaves are added to a batch by their CID and length only, so that they do not wait in memory.
+//! A *put* is the upload of one batch. Some backends can read large leaves on demand during a put.
+//! Such *lazy* leaves are added to a batch by their CID and length only, so that they do not wait
+//! in memory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, HashSet, VecDeque};

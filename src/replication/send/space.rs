@@ -1,6 +1,6 @@
 //! Keeps file data from filling a majority of a cluster's voting stores.
 //!
-//! The *voters* are the stores that take part in a failover, and each of them holds every file.
+//! Each voter holds every file.
 //!
 //! A full store cannot take metadata either. If a majority were full, not even a deletion could be
 //! recorded. Each store therefore keeps a *reserve* of free space, which is enforced in two steps:
@@ -9,8 +9,7 @@
 //! 2. Data that was accepted earlier is still uploaded, and may use half of the reserve. After
 //!    that, a [`SpaceGate`] refuses the uploads too.
 //!
-//! A minority of the stores may still fill up. They then leave the *in-sync set*, which lists the
-//! stores that have every acknowledged write.
+//! A minority of the stores may still fill up. They then leave the in-sync set.
 //!
 //! The leader regularly asks each store for a *report* of its free space. It estimates the current
 //! free space as the last report, less the uploads that the report may not include.

@@ -1,8 +1,8 @@
 //! Streaming upload: uploads leaves while their file is still being written. See
 //! `src/docs/design/writes.md`.
 //!
-//! Leaves are the blocks that hold a file's data. The writer passes them here in *runs*, which are
-//! batches of leaves of one file. Each run is uploaded by one background task per backend.
+//! The writer passes leaves here in *runs*, which are batches of leaves of one file. Each run is
+//! uploaded by one background task per backend.
 //!
 //! This is best effort. Nothing is recorded, and failures do not count against the backend. An
 //! uploaded leaf is garbage until the file's regular upload finds it, and that upload also sends

@@ -1,8 +1,8 @@
 //! Limits and measures the rate at which file data is uploaded to a backend.
 //!
 //! Each put first waits for the backend's rate limit. Two kinds of call are urgent, so they are
-//! admitted separately and not measured: *express* puts, which are very small uploads that must not
-//! wait behind large ones, and `PutName` operations, which include the writes of journal records.
+//! admitted separately and not measured: express puts, which must not wait behind large ones, and
+//! `PutName` operations, which include the writes of journal records.
 //!
 //! The rate is measured over all concurrent puts together, because each of them gets only a part of
 //! the link.

@@ -1,7 +1,7 @@
 //! Async notifications for callers that wait for a pin's replicas.
 //!
-//! A *pin* is a file's content, identified by its root CID. Pins share a fixed number of channels,
-//! so a waiter needs no registration, but may be woken for another pin.
+//! Pins share a fixed number of channels, so a waiter needs no registration, but may be woken for
+//! another pin.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Waits for the replication of contents that no `close` or `fsync` has waited for.
 //!
 //! An import, for example, only queues its contents. A failover would lose them until they are on
-//! the *in-sync set*: the stores of the cluster from which the next leader loads.
+//! the in-sync set, from which the next leader loads.
 
 use crate::replication::error::Result;
 use crate::replication::replicator::Replicator;

@@ -1,10 +1,9 @@
 //! The requests that a candidate for leadership sends to the storage nodes.
 //!
-//! Each store keeps a *vote*: the latest leader's *term* (its period of leadership) that it has
-//! seen, and the newest *in-sync set*, which lists the stores that have every acknowledged write. A
-//! candidate reads the votes to learn whether a majority is reachable, *fences* the stores so that
+//! Each store keeps a *vote*: the latest term that it has seen, and the newest in-sync set. A
+//! candidate reads the votes to learn whether a majority is reachable, fences the stores so that
 //! they refuse earlier leaders, and then begins its own term on them. Terms are ordered by their
-//! *epoch* number.
+//! epoch.
 //!
 //! Each step goes to all stores of a [`Survey`], which holds the candidate's open backends.
 

@@ -1,7 +1,6 @@
 //! Brings a store up to date, so that it can join the in-sync set while writes continue.
 //!
-//! The *in-sync set* is the stores of a cluster that have every acknowledged write. The job that
-//! brings a store up to date is called a *fill*.
+//! The job that brings a store up to date is called a *fill*.
 //!
 //! A fill copies nothing itself. It asks the replicator for the missing file contents and the
 //! checkpointer for the metadata, and waits for both. A first pass waits for the bulk of the data

@@ -1,9 +1,8 @@
 //! The thread that reads one storage node's vote at short intervals, and reopens it after an
 //! outage.
 //!
-//! A *vote* holds the latest leader that the store has seen, and the newest *in-sync set*: the
-//! stores that have every acknowledged write. The responses show which stores are alive, spread the
-//! newest in-sync set, and tell a leader that it has been replaced.
+//! The responses show which stores are alive, spread the newest in-sync set, and tell a leader that
+//! it has been replaced.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,8 +1,5 @@
 //! The thread that watches a cluster's storage nodes and, on the leader, maintains the in-sync set.
 //!
-//! The *voters* are the stores that take part in a failover, and the *in-sync set* names those that
-//! have every acknowledged write. A *fill* is the job that brings a store up to date.
-//!
 //! At each tick, the leader finds out which stores are *usable*: they respond and accept writes. It
 //! runs a fill for each usable store that is not in sync. Its [`Roster`], the leader's working copy
 //! of the set, then proposes the next set, which the keeper commits to etcd and to the members.

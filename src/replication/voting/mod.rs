@@ -1,9 +1,8 @@
 //! Lets a cluster of storage nodes outlive a minority of them.
 //!
-//! The *voters* are the stores that take part in a failover. The *in-sync set* is a majority or
-//! more of them, and an acknowledgement waits for all of its members (`wait`). Any majority of the
-//! voters therefore includes a store that has every acknowledged write, from which the next leader
-//! loads (`ballot`). etcd alone decides who leads.
+//! An acknowledgement waits for all members of the in-sync set, which is a majority or more of the
+//! voters (`wait`). Any majority of the voters therefore includes a store that has every
+//! acknowledged write, from which the next leader loads (`ballot`). etcd alone decides who leads.
 //!
 //! - `heartbeat`: every node polls each store, and `liveness` finds those that stop responding.
 //! - `fill`: the leader brings a store up to date, so that it can join the in-sync set.

@@ -1,9 +1,7 @@
 //! The rules that decide who may lead and how the in-sync set changes.
 //!
-//! A *store* is the disk of a cluster node. The *voters* are the stores that take part in a
-//! failover. The *in-sync set* lists the voters and, among them, the *members*: a majority or more
-//! that have every acknowledged write. A store can become a voter or a member once it is *filled*,
-//! which means that it has received all earlier writes.
+//! The in-sync set lists the voters and, among them, its *members*. A store can become a voter or a
+//! member once it is *filled*, which means that it has received all earlier writes.
 //!
 //! A store is identified by a UUID, which changes when it is wiped. Its backend id stays the same.
 //!

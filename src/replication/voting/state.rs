@@ -1,9 +1,7 @@
 //! One session's view of the voting stores of its cluster.
 //!
-//! The *voters* are the stores that take part in a failover, and the *in-sync set* names those of
-//! them that have every acknowledged write. Every node remembers the newest set that it has heard
-//! of. The leader also keeps a [`Roster`], which decides the stores that an acknowledgement waits
-//! for. A *session* is one process's period of having the volume open.
+//! Every node remembers the newest in-sync set that it has heard of. The leader also keeps a
+//! [`Roster`], which decides the stores that an acknowledgement waits for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

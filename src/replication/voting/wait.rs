@@ -1,9 +1,8 @@
 //! The part of an acknowledgement that waits for the in-sync set.
 //!
-//! The *in-sync set* is the stores of a cluster that have every acknowledged write. A failover may
-//! load from any member of the set, so a write must be on all of them before it is acknowledged.
-//! This comes on top of the policy's *level*, which says how many replicas a write waits for. The
-//! policy's `on_degraded` setting can relax the level, but not this requirement.
+//! A failover may load from any member of the set, so a write must be on all of them before it is
+//! acknowledged. This comes on top of the policy's level. The policy's `on_degraded` setting can
+//! relax the level, but not this requirement.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,6 @@
 //! Cache admission for a store that has a disk budget.
 //!
-//! The local store is either a *full replica*, which holds every block, or a *cache* of the
-//! backends, whose size is limited by a *budget*. This module decides what a cache may store.
+//! A cache's size is limited by a *budget*. This module decides what a cache may store.
 //!
 //! The budget applies to blocks fetched from backends ([`LocalStore::keep`]), which are cached only
 //! if they fit. Locally written blocks are always accepted, because they have no replica yet. A
@@ -11,8 +10,8 @@
 //! The last use of a file's content is the later of two times: when its root block was stored (a
 //! segment id is a timestamp) and when it was last read. Read times do not survive a restart.
 //!
-//! Lock order: the budget's locks are taken last, after the store's *gate* (the lock that excludes
-//! garbage collection from readers and writers) and the pack writer's lock.
+//! Lock order: the budget's locks are taken last, after the store's gate and the pack writer's
+//! lock.
 
 use std::collections::HashSet;
 use std::sync::Arc;

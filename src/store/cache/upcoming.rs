@@ -1,8 +1,7 @@
 //! The cached leaves that sequential readers have yet to read.
 //!
-//! A *leaf* is a block of file data. Readers share half of the cache for the leaves that they
-//! prefetch, and eviction spares those. Otherwise many streams would evict each other's leaves, and
-//! download them again.
+//! Readers share half of the cache for the leaves that they prefetch, and eviction spares those.
+//! Otherwise many streams would evict each other's leaves, and download them again.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;

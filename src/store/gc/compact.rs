@@ -1,9 +1,6 @@
 //! Compaction of underused segments: moves live blocks out of mostly dead packs, and punches
 //! unindexed ranges out of flat segments.
 //!
-//! The store has two kinds of segment file. A *pack* holds many small blocks, and a *flat* segment
-//! holds the leaves of one file at their offsets. *Sealing* turns a written file into the latter.
-//!
 //! To *punch* a range is to deallocate it, which leaves a hole in the file. A range of a flat
 //! segment becomes unindexed when the same block is sealed again in another segment.
 //!

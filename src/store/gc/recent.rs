@@ -1,8 +1,8 @@
 //! Tracks the blocks that were written or looked up recently.
 //!
 //! Garbage collection first marks the blocks that files refer to, and then sweeps the others. A
-//! *commit*, which stores a file's new content, may run in between and use a block that was not
-//! marked. The sweep therefore also keeps the blocks that are recorded here.
+//! commit may run in between and use a block that was not marked. The sweep therefore also keeps
+//! the blocks that are recorded here.
 
 use super::mark_set::MarkSet;
 use crate::types::Cid;

@@ -1,8 +1,7 @@
 //! Removes retired staging files once no durable record names them.
 //!
-//! A *staging file* holds the uncommitted writes to a user's file. It is *retired* when it has been
-//! discarded, but a crash could still restore the metadata record that refers to it. The thread
-//! that persists the metadata takes a batch of retired files beforehand, and removes them once the
+//! A crash could still restore the metadata record that refers to a retired file. The thread that
+//! persists the metadata takes a batch of retired files beforehand, and removes them once the
 //! metadata is durable. An [`Aside`] describes one retired file.
 
 use std::sync::Arc;

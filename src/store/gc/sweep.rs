@@ -1,16 +1,15 @@
 //! The sweep phase of garbage collection: drops the blocks that a complete mark found dead.
 //!
-//! The *mark* is the caller's scan of the metadata for live blocks, and a *commit* stores the
-//! blocks of a file and then the metadata row that refers to them.
+//! The *mark* is the caller's scan of the metadata for live blocks.
 //!
-//! The mark cannot see concurrent commits. A writer of blocks that no metadata row refers to yet
-//! must hold a [`CommitGuard`] from before its first block until the row is committed. The sweep
-//! keeps every block written or deduplicated under a guard that the mark may have missed. Longer
-//! operations, such as import and export, take a [`Hold`], which suspends collection entirely.
+//! The mark cannot see concurrent commits, which store the blocks of a file and then the metadata
+//! row that refers to them. A writer of blocks that no metadata row refers to yet must hold a
+//! [`CommitGuard`] from before its first block until the row is committed. The sweep keeps every
+//! block written or deduplicated under a guard that the mark may have missed. Longer operations,
+//! such as import and export, take a [`Hold`], which suspends collection entirely.
 //!
-//! Blocks lie in *segment* files, which are either *packs* of small blocks or *flat* copies of one
-//! file. Space is freed by punching holes into a segment, or by removing it. The store's *gate* is
-//! the lock that keeps the sweep from dropping a block while a reader or writer uses it.
+//! Space is freed by punching holes into a segment, or by removing it. The store's *gate* is the
+//! lock that keeps the sweep from dropping a block while a reader or writer uses it.
 //!
 //! Entries are removed from the index, the index is persisted, and only then is the data freed. In
 //! the reverse order, a crash could leave index entries that point to freed data.

@@ -1,11 +1,11 @@
 //! The pack writer: appends small blocks in `CARv1` framing and makes them durable by group commit.
 //!
-//! A *pack* is a file that consists of a header and one *section* per block: a length, the CID and
-//! the data. A *group commit* is one sync on behalf of all callers that are waiting for one.
+//! A pack consists of a header and one section per block. A *group commit* is one sync on behalf of
+//! all callers that are waiting for one.
 //!
 //! An appended block is *pending* until a group commit has synced its pack and indexed it. The
-//! commit also records each pack's *mark*, the length to which recovery truncates it. A *ticket* is
-//! a position in the stream of all appends, up to which a caller can wait for durability.
+//! commit also records each pack's mark, the length to which recovery truncates it. A *ticket* is a
+//! position in the stream of all appends, up to which a caller can wait for durability.
 //!
 //! The header is fixed, so a pack can be started before its content is known. Its single root is
 //! the CID of the empty raw block, which is also the first section. This satisfies readers that

@@ -1,12 +1,8 @@
 //! Sealing, which turns staging files into flat segments without copying them.
 //!
-//! A *staging file* receives the writes to a user's file, and a *flat segment* is an immutable file
-//! of blocks. Segments are spread over subdirectories called *shards*.
-//!
-//! A staging file already holds its *leaves*, the blocks of file data, at their offsets. Once they
-//! are hashed, it only has to be synced, renamed into the segment directory and entered in the
-//! index. A small [`Staging`] may be in memory and have no file. Its leaves are appended to a
-//! *pack*, the kind of segment that collects small blocks.
+//! A staging file already holds its leaves at their offsets. Once they are hashed, it only has to
+//! be synced, renamed into the segment directory and entered in the index. A small [`Staging`] may
+//! be in memory and have no file. Its leaves are appended to a pack.
 //!
 //! After a failed sync, the store and the affected stagings are *poisoned*: their later syncs
 //! fail too, because the kernel may have discarded the data.

@@ -1,13 +1,12 @@
 //! The file behind a [`Staging`]: spilling to disk, syncing, recovery after a crash, and removal.
 //!
-//! A staging holds the uncommitted changes to a file, on top of its *base* (the committed content).
-//! They are kept in memory until they *spill* to a staging file. *Sealing* turns that file into an
-//! immutable segment of the store, and *retiring* sets it aside for later removal.
+//! A staging's changes are kept in memory until they *spill* to a staging file. Sealing turns that
+//! file into an immutable segment of the store, and retiring sets it aside for later removal.
 //!
-//! A sync makes the staging file durable, and the metadata then stores a *record* of it. The record
-//! is a list of byte strings, keyed by the index of a *leaf* (a block of file data). The API calls
-//! these entries `pages`. Most are bitmaps of the leaf's *valid* 4 KiB pages, which are those that
-//! replace the base. Reserved indexes hold other entries, such as the header that names the file.
+//! A sync makes the staging file durable, and the metadata then stores a record of it. The record
+//! is a list of byte strings, keyed by the index of a leaf. The API calls these entries `pages`.
+//! Most are bitmaps of the leaf's valid 4 KiB pages. Reserved indexes hold other entries, such as
+//! the header that names the file.
 //!
 //! After a crash, [`Staging::adopt`] rebuilds the staging from the file and its record. A file that
 //! a record may still refer to is retired instead of removed, and one that has become a segment is

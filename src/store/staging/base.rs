@@ -1,7 +1,7 @@
 //! Access to the committed content that a staging file overlays.
 //!
-//! A staging file holds only the changed bytes of a file. All other bytes come from its *base*: the
-//! content of the last commit, which is stored as a DAG of blocks.
+//! A staging file holds only the changed bytes of a file. All other bytes come from its base, which
+//! is stored as a DAG of blocks.
 
 use std::path::Path;
 

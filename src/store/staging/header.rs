@@ -1,8 +1,6 @@
 //! The header of a staged record.
 //!
-//! A *staging file* holds the uncommitted changes to a file, on top of its *base* (the committed
-//! content). The *staged record* is the metadata from which it is recovered after a crash. Its
-//! header identifies the staging file, and gives the size of the base.
+//! The header identifies the staging file, and gives the size of the base.
 
 use crate::types::SegmentId;
 

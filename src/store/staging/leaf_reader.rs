@@ -1,7 +1,5 @@
 //! Reads one leaf of a staging file without the writer's lock, so that hashing can run in parallel
 //! with writes.
-//!
-//! A *staging file* holds the uncommitted writes to a file, and a *leaf* is one block of its data.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,10 +1,9 @@
 //! Staging: the changed bytes of files that are being written. A small file stays in memory. A
 //! larger one becomes a sparse file that overlays its last committed content.
 //!
-//! That content is the *base*. An `fsync` stores a *record* in the metadata, which names the
-//! staging file and says which of its pages replace the base. A commit hashes the changed *leaves*
-//! (blocks of file data), and *seals* the file: it becomes a *segment*, one of the immutable files
-//! in which the local store keeps its blocks.
+//! That content is its base. An `fsync` stores a *staged record* in the metadata, which names the
+//! staging file and says which of its pages replace the base. A commit hashes the changed leaves,
+//! and seals the file into a segment.
 //!
 //! Start at `overlay`, which defines `Staging` with its reads and writes. `backing_file` syncs,
 //! recovers and removes the staging file, and `record` updates the metadata. `checked_io` verifies

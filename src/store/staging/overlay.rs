@@ -1,12 +1,12 @@
 //! [`Staging`]: reads and writes of a changed file, as an overlay on its committed content.
 //!
 //! Committed content is immutable, so a write cannot change it in place. A staging keeps that
-//! content as its *base*, and the changed bytes in its *body*. A read takes each run of bytes from
+//! content as its base, and the changed bytes in its *body*. A read takes each run of bytes from
 //! one or the other, and a commit rebuilds only the leaves that the body touches.
 //!
-//! A *leaf* is a block of file data in the DAG, and a *page* is the 4 KiB unit in which the overlay
-//! tracks changes. A page is *valid* if the body holds it. A small body is kept in memory until it
-//! *spills* to a file, and *sealing* turns that file into an immutable segment of the store.
+//! A *page* is the 4 KiB unit in which the overlay tracks changes. A page is *valid* if the body
+//! holds it. A small body is kept in memory until it spills to a file, and sealing turns that file
+//! into an immutable segment of the store.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,9 +1,6 @@
 //! Tracks which pages of an overlay replace the base, and which leaves changed since they were
 //! hashed.
 //!
-//! Uncommitted writes go to a staging file, an *overlay* on the *base* (the committed content). A
-//! *leaf* is one block of file data, and consists of many pages.
-//!
 //! A [`PageMap`] is the set of pages that a staging file holds itself. It is persisted in the
 //! metadata, so that the overlay can be recovered after a crash. [`Generations`] live only in
 //! memory, and let a leaf be hashed without blocking its writer.

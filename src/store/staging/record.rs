@@ -1,9 +1,8 @@
 //! Incremental updates to the metadata record of a staged file. See `src/docs/design/writes.md`.
 //!
-//! A file that is being written is *staged*: its changes are in memory or in a staging file. Its
-//! *record* in the metadata database has what is needed to recover it after a crash. The record
-//! consists of *pages*: byte strings that are keyed by the index of a *leaf* (a block of file
-//! data). Some indexes beyond any real leaf are reserved for other data.
+//! A staged file's record has what is needed to recover it after a crash. The record consists of
+//! *pages*: byte strings that are keyed by the index of a leaf. Some indexes beyond any real leaf
+//! are reserved for other data.
 //!
 //! Small files and small appends are inlined in the record, so that an fsync flushes only the
 //! database, and not the staging file as well. [`Staging::is_row`] returns whether a whole file is

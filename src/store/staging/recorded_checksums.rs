@@ -1,8 +1,7 @@
 //! Keeps the checksums of a staging file in its record, and verifies the file after a crash.
 //!
-//! A staging file holds the uncommitted writes to a user's file. Its *record* in the metadata
-//! consists of byte strings, keyed by the index of a *leaf* (a block of file data). The checksums
-//! use reserved indexes, and are condensed to one for each *chunk* of 16 pages.
+//! The checksums use reserved leaf indexes of the record, and are condensed to one for each *chunk*
+//! of 16 pages.
 //!
 //! A synced file is overwritten in place, so a mismatch after a crash need not be damage. Each set
 //! of checksums therefore has a *generation*, and the file has a [`Tag`] that refers to it:

@@ -1,9 +1,8 @@
 //! Retired staging files: discarded, but possibly still referenced by a durable record.
 //!
-//! A *staging file* holds the uncommitted writes to a file, and its *record* in the metadata lets
-//! recovery find it after a crash. Until the removal of the record is durable, a crash can bring
-//! the record back. A discarded file is therefore *retired* first: it is moved among the store's
-//! segment files, without an entry in the block index.
+//! A staging file's record lets recovery find it after a crash. Until the removal of the record is
+//! durable, a crash can bring the record back. A discarded file is therefore *retired* first: it is
+//! moved among the store's segment files, without an entry in the block index.
 //!
 //! The thread that persists the metadata takes a batch of retired files beforehand, and removes
 //! them afterwards. Garbage collection finds those left by a crash or in excess of

@@ -1,7 +1,7 @@
 //! SHA-256 of one message, or of a batch at once. See `src/docs/design/writes.md`.
 //!
 //! A single hash cannot use vector instructions, because each round needs the one before. Several
-//! messages can run in lockstep, one in each *lane* of a vector. A *kernel* implements this for one
+//! messages can run in lockstep, one in each lane of a vector. A kernel implements this for one
 //! instruction set.
 
 mod kernels;

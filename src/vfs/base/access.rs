@@ -1,8 +1,8 @@
 //! Decides whether the filesystem accepts changes.
 //!
-//! Besides being mounted read-only, a mount refuses changes in three states. A *follower* only
-//! shows the changes of another machine. A *fenced* mount has been replaced as the volume's writer.
-//! A *frozen* mount has been paused with [`WriteAccess::set_frozen`], as when it hands the writer's
+//! Besides being mounted read-only, a mount refuses changes in three states. A follower only shows
+//! the changes of another machine. A fenced mount has been replaced as the volume's writer. A
+//! *frozen* mount has been paused with [`WriteAccess::set_frozen`], as when it hands the writer's
 //! role to another machine.
 
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! Accounts for the memory and disk space of data that is not committed yet.
 //!
-//! Such data is *staged* until a commit hashes it into *leaves*, the blocks that hold file data.
-//! The disk space that those commits will need is *owed*, and a write is admitted only if the disk
-//! has space for it on top of that.
+//! Such data is staged until a commit hashes it into leaves. The disk space that those commits will
+//! need is *owed*, and a write is admitted only if the disk has space for it on top of that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,8 +1,8 @@
-//! The filesystem of a *follower*: a mount that shows the changes of another machine, the writer.
-//! Its tree changes without any request from its kernel, so the kernel's caches need care.
+//! The filesystem of a follower. Its tree changes without any request from its kernel, so the
+//! kernel's caches need care.
 //!
 //! An *update* is a batch of the writer's changes, which becomes visible at one moment. It includes
-//! *patches*: small changes to file data that are so far only in the writer's journal.
+//! the patches that are so far only in the writer's journal.
 //!
 //! - Attributes: those of the changing inodes are invalidated before the update, and no reply may
 //!   be cached until it has ended.

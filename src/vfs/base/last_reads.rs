@@ -1,7 +1,7 @@
 //! Records when each content was last read, for policies that move replicas between tiers.
 //!
-//! Last reads are tracked per *pin*, the content that identical files share. They serve policies
-//! with a tier that moves replicas by access time (`by=access`), and are not tracked otherwise.
+//! Last reads are tracked per pin. They serve policies with a tier that moves replicas by access
+//! time (`by=access`), and are not tracked otherwise.
 //!
 //! As with atime, opening a file for reading counts as a read. One time per pin is buffered in
 //! memory and written to its record after a few minutes and at shutdown, at most once an hour. A

@@ -1,8 +1,6 @@
 //! Resolves the replication policy of an inode, and applies policy changes to existing pins.
 //!
-//! A *pin* is a file's content together with the copies that it must have; identical files share
-//! one. A *rule* is a policy override that is set on a file or directory, and is inherited below
-//! it. Each distinct sequence of rules is registered under a *policy number*, which pins store.
+//! Each distinct sequence of rules is registered under a *policy number*, which pins store.
 //!
 //! A rule change, or a move between directories with different rules, records a walk request in the
 //! same transaction. A background thread walks the tree and deletes the request when it finishes,

@@ -3,8 +3,7 @@
 //! Every reply that carries an inode (lookup, create, link, readdirplus) adds one reference, and
 //! FORGET returns them. Until then the kernel may send any request for the inode, even if no
 //! handle is open: for an `O_PATH` descriptor, a working directory, or a path lookup that lost a
-//! race with `rename`. An inode without a name, an *orphan*, is therefore retained until its count
-//! reaches zero.
+//! race with `rename`. An orphan is therefore retained until its count reaches zero.
 //!
 //! The table has only the inodes that are in the kernel's inode cache, which limits its size. Inode
 //! numbers are dense, so consecutive ones form a *group* that shares one entry.

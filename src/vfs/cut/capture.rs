@@ -1,8 +1,8 @@
 //! Records what each file had at the moment of a cut, before anything changes it.
 //!
-//! A *cut* is a view of the tree at one moment that includes uncommitted data, and it does not stop
-//! writers. While it is being taken, whoever is about to change or commit a dirty file first hands
-//! the file's present state to the cut. Only the first such state of each file is kept.
+//! A cut does not stop writers. While it is being taken, whoever is about to change or commit a
+//! dirty file first hands the file's present state to the cut. Only the first such state of each
+//! file is kept.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};

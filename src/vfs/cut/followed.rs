@@ -1,10 +1,8 @@
-//! Takes cuts on a follower. A *cut* is the tree at one moment, including uncommitted data.
+//! Takes cuts on a follower.
 //!
-//! A *follower* is a mount that shows the changes of another machine, the writer. It has no
-//! uncommitted data of its own. The newest data of a file is in its *chain*: the patches that the
-//! writer has journaled since the file's last commit. To *seal* such a file is to hash its patched
-//! *leaves* (blocks of file data) into the local cache, which gives it a root CID. No stored record
-//! changes, and nothing is uploaded.
+//! A follower has no uncommitted data of its own. The newest data of a file is in its chain of
+//! patches. Sealing such a file hashes its patched leaves into the local cache, which gives it a
+//! root CID. No stored record changes, and nothing is uploaded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

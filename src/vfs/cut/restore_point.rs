@@ -6,11 +6,11 @@
 //! data that open files had at that moment, and may happen later. Only one point is in progress at
 //! a time.
 //!
-//! To *seal* a file is to hash and store its uncommitted data. A *burst* is a run of changes after
-//! a quiet time, such as an `rm -r`; a point is begun just before one, so that it can be undone.
+//! A point is begun just before a burst of changes, such as an `rm -r`, so that the burst can be
+//! undone.
 //!
-//! A *pinned* point, such as a scheduled one, holds references to its content like a snapshot. Any
-//! other point may store an open file as a *delta*, which has only the bytes that have changed.
+//! A pinned point, such as a scheduled one, holds references to its content like a snapshot. Any
+//! other point may store an open file as a delta.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
-//! Takes *cuts*: views of the tree at one moment that include the uncommitted data of open files.
-//! Snapshots, restore points and directory CIDs all start from one.
+//! Takes cuts of the tree. Snapshots, restore points and directory CIDs all start from a cut.
 //!
 //! Writers are not stopped. Instead, a *capture* freezes each dirty file's data before its first
-//! change after that moment. The cut then *seals* the file: it hashes and stores the frozen data,
-//! which gives that version a root CID. The live file stays dirty, and is committed later as usual.
+//! change after the moment of the cut. The cut then seals the file, which gives that version a root
+//! CID. The live file stays dirty, and is committed later as usual.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! The state that one restore point leaves to the next.
 //!
-//! A point is taken in two phases: its moment is fixed, and then its dirty files are *sealed*
-//! (hashed and stored). An automatic point may store an open file as a *delta*, the bytes that have
-//! changed since the previous point. A file's successive deltas form its *chain*.
+//! A point is taken in two phases: its moment is fixed, and then its dirty files are sealed. An
+//! automatic point may store an open file as a delta.
 
 use std::collections::{BTreeMap, HashMap};
 

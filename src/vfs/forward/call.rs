@@ -4,10 +4,10 @@
 //! change to their encoding needs a new `PROTOCOL_VERSION`. A new variant goes last, which leaves
 //! the earlier versions intact.
 //!
-//! A *client* is the mount that sends calls. It numbers its changes, so that a new leader can
-//! recognize one that is sent again after a failover. A *logged* change is answered before it is
-//! durable, and the client keeps it for a replay. For any other change, the leader stores the
-//! result as a *receipt*. The `resume` module has the whole protocol.
+//! A client numbers its changes, so that a new leader can recognize one that is sent again after a
+//! failover. A logged change is answered before it is durable, and the client keeps it for a
+//! replay. For any other change, the leader stores the result as a receipt. The `resume` module has
+//! the whole protocol.
 
 use bytes::Bytes;
 use rustix::io::Errno;

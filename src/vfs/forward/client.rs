@@ -1,7 +1,7 @@
 //! Sends a mount's calls to the cluster's leader, and carries them across a failover.
 //!
-//! A *link* is the route to the leader, and a *session* is the leader's state for that link. After
-//! a failover, a session on a new link can *resume* the old one, with its open files and locks.
+//! A *link* is the route to the leader, which keeps a session for each link. After a failover, a
+//! session on a new link can *resume* the old one, with its open files and locks.
 //!
 //! A call is sent on the current link, and again on later ones, until a leader has certainly run
 //! it. Each change has a rising *serial number*, by which the next leader recognises a repetition.
@@ -12,9 +12,8 @@
 //! - Any other change is answered when it is durable. It occupies a *slot*, a numbered record in
 //!   which the leader stores the result, so that a repetition is answered instead of applied twice.
 //!
-//! A read is served from the handle's *window* (data that an earlier read has requested in
-//! advance), from the block stores if the leader names the file's content by its CID, or by the
-//! leader itself.
+//! A read is served from the handle's read window, from the block stores if the leader names the
+//! file's content by its CID, or by the leader itself.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,8 +1,7 @@
 //! Runs the calls of one session on the leader's filesystem.
 //!
-//! A *session* is the leader's state for the connection of one node's mount. That mount is a
-//! *client* if it can resume the session after a failover. If all of a file's data is committed,
-//! a read may be answered with its CID, by which the node fetches the data from the block stores.
+//! If all of a file's data is committed, a read may be answered with its CID, by which the node
+//! fetches the data from the block stores.
 //!
 //! The executor owns the files that the session has open, and translates the node's handle numbers
 //! into the leader's. It relies on the permission checks that the calling node's kernel has made.

@@ -1,7 +1,7 @@
 //! This node's record of the file locks that the cluster's leader has granted to its programs.
 //!
-//! After a failover, the node *reclaims* these locks from the new leader. One that it cannot
-//! reclaim is *lost*, and makes its holder's changes fail until it is unlocked or closed.
+//! After a failover, the node reclaims these locks from the new leader. One that it cannot reclaim
+//! is *lost*, and makes its holder's changes fail until it is unlocked or closed.
 //!
 //! A range is removed here before its release is sent to the leader, and added after the leader has
 //! granted it. So a reclaim never names a range that the old leader may have given to another node.

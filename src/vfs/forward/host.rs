@@ -4,9 +4,8 @@
 //! one session for each node's mount, its own included. While there is no leader, it can serve its
 //! own mount with a session that only reads.
 //!
-//! A *term* is one node's time as the leader. It begins with a *grace period*, in which the mounts
-//! (*clients*) of the previous leader restore their open files and locks. To *drain* a session is
-//! to make all of its changes durable and then end it, as before a planned change of leader.
+//! A term begins with a grace period, in which the clients of the previous leader restore their
+//! open files and locks. A session is drained before a planned change of leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! The route from a mount to its *session*, the leader's state that runs the mount's calls. It
-//! hides whether that session is on another node or in this process.
+//! The route from a mount to its session on the leader. It hides whether that session is on another
+//! node or in this process.
 
 use std::sync::Arc;
 

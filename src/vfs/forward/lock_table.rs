@@ -1,7 +1,7 @@
 //! The POSIX and `flock` locks of a whole cluster.
 //!
 //! The table has the locked byte ranges of each file. A range belongs to an owner, which is a
-//! process or an open file on one node. Each node's mount is known by its *session* number. A new
+//! process or an open file on one node. Each node's mount is known by its session number. A new
 //! lock replaces those of the same owner in its range, and is merged with neighbours of the same
 //! mode.
 //!

@@ -2,8 +2,8 @@
 //! filesystem calls of its mount.
 //!
 //! It decodes the calls, runs them concurrently in the node's session, and sends each answer when
-//! it is ready. The *session* holds the node's open files, and ends with the connection. A call's
-//! *weight* estimates its memory, and no further call is read while the total is at its limit.
+//! it is ready. The session holds the node's open files, and ends with the connection. No further
+//! call is read while the total weight of the calls is at its limit.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,12 +1,12 @@
 //! A session: the leader's state for one connection of one node's mount.
 //!
-//! In a cluster, one node is elected *leader* for a *term*. The other nodes forward the calls of
-//! their mounts to it.
+//! In a cluster, one node is elected leader for a term. The other nodes forward the calls of their
+//! mounts to it.
 //!
 //! A session ends with its connection, with the leader's term, or with the node's lease. No call
-//! has any effect after that. A *client* is a mount that can resume in a new session, where it
-//! *reclaims* its open files and locks. The old session's handles stay open until the client has
-//! done so, or has expired. Each term begins with a *grace period*, which is reserved for reclaims.
+//! has any effect after that. A client can resume in a new session, where it reclaims its open
+//! files and locks. The old session's handles stay open until the client has done so, or has
+//! expired. Each term begins with a grace period, which is reserved for reclaims.
 //!
 //! To *drain* a session is to make all of its changes durable and then end it.
 

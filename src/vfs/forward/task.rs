@@ -1,8 +1,6 @@
 //! Runs futures that may block on the local disk, and so must stay off the runtime's own threads.
 //!
-//! It also converts between futures and the steps of a [`Response`], in both directions. *Steps*
-//! are a function that is called repeatedly: each call returns the result, or a future to await
-//! before the next call.
+//! It also converts between futures and the steps of a [`Response`], in both directions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

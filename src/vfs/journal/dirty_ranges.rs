@@ -1,8 +1,8 @@
 //! The byte ranges of a file that changed since its last patch or commit.
 //!
-//! A small change is replicated as a *patch*: an entry in the journal with the bytes in these
-//! ranges. The alternative is a *commit*, which hashes the file into blocks and uploads those. Once
-//! a change cannot be described by ranges, the file has to be committed.
+//! A small change is replicated as a patch with the bytes in these ranges. The alternative is a
+//! commit, which hashes the file into blocks and uploads those. Once a change cannot be described
+//! by ranges, the file has to be committed.
 
 use std::ops::Range;
 

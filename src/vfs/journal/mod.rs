@@ -1,6 +1,5 @@
-//! The filesystem's side of the journal, which stores recent small changes on the backends. It
-//! turns writes into *patches* with the changed bytes, and later *seals* the patched files, which
-//! means that it commits them as ordinary blocks.
+//! The filesystem's side of the journal. It turns writes into patches, and later seals the patched
+//! files.
 
 pub(super) mod dirty_ranges;
 pub(super) mod patch;

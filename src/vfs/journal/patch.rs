@@ -1,13 +1,11 @@
-//! Puts a file's uncommitted changes into the journal, as a *patch* with the changed bytes.
+//! Puts a file's uncommitted changes into the journal, as a patch.
 //!
-//! The *journal* is a log of recent changes, which is stored on the backends in *records*. A patch
-//! makes a small change durable there without hashing. A file's patches form its *chain*, which
-//! applies to its last committed content, its *base*. The changed bytes come from the file's
-//! *staging*, the local overlay that holds its uncommitted writes.
+//! A patch makes a small change durable on the backends without hashing. The changed bytes come
+//! from the file's staging.
 //!
-//! The commit of a journaled file, called *sealing*, uploads every leaf (block of file data) that a
-//! write has touched. The changes of an open file therefore stay in the journal until sealing is
-//! worth its bytes (see `src/docs/design/metadata.md`).
+//! Sealing a journaled file uploads every leaf that a write has touched. The changes of an open
+//! file therefore stay in the journal until sealing is worth its bytes (see
+//! `src/docs/design/metadata.md`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,9 +1,9 @@
 //! Repairs the uncommitted data of a file that the local disk has damaged.
 //!
-//! Such data is in the file's *staging*, which has a checksum for each page. A damaged page can be
-//! neither read nor committed. Its right bytes may be in the *journal* on the backends, or in the
+//! Such data is in the file's staging, which has a checksum for each page. A damaged page can be
+//! neither read nor committed. Its right bytes may be in the journal on the backends, or in the
 //! file's committed content. The page's checksum decides whether they are. After a crash, there is
-//! only a checksum for each *chunk* of pages.
+//! only a checksum for each chunk of pages.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,13 +1,8 @@
 //! The journal's background work: committing journaled files, and dropping obsolete patches.
 //!
-//! A small change is replicated as a *patch* in a journal *record*, and a file's patches form its
-//! *chain*. *Sealing* is the commit of such a file, which hashes it into blocks. Closed files are
-//! sealed in batches, so that their blocks are uploaded in the same packs. Open ones are left to
-//! the commit timer. A chain is *released* once the sealed content is replicated. The next
-//! *checkpoint*, a copy of the metadata at one moment, then makes its records obsolete.
-//!
-//! A file's policy has a *level*, the copies that a write waits for, and a *target*, the copies to
-//! keep.
+//! Closed files are sealed in batches, so that their blocks are uploaded in the same packs. Open
+//! ones are left to the commit timer. A chain is *released* once the sealed content is replicated.
+//! The next checkpoint then makes its records obsolete.
 //!
 //! The same thread writes a record for the changes that no caller has synced, and a checkpoint for
 //! the backends that have no journal.

@@ -2,8 +2,8 @@
 //!
 //! The attributes that a program sees are the stored record, overlaid with what is still in memory:
 //! the size and times of uncommitted writes, and a pending access time. A change of size goes to
-//! the file's *staging*, which holds its uncommitted data, like a write. Any other change is stored
-//! in the metadata, and then applied to the open file.
+//! the file's staging, like a write. Any other change is stored in the metadata, and then applied
+//! to the open file.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

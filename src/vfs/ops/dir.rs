@@ -5,8 +5,8 @@
 //! hashes) of the directory and its ancestors are invalidated. An inode that loses its last name
 //! goes to [`Orphans`], which deletes it once nothing refers to it.
 //!
-//! A file is *busy* while a commit or sync holds its lock. A request that would have to wait for
-//! that lock fails early (`refuse_busy`), and is repeated later.
+//! A request that would have to wait for the lock of a busy file fails early (`refuse_busy`), and
+//! is repeated later.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,11 +1,10 @@
-//! Computes the CID of a file, or of a directory tree at one *cut*: a view of the tree at one
-//! moment that includes uncommitted data.
+//! Computes the CID of a file, or of a directory tree at one cut.
 //!
 //! A CID is an IPFS content identifier, and a [`Link`] is a CID with the sizes that a parent node
 //! stores for it. A file gets its CID from its commit, but a directory's is computed only on
 //! request. A walk builds the directory nodes bottom-up and writes them to the local store. Its
 //! results are cached, so the next walk enters only the directories that have changed. An imported
-//! inode keeps its original CID, which is stored as its *origin*, while it is unchanged.
+//! inode keeps its original CID, which is stored as its origin, while it is unchanged.
 
 use std::collections::HashSet;
 use std::sync::Arc;

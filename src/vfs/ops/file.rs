@@ -4,9 +4,7 @@
 //! Reads see the node's staged (uncommitted) writes on top of its committed content. The release of
 //! the last handle queues the file's commit, or frees the file if it has no name.
 //!
-//! On a *follower*, which shows another machine's changes, a file may be *patched*: its newest data
-//! exists only in that machine's journal. An operation that may wait runs in *steps*, each of which
-//! returns the result, or a future to await before the next step.
+//! On a follower, a file may be *patched*: its newest data exists only in the writer's journal.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,8 +2,8 @@
 //!
 //! An orphan is deleted when it has neither an open handle nor a kernel reference. Whichever of the
 //! two goes last calls [`Orphans::release_orphan`]. The next mount deletes what a crash left. In a
-//! cluster, an orphan that another node has open is *kept*: the metadata lists it, so that it is
-//! not deleted and that node can reopen it on the next leader.
+//! cluster, an orphan that another node has open is kept: the metadata lists it, so that it is not
+//! deleted and that node can reopen it on the next leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
 //! Creates snapshots and removes them.
 //!
 //! A snapshot is a read-only copy of a directory tree, which shares its files' content. It is made
-//! from a *cut*: a view of the tree at one moment that includes uncommitted data.
+//! from a cut.
 
 use std::sync::Arc;
 

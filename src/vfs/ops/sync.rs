@@ -1,14 +1,13 @@
 //! The steps of `close` and `fsync`, which make a file's data and name as durable as its policy
 //! requires.
 //!
-//! A sync runs in *steps*: each either finishes it, or returns a future to await before the next.
-//! The policy's *level* says how many copies of the data it waits for. Its *quorum* adds whether it
-//! also waits for the required copies of the metadata, as an `fsync` does.
+//! A sync runs in steps. The policy's level says how many copies of the data it waits for. Its
+//! *quorum* adds whether it also waits for the required copies of the metadata, as an `fsync` does.
 //!
-//! Small changes go into a *record* of the replicated journal, as a *patch*; a file's patches form
-//! its *chain*. Otherwise the file is *committed*, which hashes it into blocks. The sync then waits
-//! for the replicas of those blocks, and after that for the metadata with the file's name. Metadata
-//! is replicated in a record, or else in a *checkpoint*, a copy of it at one moment.
+//! Small changes go into a record of the replicated journal, as a patch. Otherwise the file is
+//! *committed*, which hashes it into blocks. The sync then waits for the replicas of those blocks,
+//! and after that for the metadata with the file's name. Metadata is replicated in a record, or
+//! else in a checkpoint.
 //!
 //! If another writer's commit replaces the content meanwhile, the sync also waits for the new
 //! content, because the metadata that it makes durable refers to the newest one.

@@ -1,9 +1,9 @@
 //! Changes the data of regular files: write, truncate, allocate, and share content.
 //!
-//! A change goes into the file's *staging*, an overlay that leaves the committed content (its
-//! *base*) as it is until the next commit. It runs under the file's state lock, and charges any
-//! growth to the quotas before it is applied. Its range is noted as *unjournaled*, so that a sync
-//! can replicate just those bytes, as a patch in the journal.
+//! A change goes into the file's staging, and leaves its base as it is until the next commit. It
+//! runs under the file's state lock, and charges any growth to the quotas before it is applied. Its
+//! range is noted as *unjournaled*, so that a sync can replicate just those bytes, as a patch in
+//! the journal.
 //!
 //! Sharing content is the exception: it commits another file's root CID directly.
 

@@ -3,7 +3,7 @@
 //! Stored attributes and ACLs are rows in the metadata. A virtual attribute is computed when it is
 //! read, and shows a file's CID (its content hash), replicas, state or replication policy. Only the
 //! policy can be set. A CID may need a commit or a tree walk first, so virtual attributes are read
-//! in *steps*: each returns the value, or a future to await before the next step.
+//! in steps.
 
 use std::sync::Arc;
 

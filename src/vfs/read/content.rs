@@ -3,11 +3,10 @@
 //! Content is a DAG whose leaves hold the file's bytes. A read finds the leaves of its range by
 //! walking the DAG, or by a binary search if the open file has cached its *leaf list*. Ranges
 //! without a leaf are holes, and so are leaves of only zeros. A leaf that the local store lacks is
-//! loaded through [`DemandFetch`]. A file's uncommitted writes are in its *staging*, an overlay on
-//! top of the content.
+//! loaded through [`DemandFetch`].
 //!
-//! On a *follower*, which shows another machine's changes, a file's newest data may exist only as
-//! *patches* in that machine's journal. Those are laid over the committed content.
+//! On a follower, a file's newest data may exist only as patches in the writer's journal. Those are
+//! laid over the committed content.
 //!
 //! [`ContentReader`] has an entry point for each way in which a file's bytes are needed:
 //!

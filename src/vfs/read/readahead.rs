@@ -5,10 +5,9 @@
 //! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a
 //! close ends the sequence: fetches in flight complete and are kept, but no more are started.
 //!
-//! A *leaf* is one block of file data, and a *batch* is the range of one window. The *lead* is how
-//! many bytes before the start of the most recent window the reader triggers the next one. If the
-//! local store is a cache, the windows and the lead stay within the part of it that is this
-//! reader's *share* (`store::cache::upcoming`).
+//! A *batch* is the range of one window. The *lead* is how many bytes before the start of the most
+//! recent window the reader triggers the next one. If the local store is a cache, the windows and
+//! the lead stay within the part of it that is this reader's *share* (`store::cache::upcoming`).
 //!
 //! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it
 //! costs three comparisons per read.

@@ -1,7 +1,7 @@
 //! Tests when synced staging files are removed from disk after they are discarded.
 //!
-//! A *staging file* holds a file's uncommitted data. One that is no longer in use is first set
-//! *aside*, and may be removed only once no durable record refers to it.
+//! A staging file that is no longer in use is first set *aside*, and may be removed only once no
+//! durable record refers to it.
 
 use super::support::volume::{Storage, TestVolume, wait_until};
 use crate::store::StoreError;

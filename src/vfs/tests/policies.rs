@@ -1,7 +1,6 @@
 //! Tests that pins follow the policies of the directories that contain their files.
 //!
-//! A *pin* is a file's content together with the copies that it must have. After a policy change, a
-//! background *walk* of the tree updates the existing pins.
+//! After a policy change, a background walk of the tree updates the existing pins.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

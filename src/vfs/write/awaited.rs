@@ -1,8 +1,8 @@
 //! Tracks the files whose latest synced changes may be in a journal that has not been read.
 //!
-//! A file's *chain* is the series of journal patches since its last commit. After a recovery
-//! without some backend, a chain can lack patches. Such a file must not be opened, because a
-//! program would then continue from an outdated state. It can still be deleted or replaced.
+//! After a recovery without some backend, a file's chain can lack patches. Such a file must not be
+//! opened, because a program would then continue from an outdated state. It can still be deleted or
+//! replaced.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Slows writers down to the speed of the uploads when a cache is about to fill its disk.
 //!
-//! When the local store is a cache, a background task, the *evictor*, frees space in *passes*. It
-//! can only evict data that is committed, uploaded and verified, so even a file that is still being
-//! written has to be committed to make space.
+//! When the local store is a cache, the evictor frees space in passes. It can only evict data that
+//! is committed, uploaded and verified, so even a file that is still being written has to be
+//! committed to make space.
 //!
 //! Writers therefore wait in *rounds*. A round commits the dirty files, and ends once the work that
 //! was queued at its start is done and the evictor has run again. Several rounds that free nothing

@@ -1,9 +1,8 @@
 //! Commits that are blocked until blocks of the file's base content are fetched from a backend.
 //!
-//! A commit hashes a file's changed *leaves*, which are its blocks of data. If a leaf was only
-//! partly overwritten, the rest comes from the *base*, the file's last committed content. If that
-//! is not in the local store, the file leaves its batch, so that the other files need not wait for
-//! the download.
+//! A commit hashes a file's changed leaves. If a leaf was only partly overwritten, the rest comes
+//! from the file's base. If that is not in the local store, the file leaves its batch, so that the
+//! other files need not wait for the download.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -4,9 +4,8 @@
 //! new root CIDs in one transaction (see `src/docs/design/writes.md`). Each file's state is locked
 //! while its batch runs, so concurrent writes wait and none is lost.
 //!
-//! A file's uncommitted data is in its *staging*, which overlays its last committed content, the
-//! *base*. A staging file that holds whole *leaves* (blocks of file data) is *sealed*: it becomes a
-//! *segment*, one of the local store's own data files, so that its data need not be copied.
+//! A staging file that holds whole leaves is sealed: it becomes a segment of the local store, so
+//! that its data need not be copied.
 //!
 //! A failure is *latched*, that is, stored in the file for its handles to report. The file keeps
 //! its staged data, and is retried.

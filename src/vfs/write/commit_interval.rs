@@ -6,12 +6,11 @@
 //! 1. flushes the staging of every file that has been dirty for most of the interval, as `fsync`
 //!    does when it need not wait for a backend. Nothing is hashed;
 //! 2. queues a commit of every file that has been dirty for the longer replication interval. A
-//!    commit hashes the changed blocks only. Scattered changes go into the *journal* instead, the
-//!    log of small changes that is kept on the backends;
+//!    commit hashes the changed blocks only. Scattered changes go into the journal instead;
 //! 3. flushes the metadata's write-ahead log.
 //!
-//! A tick of an idle volume does no I/O. A file's *staging* holds its uncommitted data. A failure
-//! is *latched*: it is stored in the file, whose handles report it at their next write or sync.
+//! A tick of an idle volume does no I/O. A failure is latched, and the file's handles report it at
+//! their next write or sync.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

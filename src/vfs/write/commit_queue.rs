@@ -1,6 +1,6 @@
 //! The commit queue: batching, backpressure, and the threads that drain it.
 //!
-//! A *commit* hashes the changes of a batch of files, and makes them durable with one disk flush.
+//! A commit hashes the changes of a batch of files, and makes them durable with one disk flush.
 //! Files that no caller waits for are delayed briefly, so that many share one flush. A caller that
 //! waits, memory pressure or a long queue ends the delay. When the queue is full, writers block for
 //! a bounded time.

@@ -5,10 +5,8 @@
 //! unchanged parts of the file's base content, and returns a commit: the new root CID and the
 //! record that replication keeps for it.
 //!
-//! *Leaves* are the blocks that hold file data, and *nodes* the blocks above them. The *base* is
-//! the file's last committed content. A *profile* determines how a file is split into blocks.
-//! A *policy* says how many copies a content needs. A file has one for each directory that links to
-//! it, and records refer to them by their *policy numbers*.
+//! A file has a policy for each directory that links to it, and records refer to them by their
+//! policy numbers.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! Makes files readable again after a crash, or after a recovery from the backends.
 //!
-//! A file's uncommitted changes are kept in a *staging file*, on top of its last committed content,
-//! the *base*. Once they are synced, a *staged record* in the metadata describes them. Small
-//! changes may also be in the *journal* on the backends, as *patches*. A file's patches form its
-//! *chain*, which is *sealed* once a commit has turned its changes into content.
+//! A file's uncommitted changes are kept in a staging file. Once they are synced, a staged record
+//! in the metadata describes them. Small changes may also be in the journal on the backends, as
+//! patches.
 //!
 //! A crash leaves staging files, which the next mount *adopts* as uncommitted changes and then
 //! commits. A recovery leaves patches instead, which it has downloaded and *saved* locally. Those

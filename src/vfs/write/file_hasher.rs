@@ -1,12 +1,9 @@
 //! The first step of a commit: turns the staged data of one file into blocks and a content record.
 //!
-//! A *leaf* is a block of file data, and takes one of two routes into the local store. If it is a
-//! plain range of the *staging file* that holds the uncommitted data, it stays there, and that file
-//! becomes a *segment* of the store. Every other block is appended to the store's shared *pack*.
-//! Nothing here is durable yet; the committer flushes the blocks of a whole batch at once.
-//!
-//! The *base* is the file's last committed content, and a *profile* determines how a file is split
-//! into blocks.
+//! A leaf takes one of two routes into the local store. If it is a plain range of the staging file,
+//! it stays there, and that file becomes a segment of the store. Every other block is appended to
+//! the store's shared pack. Nothing here is durable yet; the committer flushes the blocks of a
+//! whole batch at once.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -1,8 +1,7 @@
 //! The leaf hashes of one staging that were computed before its commit.
 //!
-//! A *staging* holds a file's uncommitted bytes, and a *leaf* is one block of file data. Each write
-//! to a leaf raises that leaf's *generation*. A hash is kept with the generation that it was
-//! computed for, so the commit can tell whether it is still valid.
+//! Each write to a leaf raises that leaf's *generation*. A hash is kept with the generation that it
+//! was computed for, so the commit can tell whether it is still valid.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,9 +1,9 @@
 //! The write path: from staged bytes to durable, content-addressed blocks.
 //!
-//! Written bytes are first *staged*: they are kept unhashed, in memory or in a staging file. A
-//! *flush* makes them durable in that form. A *commit* hashes them into blocks, makes those durable
-//! and gives the inode its new root CID. Small changes can also reach the backends before their
-//! commit, as *patches* in the journal. See `src/docs/design/writes.md`.
+//! Written bytes are first staged. A *flush* makes them durable in that form. A commit hashes them
+//! into blocks, makes those durable and gives the inode its new root CID. Small changes can also
+//! reach the backends before their commit, as patches in the journal. See
+//! `src/docs/design/writes.md`.
 
 pub(super) mod awaited;
 pub(super) mod backpressure;

@@ -1,8 +1,8 @@
 //! The age and size of a file's uncommitted changes.
 //!
-//! A change becomes safer in stages. A *flush* makes it durable on the local disk. The *journal*
-//! can carry it to the backends. A *commit* hashes it into blocks, after which the file is *clean*.
-//! The *commit timer* takes these steps for files that no program syncs.
+//! A change becomes safer in stages. A flush makes it durable on the local disk. The journal can
+//! carry it to the backends. A commit hashes it into blocks, after which the file is *clean*. The
+//! *commit timer* takes these steps for files that no program syncs.
 //!
 //! The summary has a lock of its own, so that the timer and `cairn status` can read it while a
 //! commit holds the file's state. All instants come from the injected clock.

@@ -1,6 +1,6 @@
 //! Makes staged bytes durable without hashing them.
 //!
-//! A file's uncommitted bytes are *staged* in memory or in a staging file. A staged record in the
+//! A file's uncommitted bytes are staged in memory or in a staging file. A staged record in the
 //! metadata names that file and its valid pages. Small files and small appends are stored in the
 //! record itself. See `src/docs/design/writes.md`.
 //!

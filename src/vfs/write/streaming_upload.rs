@@ -1,9 +1,8 @@
 //! Streaming upload: sends the leaves of a sequential write to backends before the file is
 //! committed. See `src/docs/design/writes.md`.
 //!
-//! *Leaves* (blocks of file data) are uploaded in groups, called *runs*. A leaf is *retained* in
-//! memory for its upload if the budget allows, and is otherwise read again from the *staging file*,
-//! which holds the file's uncommitted data.
+//! Leaves are uploaded in runs. A leaf is *retained* in memory for its upload if the budget allows,
+//! and is otherwise read again from the staging file.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,11 +1,10 @@
-//! Write-behind: hashes full *leaves* (blocks of file data) behind a sequential writer, so that the
-//! commit only has to hash the tail. Each write to a leaf raises its *generation*, and a hash is
-//! valid only while that is unchanged. Leaves whose background hash is late, dropped or failed are
-//! hashed by the commit.
+//! Write-behind: hashes full leaves behind a sequential writer, so that the commit only has to hash
+//! the tail. Each write to a leaf raises its generation, and a hash is valid only while that is
+//! unchanged. Leaves whose background hash is late, dropped or failed are hashed by the commit.
 //!
-//! A long stream would occupy the page cache twice, as the FUSE file and as the *staging file*
-//! that holds its uncommitted data. Leaves are therefore evicted from the staging file's cache once
-//! they are hashed and either uploaded or not due for upload.
+//! A long stream would occupy the page cache twice, as the FUSE file and as the staging file.
+//! Leaves are therefore evicted from the staging file's cache once they are hashed and either
+//! uploaded or not due for upload.
 //!
 //! The queue and its threads are in the module `hash_queue`.
 

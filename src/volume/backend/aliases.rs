@@ -1,9 +1,8 @@
 //! Detects two URLs that lead to one backend, and merges such duplicates.
 //!
-//! A backend stores a *marker* with a random id. A copy of a backend has the same id, so equal ids
-//! do not prove that two URLs are aliases. That is confirmed by the directory's inode, or by
-//! writing a *name* (a small entry that points to a CID) through one URL and looking for it through
-//! the other.
+//! A backend stores a marker with a random id. A copy of a backend has the same id, so equal ids do
+//! not prove that two URLs are aliases. That is confirmed by the directory's inode, or by writing a
+//! name through one URL and looking for it through the other.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

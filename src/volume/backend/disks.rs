@@ -1,7 +1,7 @@
 //! Finds the physical disks below the local store and the backends on this machine.
 //!
-//! A *location* is the local store or a backend. Copies in one *failure domain* count as one, and
-//! by default each filesystem is a domain. Two filesystems may share a physical disk, however.
+//! By default, each filesystem is a failure domain. Two filesystems may share a physical disk,
+//! however.
 //!
 //! If there are enough independent disks for the wanted number of copies, the planner of replicas
 //! counts disks, and moves copies accordingly. Otherwise it counts filesystems, so that writes go

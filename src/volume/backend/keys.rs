@@ -1,8 +1,7 @@
 //! Moves the keyring between a volume folder and its encrypted backends.
 //!
-//! The *keyring* holds a volume's encryption keys. Each encrypted backend stores it in *key files*,
-//! which a *credential* (a passphrase or a key) opens. A *slot* of the keyring gives access to one
-//! credential. Setting up a backend writes the key files, and a machine that lacks the keyring
+//! Each encrypted backend stores the keyring in key files, which a *credential* (a passphrase or a
+//! key) opens. Setting up a backend writes the key files, and a machine that lacks the keyring
 //! imports it from them.
 
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Removes a backend from the configuration and the metadata.
 //!
-//! The backend first gets a *tombstone*, a record that lists the remaining backends. A machine that
-//! knows only the removed backend finds the volume through it.
+//! The backend first gets a tombstone, which lists the remaining backends. A machine that knows
+//! only the removed backend finds the volume through it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,7 +1,6 @@
 //! Builds the folder of a follower from the backends, without writing to them.
 //!
-//! A follower shows a volume that another machine writes. Its folder starts from that writer's
-//! newest *checkpoint*, a saved state of the metadata. The module `tail` keeps it current
+//! The folder starts from the writer's newest checkpoint. The module `tail` keeps it current
 //! afterwards.
 
 use std::path::Path;

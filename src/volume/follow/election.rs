@@ -4,11 +4,7 @@
 //! the volume has voting stores, a majority of them suffices. Otherwise the node needs every
 //! writable backend, unless the user forces the takeover.
 //!
-//! To *fence* a leader is to stop it from acknowledging further writes. A *survey* is the state
-//! that was read from each reachable backend. A *voter*, or voting store, is a node's own store,
-//! and a *ballot* holds the responses of the voters. A *term* is one leader's time in office, and
-//! each has a higher *epoch* than the one before. A *tombstone* marks a backend that was removed
-//! from the volume.
+//! A *ballot* holds the responses of the voters.
 
 use std::time::Duration;
 

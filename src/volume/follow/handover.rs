@@ -3,10 +3,6 @@
 //! A node starts a new session whenever its role changes. A leader that hands over uploads all its
 //! changes first. A standby, which is a former leader, compares its tree with the backends to find
 //! out whether it may lead again.
-//!
-//! A *survey* is the state that was read from the reachable backends. The *voters* are the nodes'
-//! own disks, of which a leader needs a majority. A *tombstone* marks a backend that was removed
-//! from the volume, and lists the remaining ones. Each new leader has a higher *epoch*.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -5,10 +5,6 @@
 //!
 //! The successor has all acknowledged changes if every acknowledgement has waited for the journal
 //! of a backend. A leader keeps a marker file for as long as that holds.
-//!
-//! A *standby* is a former leader that still shows its own tree. *Voters* are the nodes' own disks,
-//! in a cluster that uses them as backends. A *survey* has the newest checkpoint of each reachable
-//! backend.
 
 use std::fs;
 use std::fs::File;

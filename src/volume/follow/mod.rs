@@ -1,13 +1,12 @@
 //! Volumes that another machine writes. See `src/docs/design/clusters.md`.
 //!
-//! A *follower* shows the changes of the machine that writes the volume. `create` builds a
-//! follower's folder, `tail` keeps its tree current, and `settings` copies the writer's policies
-//! and backends.
+//! `create` builds a follower's folder, `tail` keeps its tree current, and `settings` copies the
+//! writer's policies and backends.
 //!
-//! In a cluster, the nodes elect the writer, which is called the *leader*. A node changes its role
-//! by starting a new *session*, a new `Volume` on the metadata that is already open. `handover`
-//! prepares and ends the old session. `readiness` tells whether a node could accept writes, and
-//! `leftovers` deals with the changes of a former leader that its successor lacks.
+//! In a cluster, a node changes its role by starting a new session, a new `Volume` on the metadata
+//! that is already open. `handover` prepares and ends the old session. `readiness` tells whether a
+//! node could accept writes, and `leftovers` deals with the changes of a former leader that its
+//! successor lacks.
 
 pub(crate) mod cluster;
 pub(crate) mod create;

@@ -2,9 +2,6 @@
 //!
 //! An *obstacle* is a reason why it cannot, worded as a clause for the user in which "it" is the
 //! node. The functions that look for one return `None` if there is none.
-//!
-//! A *store* is a node's own disk, used as a backend. The stores that count in elections are the
-//! *voters*, and a voter is *in sync* if it has every acknowledged write.
 
 use crate::replication::machine::{Candidate, DomainSet};
 use crate::replication::voting::{Election, MIN_VOTERS};

@@ -1,7 +1,6 @@
 //! Copies the writer's policies and backends from a manifest into a follower's `cairn.toml`.
 //!
-//! A *follower* shows the changes of the machine that writes the volume. The *manifest* of each of
-//! that writer's checkpoints records its settings.
+//! The manifest of each of the writer's checkpoints records its settings.
 
 use std::collections::BTreeMap;
 use std::path::Path;

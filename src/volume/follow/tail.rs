@@ -3,13 +3,9 @@
 //! Each update reads the writer's new changes from the backends. A new checkpoint also carries the
 //! writer's policies and list of backends, which the follower adopts.
 //!
-//! In a cluster, the nodes' own disks may be backends, and are then called *voters*. They may hold
-//! changes that were never acknowledged. An update therefore stops at the leader's *watermark*, the
-//! last change that no failover can take back. Without a leader, the tree stays where it is.
-//!
-//! A *head* is a checkpoint on a backend. A *patch* is a change to a file that is still only in the
-//! journal. A *tombstone* marks a removed backend, and lists the remaining ones. A backend's
-//! *marker* file holds a unique ID, which identifies its storage.
+//! In a cluster, the nodes' own disks may be voters. They may hold changes that were never
+//! acknowledged. An update therefore stops at the leader's watermark. Without a leader, the tree
+//! stays where it is.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,7 @@
 //! Records the folder that a volume has adopted, and protects the directory below its mount.
 //!
 //! `cairn adopt` moves a folder's files into a volume, which is then mounted at the same path. The
-//! empty directory below the mount is *closed*: its mode denies access. A program that mirrors the
+//! empty directory below the mount is closed: its mode denies access. A program that mirrors the
 //! folder while it is not mounted then fails, where it would otherwise delete the mirror.
 //!
 //! An early release, 95125673, adopted folders without recording that. [`was_adopted`] recognises

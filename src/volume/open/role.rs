@@ -1,8 +1,7 @@
 //! Defines the role of a session: whether it writes the volume, follows another machine or only
 //! reads.
 //!
-//! A *session* lasts from opening a volume to closing it. A cluster's node starts a new one
-//! whenever its role changes.
+//! A cluster's node starts a new session whenever its role changes.
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
 //! Rebuilds damaged metadata from what the volume's folder holds, without a backend.
 //!
 //! Damage to the block index alone loses nothing, because the index can be rebuilt from the block
-//! store. For any other damage, the newest intact local checkpoint is loaded into a *stage*, which
-//! is new metadata beside the old, and the intact part of the write-ahead log is applied to it. The
-//! damaged files are kept.
+//! store. For any other damage, the newest intact local checkpoint is loaded into a stage beside
+//! the old metadata, and the intact part of the write-ahead log is applied to it. The damaged files
+//! are kept.
 //!
 //! Both repairs are safe against crashes. The stage is built in `rebuild/`, and committed by
 //! writing a marker file there. [`finish`] then moves a stage with that marker into place, and

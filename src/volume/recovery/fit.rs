@@ -1,7 +1,7 @@
 //! Chooses the role of a recovered volume's local store if its data does not fit the disk.
 //!
-//! The local store is normally a *replica*, which holds every file. A *cache* holds only recently
-//! used data, and does not count as a copy.
+//! The local store is normally a replica, which holds every file. A cache holds only recently used
+//! data, and does not count as a copy.
 
 use std::ops::ControlFlow;
 use std::path::Path;

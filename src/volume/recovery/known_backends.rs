@@ -1,8 +1,8 @@
 //! Matches the backend that the user named for a recovery with those that the checkpoint lists.
 //!
 //! The user may reach a backend under a new address, such as a disk at another mount point. It is
-//! recognised by its id, its address or the unique ID in its *marker* file, and the list is
-//! corrected accordingly.
+//! recognised by its id, its address or the unique ID in its marker file, and the list is corrected
+//! accordingly.
 
 use crate::backends::BackendSpec;
 use crate::metadata::{BackendRecord, MetadataError, Namespace};

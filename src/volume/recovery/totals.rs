@@ -1,7 +1,4 @@
 //! Counts the files of a recovered volume, for the report of the recovery.
-//!
-//! An *orphan* is a file that was deleted while it was open. A *chain* has the changes to a file
-//! that only the journal has.
 
 use super::Recovery;
 use crate::metadata::{MetadataError, Namespace};

@@ -4,8 +4,7 @@
 //! The newest state on a backend that lagged has gaps, which a recovery fills file by file. The
 //! result can mix moments: it may keep the deletion of a file, and lack the file that replaced it.
 //!
-//! A restore point is *marked* for each backend that was known to have all of its data. A point
-//! that is *held* does not expire.
+//! A restore point is marked for each backend that was known to have all of its data.
 
 use std::collections::BTreeSet;
 

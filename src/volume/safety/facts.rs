@@ -1,13 +1,8 @@
 //! The inputs of the verdict on a volume's safety. They are plain values, so that the rules in
 //! `verdict` perform no I/O and can be tested without a volume.
 //!
-//! A backend has the metadata as a *checkpoint*, and the changes since then in its *journal*. In a
-//! cluster, a *voter* is a node's own disk, and the *in-sync set* are the voters that have every
-//! acknowledged write.
-//!
-//! A copy of a file is *good* unless it is known to be corrupt or lost. A good copy is *trusted*
-//! unless its backend has become suspect since the copy was last verified. The *grace period* is
-//! the time for which the copies on an unreachable backend still count. A removable disk counts as
+//! A copy of a file is good unless it is known to be corrupt or lost. A good copy is trusted unless
+//! its backend has become suspect since the copy was last verified. A removable disk counts as
 //! *unplugged* only while it has been absent for no longer than its option `max_away=` allows.
 
 use crate::backends::Withheld;

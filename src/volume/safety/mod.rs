@@ -4,9 +4,9 @@
 //! judgement performs no I/O, so each rule can be tested on constructed facts. Its result is a list
 //! of *conditions*, which the status shows and from which `alarms` raises alarms.
 //!
-//! A *location* is a backend or the local store. The *holders* of a file are the locations with a
-//! copy of it, and the *coverage* counts the files for each set of holders. A backend's *last
-//! complete restore point* is the newest one of which it has all data. [`WholePoints`] tracks it.
+//! The *holders* of a file are the locations with a copy of it, and the *coverage* counts the files
+//! for each set of holders. A backend's *last complete restore point* is the newest one of which it
+//! has all data. [`WholePoints`] tracks it.
 
 mod alarms;
 mod facts;

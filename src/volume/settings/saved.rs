@@ -5,9 +5,8 @@
 //! access can see them. The settings that only the owner may set belong to the machine, so they are
 //! listed but not saved.
 //!
-//! The *protections* are the schedules, hooks and API tokens. They run programs and grant access,
-//! so a recovery enables them only if they come from an encrypted backend, which authenticates
-//! them.
+//! The protections run programs and grant access, so a recovery enables them only if they come from
+//! an encrypted backend, which authenticates them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,9 @@
 //! Holds the settings that other nodes have sent through an open etcd, until the owner confirms or
 //! discards them.
 //!
-//! etcd is *open* if it accepts clients without credentials. Anyone can then join the cluster, so
-//! new hooks, tokens, schedules and sources of credentials are *held*: they do not take effect, and
-//! are not passed on to other nodes. Securing etcd does not release them.
-//!
-//! A *register* is one shared setting, with the version of its last change.
+//! Anyone can join a cluster whose etcd is open, so new hooks, tokens, schedules and sources of
+//! credentials are *held*: they do not take effect, and are not passed on to other nodes. Securing
+//! etcd does not release them.
 
 use std::path::Path;
 

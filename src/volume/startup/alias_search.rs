@@ -1,8 +1,7 @@
 //! Finds the configured backends that may be the same storage under two URLs.
 //!
-//! Such backends are *aliases*. They have the same ID in their *marker* file, but so has a copy of
-//! a backend. A probe, which writes through one URL and reads through the other, tells the two
-//! apart.
+//! Aliases have the same ID in their marker file, but so has a copy of a backend. A probe, which
+//! writes through one URL and reads through the other, tells the two apart.
 
 use super::Attached;
 use crate::runtime::Bridge;

@@ -1,8 +1,7 @@
 //! The threads that maintain the event log.
 //!
-//! New events are *flushed* from memory to the metadata. From time to time they are *sealed*, which
-//! moves them into an immutable file. Sealed files are uploaded to the backends, and expire by age
-//! and size.
+//! New events are *flushed* from memory to the metadata. From time to time they are sealed into an
+//! immutable file. Sealed files are uploaded to the backends, and expire by age and size.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,8 +1,7 @@
 //! Delivers alarms to commands, webhooks and e-mail recipients.
 //!
-//! Each such destination is a *hook*. A `Fire` is a change of an alarm, which was raised or
-//! cleared. A per-hook rate limit decides whether it is sent at once as a `Notice`, deferred or
-//! only counted.
+//! A `Fire` is a change of an alarm, which was raised or cleared. A per-hook rate limit decides
+//! whether it is sent at once as a `Notice`, deferred or only counted.
 //!
 //! Each delivery runs as a separate task with a timeout. Its outcome is logged and counted in the
 //! metrics, and a failure also emits an event. Secrets are read at delivery time and never appear

@@ -5,9 +5,9 @@
 //! journaled writes, and the earlier versions of files have been copied off it. If it is lost,
 //! those versions are abandoned.
 //!
-//! A *draining* backend is one whose copies are being moved elsewhere. To *evacuate* it is to copy
-//! those earlier versions off it. A backend has a *whole state* if it has all data of some restore
-//! point, so that a recovery from it could show the volume exactly as it was at one moment.
+//! To *evacuate* a draining backend is to copy those earlier versions off it. A backend has a
+//! *whole state* if it has all data of some restore point, so that a recovery from it could show
+//! the volume exactly as it was at one moment.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -4,9 +4,6 @@
 //! One thread polls the state that the other components keep. Cheap checks run on every poll, and
 //! those that read the disk run less often. An alarm about a threshold has hysteresis: it is raised
 //! at the limit, and cleared only well below it.
-//!
-//! A *pin* is a file's content, with the copies that it must have. A *location* is a backend or the
-//! local store.
 
 use std::collections::HashMap;
 use std::sync::Arc;

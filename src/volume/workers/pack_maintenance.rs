@@ -1,4 +1,4 @@
-//! The worker that maintains the *packs* on each backend: the objects that store many blocks.
+//! The worker that maintains the packs on each backend.
 //!
 //! It keeps their stored index up to date, verifies the label that describes each pack, and deletes
 //! packs that were replaced once their grace period has passed.

@@ -1,14 +1,13 @@
 //! Completes the work that a recovery or a crash has left to the mount:
 //!
 //! - Repairing files from the journal of a backend that was unreachable. The journal has the recent
-//!   changes to files as *patches*.
-//! - The *rollback*, which returns each file whose data reached no backend to an earlier version.
-//!   It waits until every backend has responded or has been removed.
+//!   changes to files as patches.
+//! - The rollback, which returns each file whose data reached no backend to an earlier version. It
+//!   waits until every backend has responded or has been removed.
 //! - Checking that the backends have every block of the large files.
 //! - Keeping track of the contents that exist nowhere, in `lost_contents`.
 //!
-//! The first two begin with a *survey*, which reads the newest state of each reachable backend. The
-//! *tree* is this machine's metadata, with its files and directories.
+//! The first two begin with a survey.
 
 mod lost_contents;
 

@@ -2,10 +2,9 @@
 //! can. See `src/docs/design/recovery.md`.
 //!
 //! The check opens a second handle as `cairn recover` does, without the volume's pack index. That
-//! reads the backend's marker file, its key files and its *pack head*, which records deletions.
-//! Then it reads the newest *manifest*, which lists the files of a metadata checkpoint, and looks
-//! for those files. A *pack* is an object that stores many blocks. Only the manifest's own pack is
-//! indexed, so the cost does not grow with the data.
+//! reads the backend's marker file, its key files and its pack head. Then it reads the newest
+//! manifest, and looks for the files that it lists. Only the manifest's own pack is indexed, so the
+//! cost does not grow with the data.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,8 +1,4 @@
 //! The page that shows the nodes of a cluster, or the lag of a follower.
-//!
-//! The nodes of a cluster elect one *leader*, which writes to the volume. The *epoch* increases
-//! with each new leader. A *follower* shows another machine's changes, and its *lag* is how far it
-//! is behind.
 
 use maud::{Markup, html};
 

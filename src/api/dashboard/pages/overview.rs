@@ -3,8 +3,8 @@
 //! The page leads with the verdict and the next step, followed by the key figures, the backends and
 //! recent events. The browser refreshes each part that is marked `data-live`.
 //!
-//! Copies are counted per *pin*, which is a file's content together with the copies that it must
-//! have. Identical files share one pin, so the numbers of pins and of files can differ.
+//! Copies are counted per pin. Identical files share one pin, so the numbers of pins and of files
+//! can differ.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The page that lists, creates, restores and deletes snapshots.
 //!
 //! A snapshot is a read-only copy of a folder at one moment. Some of the listed ones are restore
-//! points, on which a *hold* can be placed to protect them from expiry and removal.
+//! points, on which a hold can be placed.
 //!
 //! Restoring and deleting each have a confirmation page, which the query selects. Every form posts
 //! to [`change`], which runs the action as a job and shows a failure at the field that caused it.

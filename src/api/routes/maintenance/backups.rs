@@ -1,9 +1,8 @@
 //! Routes that create, list, verify, restore and prune backups.
 //!
-//! A *target* is the place in which a series of backups is stored. A request names it by a
-//! `backup_path` in one of the directories of the `backup.folders` setting, or by a `schedule` that
-//! writes to it. These routes accept no encryption key: keys come from the schedules that use the
-//! target.
+//! A request names a target by a `backup_path` in one of the directories of the `backup.folders`
+//! setting, or by a `schedule` that writes to it. These routes accept no encryption key: keys come
+//! from the schedules that use the target.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,7 +1,7 @@
 //! The route for garbage collection.
 //!
 //! Garbage is data that nothing refers to any more. It is kept for a grace period before it is
-//! deleted. A request covers one *location*, which is a backend or the local store, or all of them.
+//! deleted. A request covers one location or all of them.
 
 use axum::extract::State;
 use axum::response::Response;

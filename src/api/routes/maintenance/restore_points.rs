@@ -1,7 +1,6 @@
 //! Routes that list, compare and restore the earlier states of files.
 //!
-//! An earlier state comes from a snapshot or from a *restore point*, which is a past state of the
-//! whole volume that Cairn has retained automatically.
+//! An earlier state comes from a snapshot or from a restore point.
 
 use axum::Json;
 use axum::extract::State;

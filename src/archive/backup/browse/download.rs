@@ -1,9 +1,9 @@
 //! Streams a file of a backup, or a directory as a tar archive.
 //!
-//! A backup stores its blocks in *parts*: archives that can only be read from their start, and that
-//! hold blocks in any order. The output is therefore assembled in a temporary file, one *window* at
-//! a time. Headers are written into the window at once, and a *gap* is left for each leaf of file
-//! data. When the window is full, each part that it needs is read once to fill the gaps.
+//! A backup's parts can only be read from their start, and hold blocks in any order. The output is
+//! therefore assembled in a temporary file, one *window* at a time. Headers are written into the
+//! window at once, and a *gap* is left for each leaf of file data. When the window is full, each
+//! part that it needs is read once to fill the gaps.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;

@@ -2,8 +2,8 @@
 //!
 //! The first phase has queued the files whose blocks the target may lack. [`NewLeaves`] walks the
 //! DAG of each, stores its interior nodes as tree blocks, and collects the new leaves in batches.
-//! The batches are written to *parts*, the archives in which a backup target keeps its blocks. A
-//! file that cannot be read is reported, and the walk continues with the next one.
+//! The batches are written to parts. A file that cannot be read is reported, and the walk continues
+//! with the next one.
 
 use std::io::{BufRead, BufReader, Read};
 

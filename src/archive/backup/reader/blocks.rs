@@ -1,9 +1,8 @@
 //! Supplies the blocks of a backup in the order of its files.
 //!
-//! A backup stores its blocks in *parts*: CAR files that can only be read as a whole, and whose
-//! blocks may belong to many files. The caller therefore first announces every file that it will
-//! load. Blocks that a later file needs then wait in the reader's temporary `SQLite` database, so
-//! each part is usually read once.
+//! A backup's parts can only be read as a whole, and their blocks may belong to many files. The
+//! caller therefore first announces every file that it will load. Blocks that a later file needs
+//! then wait in the reader's temporary `SQLite` database, so each part is usually read once.
 
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, params};

@@ -1,8 +1,6 @@
 //! The body of the `backup_part` fuzz target, which needs private parsers.
 //!
-//! A *part* is a CAR file of a backup, which may be compressed. *Salvaging* searches a damaged part
-//! for the blocks that are still intact. Parse errors are expected and ignored: only a panic is a
-//! finding.
+//! Parse errors are expected and ignored: only a panic is a finding.
 
 use std::io::{Cursor, Write};
 

@@ -1,8 +1,8 @@
 //! Compares a file of the destination with one of the backup. Holes are not read.
 //!
-//! A backed-up file is a tree of blocks, whose *leaves* hold its bytes. Each range of the existing
-//! file is hashed and compared with the CID of its leaf, so the leaves rarely have to be loaded. A
-//! leaf is either *raw* (the bytes themselves) or wrapped in a dag-pb node.
+//! Each range of the existing file is hashed and compared with the CID of its leaf, so the leaves
+//! rarely have to be loaded. A leaf is either *raw* (the bytes themselves) or wrapped in a dag-pb
+//! node.
 
 use std::fs::File;
 use std::ops::Range;

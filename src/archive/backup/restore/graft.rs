@@ -1,12 +1,8 @@
 //! Keeps the CIDs of imported data when a backup is restored into a mount.
 //!
 //! Bytes that are written to a mount are split and hashed by the volume's profile, so a file that
-//! was built in any other way would get a new CID. Such a file is therefore *grafted*: the volume
-//! creates it directly from the backup's blocks, under the temporary name that the restore would
-//! have written to. A graft also restores an inode's *origin*, the CID that it was imported with.
-//!
-//! A *profile* is a set of parameters for building a file's DAG, such as the chunk size. A *block
-//! file* is stored with an imported directory, and holds the directory's original nodes.
+//! was built in any other way would get a new CID. Such a file is therefore grafted, under the
+//! temporary name that the restore would have written to. A graft also restores an inode's origin.
 
 use std::collections::HashMap;
 use std::path::Path;

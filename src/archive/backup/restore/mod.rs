@@ -3,9 +3,6 @@
 //! `plan` compares the backup with the destination and changes nothing. `write` then reads each
 //! needed part once, in whatever order the files' blocks lie there. A file is written under a
 //! temporary name and renamed when it is complete, so a second run continues where one stopped.
-//!
-//! A *part* is one of the CAR files in which a backup target stores its blocks. A *drill* is a
-//! trial restore into a temporary directory, which shows that a backup can be restored.
 
 mod attributes;
 mod compare;

@@ -5,9 +5,8 @@
 //!
 //! The plan is kept in the `SQLite` tables of [`SCHEMA`]. A *step*, a row of `steps`, creates or
 //! updates one path. A file is planned either as the byte ranges that must be written, which are
-//! the rows of `wants`, or as a *graft*, for which a mounted volume builds the file from its blocks
-//! so that it keeps its CID. A *leftover* is the temporary file of an interrupted restore, whose
-//! correct ranges need not be written again.
+//! the rows of `wants`, or as a graft. A *leftover* is the temporary file of an interrupted
+//! restore, whose correct ranges need not be written again.
 
 use std::fs::{File, Metadata};
 use std::os::unix::ffi::OsStrExt;

@@ -1,12 +1,11 @@
 //! Executes the plan of a restore.
 //!
 //! The steps run in this order: directories, file contents, other names, and last the attributes of
-//! the directories. A *step* is one row of the plan, which creates or updates one name.
+//! the directories.
 //!
-//! Blocks are stored in *parts*, archives that can only be read from their start. Contents are
-//! therefore written in the order of the parts, each block to every range that it fills. The table
-//! `wants` lists the ranges that are still pending. A file is assembled under a temporary name, and
-//! renamed when it is complete.
+//! Parts can only be read from their start. Contents are therefore written in the order of the
+//! parts, each block to every range that it fills. The table `wants` lists the ranges that are
+//! still pending. A file is assembled under a temporary name, and renamed when it is complete.
 
 mod grafts;
 

@@ -4,8 +4,8 @@
 //! therefore imported as a `UnixFS` file, and a name under [`PREFIX`] points to its root. The name
 //! is stored after the blocks and deleted before them, so an object that is listed is complete.
 //!
-//! The objects in `parts/` are the archives that hold the backups' data. An *archived* block is one
-//! that the provider has moved to a cold tier, where it cannot be read.
+//! The objects in `parts/` are the archives that hold the backups' data. An archived block cannot
+//! be read.
 
 use std::collections::HashSet;
 use std::fs::File;

@@ -6,8 +6,8 @@
 //! handshake identifies both, so that a new backend can be refused if the cluster would store
 //! blocks where they cannot be read.
 //!
-//! Blocks and names are not pinned directly. Each has a *holder*: a small node that is pinned in
-//! its place (see `ipfs::holder`).
+//! Blocks and names are not pinned directly. Each has a holder that is pinned in its place (see
+//! `ipfs::holder`).
 
 use std::ops::Range;
 use std::time::Duration;

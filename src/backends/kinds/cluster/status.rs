@@ -4,8 +4,7 @@
 //! pinned the data. A write or deletion is therefore complete only once the peers report it, and
 //! their reports are polled with exponential backoff.
 //!
-//! A pin is identified by its *holder*: the small node that is pinned in place of a block or a name
-//! (see `ipfs::holder`).
+//! A pin is identified by its holder (see `ipfs::holder`).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};

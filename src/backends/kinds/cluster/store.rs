@@ -1,10 +1,9 @@
 //! Block uploads, reads, presence checks and deletion on IPFS Cluster.
 //!
-//! A block is pinned through its *holder*, a small node that links to it (see `ipfs::holder`). Each
-//! block is uploaded to `/add` as a one-block CAR archive whose root is the holder. In that single
-//! request the cluster allocates peers, sends the data to their Kubo nodes and pins the holder. The
-//! response only confirms that the pin is registered, so the peers are then polled until they
-//! report it as pinned.
+//! A block is pinned through its holder (see `ipfs::holder`). Each block is uploaded to `/add` as a
+//! one-block CAR archive whose root is the holder. In that single request the cluster allocates
+//! peers, sends the data to their Kubo nodes and pins the holder. The response only confirms that
+//! the pin is registered, so the peers are then polled until they report it as pinned.
 //!
 //! Reads go directly to the Kubo nodes that the URL lists, which are called *readable* here.
 

@@ -1,12 +1,10 @@
 //! Block files in a directory: durable writes, reads, listing and deletion.
 //!
-//! Each block is one file, `blocks/<shard>/<cid>`. A *shard* is a subdirectory named after two
-//! characters of the CID, which keeps directories small. A write goes to a temporary file, which is
+//! Each block is one file, `blocks/<shard>/<cid>`. A write goes to a temporary file, which is
 //! synced and renamed into its shard, and the shard's directory is then synced too. Syncs dominate
 //! the cost, so blocks are written in batches that share them.
 //!
-//! A *leaf* is a block of file data, and a *node* is a block that links to other blocks. A *pack*
-//! holds many blocks in one file. Packs are stored elsewhere, but count toward the same capacity.
+//! Packs are stored elsewhere, but count toward the same capacity.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;

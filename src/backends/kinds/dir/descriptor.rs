@@ -1,8 +1,8 @@
 //! The registry entries of the directory kinds: plain blocks, CAR archives and Parquet tables.
 //!
-//! All three open a [`DirBackend`], and differ in their use of *packs*: files that hold many
-//! blocks. The plain kind packs blocks unless its URL disables that. The other two store every
-//! block in a pack, which is a CAR or Parquet file.
+//! All three open a [`DirBackend`], and differ in their use of packs. The plain kind packs blocks
+//! unless its URL disables that. The other two store every block in a pack, which is a CAR or
+//! Parquet file.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

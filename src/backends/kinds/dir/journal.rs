@@ -1,8 +1,7 @@
 //! The journal of a directory backend, with one file per segment in `journal/`.
 //!
-//! The journal is a write-ahead log. It holds recent small changes until a *checkpoint* (a saved
-//! version of the volume) includes them, and is split into *segments*. A segment is opened by name
-//! for each write, so that no write is acknowledged after its file was removed.
+//! A segment is opened by name for each write, so that no write is acknowledged after its file was
+//! removed.
 
 use std::fs::File;
 use std::io::{Read, Write};

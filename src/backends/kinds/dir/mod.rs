@@ -10,8 +10,7 @@
 //! tmp/                  files being written
 //! ```
 //!
-//! `cairn-backend.json` is the *marker*, which identifies the backend. A *pack* is a file that
-//! holds many blocks, and a *name* is a mutable pointer to a CID.
+//! `cairn-backend.json` is the marker.
 //!
 //! Block writes are atomic: the file is written to `tmp`, synced and renamed, and then its
 //! directory is synced. Files are located by CID, so any tool can copy the backend. Several

@@ -1,6 +1,6 @@
 //! Stores the names of a directory backend, one small file per name.
 //!
-//! A *name* is a mutable pointer to a CID. It may contain slashes, which become subdirectories.
+//! A name may contain slashes, which become subdirectories.
 
 use std::fs::File;
 use std::io::Read;

@@ -1,9 +1,8 @@
 //! The pack store of a directory backend. Packs are stored as `packs/<name>`, and the head is
 //! updated under a file lock.
 //!
-//! A pack is a file that holds many small blocks. The *head* is the one mutable file of the pack
-//! layout, and records deletions. Its *tag* identifies its current version, so that a writer can
-//! replace it by compare-and-swap.
+//! The head's tag identifies its current version, so that a writer can replace it by
+//! compare-and-swap.
 
 use std::collections::BTreeSet;
 use std::fs::File;

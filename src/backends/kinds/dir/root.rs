@@ -2,9 +2,9 @@
 //!
 //! A disk can be unmounted or replaced while the backend is open, which leaves another directory at
 //! the same path. [`Root`] therefore holds descriptors of the directories that it opened, and
-//! compares their identity with the path on request. The *marker* file holds the backend's ID and
-//! tells a backend from an empty mount point. New files are written in `tmp` and then renamed, so a
-//! crash never leaves a partial file under its final name.
+//! compares their identity with the path on request. The marker file tells a backend from an empty
+//! mount point. New files are written in `tmp` and then renamed, so a crash never leaves a partial
+//! file under its final name.
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -1,7 +1,7 @@
 //! The URL settings of a directory backend.
 //!
-//! They control the use of *packs*: files that hold many blocks, and so save a file and a sync per
-//! block. The settings of a removable disk are only validated here, and are read in `removable`.
+//! They control the use of packs, which save a file and a sync per block. The settings of a
+//! removable disk are only validated here, and are read in `removable`.
 
 use std::path::PathBuf;
 

@@ -1,8 +1,8 @@
 //! Counts the bytes in a directory while blocks are added and removed.
 //!
-//! Block files are spread over *shards*, the subdirectories of `blocks`. After the backend is
-//! opened, a background scan counts one shard at a time, concurrently with puts. A change to a
-//! shard that is already counted updates the total directly. Any other change is left to the scan.
+//! Block files are spread over shards. After the backend is opened, a background scan counts one
+//! shard at a time, concurrently with puts. A change to a shard that is already counted updates the
+//! total directly. Any other change is left to the scan.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! [`Catalog`]: a local index from object keys to the pieces that store them.
 //!
-//! A Filecoin backend is one *data set* with a storage provider, and stores each object as one
-//! *piece* of it. The blockchain ("the chain") lists the pieces of a data set by ID and CID, but an
+//! A Filecoin backend is one data set with a storage provider, and stores each object as one piece
+//! of it. The blockchain ("the chain") lists the pieces of a data set by ID and CID, but an
 //! object's key is only in the header of its piece. The catalog combines both, and tracks the
 //! transactions that the chain does not show yet. It makes no requests itself: `data_set` fetches
 //! the listings and headers, and records them here.

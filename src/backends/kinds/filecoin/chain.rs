@@ -1,9 +1,8 @@
 //! Reads the contracts of Filecoin Warm Storage through a node's Ethereum JSON-RPC API.
 //!
-//! A backend is one *data set* with a storage provider, and stores each object as one *piece* of
-//! it. The blockchain is the authority on which pieces a data set holds, whether its provider
-//! proves that it has them, and who may sign for the wallet. Time on the chain is counted in
-//! *epochs* of 30 seconds. Contracts are only queried here, with `eth_call`. The provider sends the
+//! The blockchain is the authority on which pieces a data set holds, whether its provider proves
+//! that it has them, and who may sign for the wallet. Time on the chain is counted in *epochs* of
+//! 30 seconds. Contracts are only queried here, with `eth_call`. The provider sends the
 //! transactions that change them.
 
 use alloy_primitives::{Address as Account, Bytes, U256, address};

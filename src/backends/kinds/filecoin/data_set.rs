@@ -1,7 +1,6 @@
 //! [`DataSet`]: stores objects as the pieces of one data set.
 //!
-//! A *data set* is a collection of *pieces* that a Filecoin storage provider is paid to keep. Each
-//! piece holds one object, after a header with its key. The blockchain ("the chain") lists the
+//! Each piece holds one object, after a header with its key. The blockchain ("the chain") lists the
 //! pieces, and the *catalog* is this process's index of them by key.
 //!
 //! A write uploads a piece to the provider, asks it to add the piece in a signed transaction, and

@@ -1,8 +1,7 @@
 //! The registry entry of the Filecoin kind.
 //!
-//! A backend is one *data set*: the collection of objects that a storage provider is paid to keep.
-//! Opening it presents the data set as an object store. Every write is a blockchain transaction
-//! with a fee, so blocks are always grouped into large objects, called *packs*.
+//! A backend is one data set. Opening it presents the data set as an object store. Every write is a
+//! blockchain transaction with a fee, so blocks are always grouped into packs.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! Warns the operator about a data set's funds, proofs and session key.
 //!
-//! A *data set* is the collection of objects (*pieces*) that a Filecoin storage provider keeps. The
-//! provider keeps it only while the wallet pays, and shows that it has the data by submitting
-//! *proofs* to the blockchain. A *session key* signs writes for the wallet, for a limited time.
-//! Each probe reads the state of all three into a [`Health`], which raises or clears the notices.
+//! The provider keeps a data set only while the wallet pays, and shows that it has the data by
+//! submitting *proofs* to the blockchain. Each probe reads the state of the funds, the proofs and
+//! the session key into a [`Health`], which raises or clears the notices.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! The experimental Filecoin kind, which stores objects with a provider of Filecoin Warm Storage.
 //!
-//! A *storage provider* is paid to keep a *data set*: a collection of immutable *pieces*, which the
+//! A *storage provider* is paid to keep a *data set*: a collection of immutable pieces, which the
 //! blockchain ("the chain") lists. The provider must serve the Proof of Data Possession (PDP) API
 //! of Curio, the providers' server software.
 //!

@@ -1,4 +1,4 @@
-//! The format of a *piece*, the unit that a Filecoin provider stores.
+//! The format of a piece.
 //!
 //! Filecoin identifies a piece only by its content, so each piece starts with a header of 512 bytes
 //! that names the object which follows. The header is three lines, `cairn object 1`, the object's

@@ -1,9 +1,8 @@
 //! A client for the PDP API of a storage provider (Curio).
 //!
-//! PDP stands for Proof of Data Possession. A backend is one *data set*, and stores each object as
-//! one *piece* of it. The provider stores and serves the pieces, and sends the blockchain
-//! transactions that add them to a data set or remove them. Each such request carries `extra_data`:
-//! the wallet's authorization, which the provider passes on to the contract.
+//! PDP stands for Proof of Data Possession. The provider stores and serves the pieces, and sends
+//! the blockchain transactions that add them to a data set or remove them. Each such request
+//! carries `extra_data`: the wallet's authorization, which the provider passes on to the contract.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};

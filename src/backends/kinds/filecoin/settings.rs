@@ -1,7 +1,6 @@
 //! Parses `filecoin://PROVIDER/FOLDER?wallet=&payee=&rpc=&auth=`.
 //!
-//! The wallet, the payee and the folder together identify a *data set*: the collection of objects
-//! that the provider is paid to keep.
+//! The wallet, the payee and the folder together identify a data set.
 
 use std::time::Duration;
 

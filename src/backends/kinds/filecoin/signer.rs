@@ -1,10 +1,9 @@
 //! Signs the requests that change a data set of Filecoin Warm Storage.
 //!
-//! A *data set* is the collection of *pieces* that a storage provider keeps for a wallet. The
-//! provider sends the transactions that change it, but the contract accepts them only with a
-//! signature by the wallet, or by a *session key* that the wallet has authorized. This module signs
-//! each request as an EIP-712 message (Ethereum's format for typed data), and encodes it as the
-//! `extraData` that the provider passes to the contract.
+//! The provider sends the transactions that change a data set, but the contract accepts them only
+//! with a signature by the wallet, or by a *session key* that the wallet has authorized. This
+//! module signs each request as an EIP-712 message (Ethereum's format for typed data), and encodes
+//! it as the `extraData` that the provider passes to the contract.
 
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_sol_types::{Eip712Domain, SolStruct, SolValue, eip712_domain};

@@ -1,9 +1,8 @@
 //! [`KuboBackend`]: checks the Kubo node and implements [`Backend`] over its RPC.
 //!
-//! A *pin* protects a node and its descendants from Kubo's garbage collection. Cairn never pins a
-//! block directly, so that its pins stay apart from the user's own. It pins a *holder*, a small
-//! node that links either to one block or to an *inventory*, which is a stored list of blocks.
-//! Names, the backend's mutable pointers to CIDs, are stored as named pins.
+//! Cairn never pins a block directly, so that its pins stay apart from the user's own. It pins a
+//! holder, which links either to one block or to an inventory. Names, the backend's mutable
+//! pointers to CIDs, are stored as named pins.
 //!
 //! This file opens the backend and dispatches calls. `store` writes and deletes blocks, and
 //! `shared_pins` tracks the inventories.

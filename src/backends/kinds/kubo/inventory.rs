@@ -1,8 +1,8 @@
 //! Inventories: lists of blocks that share one pin.
 //!
-//! A *pin* protects blocks from Kubo's garbage collection. Creating one costs about as much as
-//! storing a few small blocks, regardless of how much it covers. Blocks that are uploaded together
-//! therefore share one pin, through a dag-cbor node in Kubo's block store:
+//! Creating a pin costs about as much as storing a few small blocks, regardless of how much it
+//! covers. Blocks that are uploaded together therefore share one pin, through a dag-cbor node in
+//! Kubo's block store:
 //!
 //! ```text
 //! {"format": 1, "id": 16 bytes, "blocks": [[link, codec, length], ..]}

@@ -4,9 +4,8 @@
 //! which inventory lists a block, so this index caches that mapping. It is stale after opening, and
 //! after any pin change with an unknown outcome, until the pins are listed again.
 //!
-//! Other backends combine blocks into files called *packs*, and need the same lookup, so their
-//! [`Index`] is reused. Each inventory is entered as a pack, whose name is the CID of the
-//! inventory's *holder* (the node that is pinned for it). Offsets are unused.
+//! The pack layout needs the same lookup, so its [`Index`] is reused. Each inventory is entered as
+//! a pack, whose name is the CID of the inventory's holder. Offsets are unused.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,10 +1,10 @@
 //! Backend for Kubo, the IPFS daemon, accessed through its RPC API.
 //!
 //! Blocks are stored as ordinary Kubo blocks, so `ipfs cat` works on a file's CID. They are
-//! protected from garbage collection by pinning a *holder*, a small node that links to them
-//! (`ipfs::holder`, `src/docs/design/ipfs.md`), so Cairn's pins never collide with the user's. A
-//! holder covers either one block or a batch that was uploaded together (`inventory`). A name is
-//! stored as a named direct pin.
+//! protected from garbage collection by pinning a holder (`ipfs::holder`,
+//! `src/docs/design/ipfs.md`), so Cairn's pins never collide with the user's. A holder covers
+//! either one block or a batch that was uploaded together (`inventory`). A name is stored as a
+//! named direct pin.
 //!
 //! Deleting only removes pins; Kubo frees the data at its next garbage collection (`ipfs repo gc`).
 //! The backend never fetches from the IPFS network. Kubo's report that it already has a block does

@@ -2,8 +2,8 @@
 //!
 //! A *publication* is a named tree that Kubo serves to its peers. Its blocks are stored as
 //! `ipfs add` would create them. One pin protects them from Kubo's garbage collection. The pin is
-//! on a *holder* (`ipfs::holder`), a small node that links to the root and is derived from the
-//! publication's name, which keeps it apart from the pins of volumes and of the user.
+//! on a holder (`ipfs::holder`) that links to the root and is derived from the publication's name,
+//! which keeps it apart from the pins of volumes and of the user.
 //!
 //! When a tree is replaced, the new pin is created before the old one is removed. Optionally, the
 //! root is also linked into Kubo's mutable file system (MFS) and published under an IPNS name.

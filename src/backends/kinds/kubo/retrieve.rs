@@ -1,9 +1,8 @@
 //! Downloads file trees from other IPFS peers through Kubo.
 //!
-//! A client can request a *pin*, that is, ask Cairn to keep a tree that it names by CID. The
-//! request may list *origins*, the addresses of peers that have the tree. [`Retriever`] has Kubo
-//! dial them and export the tree as an archive. The Kubo backend's own requests, by contrast, never
-//! fetch from other peers.
+//! A client can request a pin for a tree that it names by CID. The request may list *origins*, the
+//! addresses of peers that have the tree. [`Retriever`] has Kubo dial them and export the tree as
+//! an archive. The Kubo backend's own requests, by contrast, never fetch from other peers.
 
 use std::io;
 use std::time::Duration;

@@ -1,8 +1,6 @@
 //! Tracks and updates the pins that several blocks share through an inventory.
 //!
-//! A *pin* protects blocks from Kubo's garbage collection. An *inventory* is a stored list of
-//! blocks. It is pinned through its *holder*, a small node that links to it, and the holder's CID
-//! is its key in the local index.
+//! An inventory is pinned through its holder, whose CID is its key in the local index.
 //!
 //! Kubo's pin set is the source of truth: it lists the inventories, and they list the blocks. An
 //! index in the volume directory caches this mapping. Before a block counts as pinned, its

@@ -1,8 +1,8 @@
 //! Block uploads, presence checks and deletion on Kubo.
 //!
-//! Kubo's garbage collection may remove data that no *pin* protects. Cairn pins a *holder*: a
-//! small node that links either to one block, or to an *inventory* that lists many. A block is
-//! therefore present only if Kubo has its data *and* such a holder is pinned.
+//! Kubo's garbage collection may remove data that no pin protects. Cairn pins a holder, which links
+//! either to one block or to an inventory. A block is therefore present only if Kubo has its data
+//! *and* such a holder is pinned.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

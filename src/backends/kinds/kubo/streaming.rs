@@ -1,8 +1,7 @@
 //! Streaming upload: reads leaf blocks while they are being sent to Kubo. See
 //! `src/docs/design/ipfs.md`.
 //!
-//! *Leaves* are the raw data blocks of a file. They are listed in an *inventory*, which is *pinned*
-//! (protected from garbage collection) through a *holder*, a small node that links to it.
+//! The leaves are listed in an inventory, which is pinned through a holder.
 //!
 //! The inventory is pinned before its leaves arrive. Raw blocks have no links, so Kubo's garbage
 //! collector skips the missing ones and retains each as soon as it is stored. The pin is created

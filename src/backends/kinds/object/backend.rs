@@ -2,8 +2,7 @@
 //!
 //! Every kind that looks like an object store shares this backend, and differs only in the
 //! [`Store`] that it supplies. The operations themselves are methods of [`Bucket`]. This file adds
-//! the checks around them: that the backend is writable, and that its *marker*, the object that
-//! holds the backend's ID, is still in place.
+//! the checks around them: that the backend is writable, and that its marker is still in place.
 
 use std::ops::Range;
 use std::path::Path;

@@ -3,7 +3,7 @@
 //! Each block is one object, `blocks/<shard>/<cid>`. Where the store supports it, an upload is
 //! conditional, so that an intact object is not rewritten. A deleted bucket gives the same response
 //! as a missing object, so a block is reported as missing only after checking that the backend's
-//! *marker*, the object that holds its ID, still exists.
+//! marker still exists.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -1,8 +1,8 @@
 //! An open bucket prefix, identified by its marker.
 //!
-//! The *marker* is a small object that holds the backend's ID. It is written when the backend is
-//! created, and read again whenever a response could come from a bucket that was emptied or
-//! recreated. [`Bucket`] holds the state that all operations on one prefix share.
+//! The marker is written when the backend is created, and read again whenever a response could come
+//! from a bucket that was emptied or recreated. [`Bucket`] holds the state that all operations on
+//! one prefix share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

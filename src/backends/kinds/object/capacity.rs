@@ -1,9 +1,9 @@
 //! Enforces `capacity=` on backends that do not report their own usage.
 //!
-//! The usage has two parts. The size of the *packs*, the objects that hold many blocks, is reported
-//! by the pack index. The size of the separate block objects is computed once after opening, by a
-//! background listing, and is then updated on every put and delete. Blocks that other processes
-//! write after the listing are not counted until the backend is reopened.
+//! The usage has two parts. The size of the packs is reported by the pack index. The size of the
+//! separate block objects is computed once after opening, by a background listing, and is then
+//! updated on every put and delete. Blocks that other processes write after the listing are not
+//! counted until the backend is reopened.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};

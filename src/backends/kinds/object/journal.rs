@@ -1,8 +1,7 @@
 //! The journal of an object store.
 //!
-//! The journal holds recent small changes until a checkpoint has them, and is split into
-//! *segments*. Each segment is one object, written with one conditional PUT. It uses the default
-//! storage class, because it is deleted within minutes.
+//! Each segment is one object, written with one conditional PUT. It uses the default storage class,
+//! because it is deleted within minutes.
 
 use async_trait::async_trait;
 use bytes::Bytes;

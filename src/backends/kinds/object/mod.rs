@@ -1,7 +1,7 @@
 //! The backend shared by all object stores.
 //!
-//! A block is stored either as an object of its own, or together with others in a *pack*. A *name*
-//! is a mutable pointer to a CID. The *marker*, `cairn-backend.json`, identifies the backend.
+//! A block is stored either as an object of its own, or together with others in a pack. The marker
+//! is `cairn-backend.json`.
 //!
 //! ```text
 //! <prefix>/cairn-backend.json    {"format":1,"id":UUID,"created":SECONDS}

@@ -1,9 +1,9 @@
 //! Stores the names of an object store backend, one small object per name.
 //!
-//! A name is a mutable pointer to a CID. It is stored as `names/<name>`, with the CID as text.
-//! Where the store supports it, an existing name is replaced only if it has not changed since it
-//! was read. A listing has to read every object, and caches the values by *version tag*, the
-//! store's identifier for one version of an object (such as an `ETag`).
+//! A name is stored as `names/<name>`, with the CID as text. Where the store supports it, an
+//! existing name is replaced only if it has not changed since it was read. A listing has to read
+//! every object, and caches the values by *version tag*, the store's identifier for one version of
+//! an object (such as an `ETag`).
 //!
 //! A volume writes some names as a numbered *series*, in which each name supersedes the earlier
 //! ones. A listing returns only the newest names of each series.

@@ -1,16 +1,15 @@
 //! Stores packs in an object store, as `packs/<name>`.
 //!
-//! A *pack* is an object that holds many blocks. It never changes, so it is written without
-//! preconditions. The *head* is the one mutable object, and records which packed blocks have been
-//! deleted. It is replaced with a conditional write (`If-Match`), which succeeds only if the head
-//! still has the *version tag* that the writer read.
+//! A pack never changes, so it is written without preconditions. The head is replaced with a
+//! conditional write (`If-Match`), which succeeds only if the head still has the version tag that
+//! the writer read.
 //!
 //! On a store without version tags or conditional writes, the head is compared and then
 //! overwritten. Two writers could race between those steps, which is left to fencing: a writer
-//! learns from the backend's names (mutable pointers to CIDs) that another has replaced it.
+//! learns from the backend's names that another has replaced it.
 //!
 //! A deleted bucket responds like a missing object. A read therefore reports a missing pack or head
-//! only after checking the *marker*, the object that holds the backend's ID.
+//! only after checking the marker.
 
 use std::ops::Range;
 use std::sync::Arc;

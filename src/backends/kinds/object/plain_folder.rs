@@ -1,8 +1,7 @@
 //! The objects below a prefix as a [`PlainFolder`].
 //!
 //! A plain folder gives access to objects by path, without the layout of a backend. It serves
-//! folders that are not backends, such as a copied backup. It also finds *archived* objects, which
-//! are in cold storage and cannot be read until they are restored.
+//! folders that are not backends, such as a copied backup. It also finds archived objects.
 
 use std::ops::Range;
 

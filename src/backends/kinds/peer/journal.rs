@@ -1,9 +1,8 @@
 //! The journal on a storage node.
 //!
-//! The journal holds recent small changes until a checkpoint has them. Each write creates one
-//! *segment* of it, in one request. In a cluster, a node can also be a *voter*, which counts
-//! towards the majority that a leader needs. It records the *term* of the newest leader, so that it
-//! can refuse the writes of former ones (see `journal::vote`).
+//! Each write creates one segment, in one request. In a cluster, a node can also be a voter. It
+//! records the term of the newest leader, so that it can refuse the writes of former ones (see
+//! `journal::vote`).
 
 use async_trait::async_trait;
 use bytes::Bytes;

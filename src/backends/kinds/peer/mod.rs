@@ -1,8 +1,7 @@
 //! Backend for a Cairn storage node (`cairn serve --store DIR`).
 //!
 //! Reads follow the IPFS Trustless Gateway specification. Writes, listings and names use the node's
-//! own protocol ([`wire`]). A *name* is a mutable pointer to a CID. The node verifies each block
-//! against its CID before storing it.
+//! own protocol ([`wire`]). The node verifies each block against its CID before storing it.
 //!
 //! `NodeClient` sends the HTTP requests and converts their failures. `PeerBackend` implements the
 //! operations of a backend with it.

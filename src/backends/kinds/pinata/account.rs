@@ -1,11 +1,9 @@
 //! [`PinataAccount`]: stores bundles and names as files of a Pinata account.
 //!
-//! A *bundle* is a CAR archive of many blocks, with a *label* that lists them (see
-//! `layout::bundle`). A *name* is a mutable pointer to a CID. It is stored as a tiny archive that
-//! contains its *holder*: a CID that encodes the name's target (see `ipfs::holder`).
+//! A name is stored as a tiny archive that contains its holder (see `ipfs::holder`).
 //!
 //! Files are written through the upload API, managed through the Files API, and read through the
-//! account's gateway. A *folder* separates the backends that share an account.
+//! account's gateway. A folder separates the backends that share an account.
 
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,10 @@
 //! Client for Pinata's Files API v3 (docs.pinata.cloud, `pinata-api-v3.yaml`), which lists, updates
 //! and deletes an account's files.
 //!
-//! Each name is one file, and so is each *bundle*: an archive of many blocks, with a *label* that
-//! lists them. Key-value metadata marks the file as Cairn's and names its folder, so that one
-//! account can hold several backends beside the user's own files. A bundle cannot be changed, so
-//! its metadata also lists the blocks that have been deleted (its *dead list*).
+//! Each name is one file, and so is each bundle. Key-value metadata marks the file as Cairn's and
+//! names its folder, so that one account can hold several backends beside the user's own files. A
+//! bundle cannot be changed, so its metadata also lists the blocks that have been deleted (its
+//! *dead list*).
 
 use std::collections::BTreeMap;
 

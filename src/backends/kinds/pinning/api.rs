@@ -1,10 +1,9 @@
 //! Client for the Pinning Service API 1.0.0 (ipfs.github.io/pinning-services-api-spec).
 //!
-//! The service's unit is the *pin request*, which names a CID and has a status. Several requests
-//! may exist for one CID. The API has no cursor, so a long listing is paged by creation time.
+//! The service's unit is the pin request, which names a CID and has a status. Several requests may
+//! exist for one CID. The API has no cursor, so a long listing is paged by creation time.
 //!
-//! The CID that Cairn pins is a *holder*: a small node that stands for a block or a name (see
-//! `ipfs::holder`).
+//! The CID that Cairn pins is a holder (see `ipfs::holder`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};

@@ -1,8 +1,8 @@
 //! [`PinningBackend`]: implements [`Backend`] over the Pinning Service API.
 //!
-//! The API only manages pins, so the backend needs three servers. The service pins *holders*, which
-//! are small nodes that stand for blocks and names (see `ipfs::holder`). The user's Kubo node
-//! stages new blocks until the service has fetched them, and the service's gateway serves reads.
+//! The API only manages pins, so the backend needs three servers. The service pins holders (see
+//! `ipfs::holder`). The user's Kubo node stages new blocks until the service has fetched them, and
+//! the service's gateway serves reads.
 
 use std::collections::HashMap;
 use std::ops::Range;

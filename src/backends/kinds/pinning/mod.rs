@@ -1,8 +1,7 @@
 //! Backend for remote pinning services that implement the Pinning Service API 1.0.0.
 //!
-//! A *pin* makes the service keep a CID and the blocks that it links to. As on IPFS Cluster, each
-//! block is pinned through its own *holder*, a small node that links to it (see
-//! `src/docs/design/ipfs.md`). Names, which are mutable pointers to CIDs, are stored as named pins.
+//! As on IPFS Cluster, each block is pinned through its own holder (see `src/docs/design/ipfs.md`).
+//! Names are stored as named pins.
 //!
 //! The service fetches the data from the user's Kubo node, which stages it until then. Blocks are
 //! read back through a gateway and never from the staging node, whose copy would not show that the

@@ -4,8 +4,8 @@
 //! pinned on the staging Kubo node until the service reports it as pinned. Reads use the gateway
 //! with `only-if-cached`, so that a successful read shows that the service has the block.
 //!
-//! A block is pinned through its *holder*, a small node that links to it (see `ipfs::holder`). The
-//! service reports *delegates*: the addresses of its own IPFS nodes, which do the fetching.
+//! A block is pinned through its holder (see `ipfs::holder`). The service reports *delegates*: the
+//! addresses of its own IPFS nodes, which do the fetching.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};

@@ -1,7 +1,6 @@
 //! The rclone and Google Drive kinds, which store packs on any remote of rclone.
 //!
-//! A *remote* is a storage service in rclone's configuration, and a *pack* is one object that holds
-//! many blocks.
+//! A *remote* is a storage service in rclone's configuration.
 //!
 //! Each backend runs its own `rclone rcd` (`process`) and calls its remote control API (`remote`).
 //! An upload is `operations/copyfile` of a staged file, which returns once the remote has the

@@ -1,7 +1,7 @@
 //! The S3 kind: parses `s3://bucket/prefix?endpoint=&region=&...` and builds its operators.
 //!
-//! An *operator* is opendal's client for a bucket. Each store has one for blocks, which applies
-//! `storage_class=`, and one for small, frequently accessed objects.
+//! Each store has one operator for blocks, which applies `storage_class=`, and one for small,
+//! frequently accessed objects.
 //!
 //! The URL never contains secrets; `credentials` finds them. `lock` protects objects from deletion
 //! with S3 Object Lock, and `versions` reads the protected versions after a deletion.

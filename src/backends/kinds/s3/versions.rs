@@ -4,10 +4,9 @@
 //! Deleting an object in such a bucket only adds a *delete marker*, which hides its versions.
 //! This view *undeletes* a key by serving its newest version anyway.
 //!
-//! Blocks and packs (objects that hold many blocks) are immutable, so all of them are undeleted.
-//! *Names* (the backend's mutable pointers to CIDs) and journal segments are deleted all the time
-//! in normal operation. They are undeleted only if they were deleted around the time of the last
-//! write, or later. The result is a state that a crash could have left.
+//! Blocks and packs are immutable, so all of them are undeleted. Names and journal segments are
+//! deleted all the time in normal operation. They are undeleted only if they were deleted around
+//! the time of the last write, or later. The result is a state that a crash could have left.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! A remote directory as [`Objects`]: one file per key.
 //!
 //! A file is written in `tmp`, renamed into place, and made durable by a sync of its directory.
-//! Blocks lie in *shards*, the subdirectories of `blocks` that have two-character names.
+//! Blocks lie in shards, the subdirectories of `blocks`.
 
 use std::ops::Range;
 use std::sync::Arc;

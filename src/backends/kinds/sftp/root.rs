@@ -1,5 +1,4 @@
-//! The remote root directory of a backend. Its *marker* is a small file with the backend's ID,
-//! which tells a backend from an empty mount point.
+//! The remote root directory of a backend. Its marker tells a backend from an empty mount point.
 //!
 //! The layout is that of the directory backend, and so are the rules for durability: a file is
 //! written in `tmp`, renamed into place, and counts as stored once its directory has been synced.

@@ -6,8 +6,7 @@
 //! second. Overwrites therefore compare contents instead.
 //!
 //! Servers replace an object by deleting it and then moving the new one into place. That matters
-//! for the *pack head*, the mutable object that records which packed blocks have been deleted. See
-//! `object::packs` for how it survives a crash between these steps.
+//! for the pack head. See `object::packs` for how it survives a crash between these steps.
 
 pub(crate) mod descriptor;
 mod propfind;

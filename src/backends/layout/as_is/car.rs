@@ -1,8 +1,8 @@
 //! Locates the sections of a CAR file mostly from their headers, so that a bucket of archives can
 //! be indexed without downloading it in full.
 //!
-//! After the archive's header, each *section* holds one block: a varint with the length of the
-//! rest, the block's CID, and its data. The length says where the next section starts.
+//! After the archive's header, each section starts with a varint that gives the length of the rest.
+//! The length says where the next section starts.
 
 use std::ops::Range;
 

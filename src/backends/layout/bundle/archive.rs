@@ -1,8 +1,7 @@
-//! The format of a *bundle*, in which many blocks are uploaded as one archive: a `UnixFS` directory
-//! with one file per block.
+//! The format of a bundle: a `UnixFS` directory with one file per block.
 //!
 //! Each entry is a raw block named by its original CID, so a gateway serves it at `ROOT/CID`. The
-//! `.cairn` entry is the *label*, which lists the contents in the format of `pack::label`.
+//! `.cairn` entry is the label, in the format of `pack::label`.
 //!
 //! Encoding is deterministic, so a retried upload produces the same bundle. A different bundle
 //! number gives the same blocks a different root.

@@ -1,7 +1,7 @@
 //! The bundle layout, for services that store archives, count them, and serve their contents as
 //! files.
 //!
-//! A *bundle* is one such archive. It holds many blocks and a *label* that lists them (see
+//! A *bundle* is one such archive. It holds many blocks and a label that lists them (see
 //! `archive`). A deleted block stays in its bundle, and its position is added to the bundle's *dead
 //! set*. The backend's contents are the bundles that the account lists, minus their dead blocks. A
 //! local index, borrowed from the pack layout, caches the location of each block.

@@ -1,13 +1,12 @@
 //! [`PackBackend`]: the state of the pack layout, and how it finds, reads and deletes blocks.
 //!
-//! Small blocks are stored together in immutable *packs*. Large ones go to the *inner backend*,
-//! which stores one object per block. A local index maps each block to its pack. Other writers may
-//! repack blocks at any time, so a lookup that finds a pack gone refreshes the index and retries.
+//! Small blocks are stored together in immutable packs. Large ones go to the inner backend. A local
+//! index maps each block to its pack. Other writers may repack blocks at any time, so a lookup that
+//! finds a pack gone refreshes the index and retries.
 //!
-//! A deletion only marks the block's position in its pack as *dead*, and compaction reclaims the
-//! space later. Dead positions are stored in *dead lists*. The *head*, a small object that is
-//! replaced by compare-and-swap, names the current lists. It also names the *retired* packs, which
-//! still exist but which readers ignore.
+//! A deletion only marks the block's position in its pack as dead, and compaction reclaims the
+//! space later. Dead positions are stored in dead lists. The head names the current lists and the
+//! retired packs.
 //!
 //! `interface` builds the [`Backend`] trait from these steps.
 

@@ -1,10 +1,9 @@
 //! The CAR pack format: an immutable `CARv2` whose first block is the label.
 //!
-//! A CAR file stores each block in a *section*: its length, its CID and its data. The *label* is
-//! the pack's table of contents (see `label`), and the only root. It is a raw block without links,
-//! so a tool that pins roots has nothing else to fetch. A pack's contents can therefore be read
-//! from its first bytes and checked against the root CID in the header. The trailing index is for
-//! other tools, and for a pack whose start is damaged.
+//! The label (see `label`) is the only root. It is a raw block without links, so a tool that pins
+//! roots has nothing else to fetch. A pack's contents can therefore be read from its first bytes
+//! and checked against the root CID in the header. The trailing index is for other tools, and for a
+//! pack whose start is damaged.
 
 use std::ops::Range;
 

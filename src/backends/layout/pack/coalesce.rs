@@ -1,8 +1,7 @@
 //! Merges concurrent reads of adjacent leaves in a pack into one range request.
 //!
-//! *Leaves* are the data blocks of a file, and lie side by side in their pack. A sequential
-//! reader's readahead requests several leaves at once. Only requested bytes are fetched, so a
-//! random read still costs one leaf.
+//! The leaves of a file lie side by side in their pack. A sequential reader's readahead requests
+//! several leaves at once. Only requested bytes are fetched, so a random read still costs one leaf.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};

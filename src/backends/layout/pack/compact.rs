@@ -1,9 +1,9 @@
 //! Compaction: rewrites mostly dead or small packs into full ones.
 //!
-//! A deleted block stays in its pack, and is marked *dead* in the *head*, the one mutable object of
-//! the layout. The head also lists the *retired* packs, which readers ignore and which are deleted
-//! later, normally after a grace period. On an encrypted backend, a pack in plaintext or under an
-//! older key is *outdated*, and is rewritten even if all of its blocks are live.
+//! A deleted block stays in its pack, and is marked dead in the head. The head also lists the
+//! *retired* packs, which readers ignore and which are deleted later, normally after a grace
+//! period. On an encrypted backend, a pack in plaintext or under an older key is *outdated*, and is
+//! rewritten even if all of its blocks are live.
 //!
 //! New packs are marked retired before they are uploaded. A single head update then activates them,
 //! retires the old packs, and marks blocks that were deleted in the meantime as dead in the new
@@ -12,7 +12,7 @@
 //! Another writer cannot tell a new pack from the leftover of a crash. It therefore *condemns* a
 //! pack in the head before it deletes it. Of the two updates, only the first one succeeds.
 //!
-//! Packs of *second copies*, which duplicate important blocks, are never merged with the others.
+//! Packs of second copies are never merged with the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Dispatches between the pack file formats. A backend may mix formats; the file extension
 //! identifies each pack's.
 //!
-//! A pack of either format holds many blocks and a *label*: its table of contents, with one *row*
-//! for each block. To *seal* a pack is to encode it.
+//! A pack of either format holds many blocks and a label.
 
 use std::ops::Range;
 

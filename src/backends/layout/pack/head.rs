@@ -1,8 +1,7 @@
 //! `packs/head`, the object that records dead (deleted) blocks, retired packs and index objects.
 //!
-//! A *pack* is an immutable object that holds many blocks, so changes to it are recorded here, in
-//! the *head*. The head is small and is updated by compare-and-swap, so when two writers race, one
-//! fails and retries.
+//! A pack is immutable, so changes to it are recorded here, in the head. The head is small and is
+//! updated by compare-and-swap, so when two writers race, one fails and retries.
 //!
 //! Dead blocks are identified by pack and position, not by CID, so a block that is uploaded again
 //! is live in its new pack. The positions are kept in *dead lists*: immutable text objects that the

@@ -1,7 +1,7 @@
 //! The label: a pack's table of contents.
 //!
-//! A *pack* is an immutable object that stores many blocks. Its label has one *row* per block, in
-//! the order in which they are stored, and is encoded as dag-cbor:
+//! The label has one row per block, in the order in which they are stored, and is encoded as
+//! dag-cbor:
 //!
 //! ```text
 //! {"format": 1, "backend": 16 bytes, "created": seconds since 1970, "id": 16 bytes,

@@ -1,6 +1,5 @@
-//! Uploads the *leaves* (data blocks) of large files as *packs*, objects that hold many blocks.
-//! That saves a request or a flush per leaf. If a file fits in one pack, its root is stored in the
-//! same pack, directly after its leaves.
+//! Uploads the leaves of large files as packs. That saves a request or a flush per leaf. If a file
+//! fits in one pack, its root is stored in the same pack, directly after its leaves.
 //!
 //! A call first reserves its leaves, so that concurrent uploads of one file do not store them
 //! twice. It then groups the missing leaves with their *trailer*, the small blocks that the caller

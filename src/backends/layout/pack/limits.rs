@@ -1,7 +1,4 @@
 //! Size limits of packs, and the `pack_size=` setting.
-//!
-//! A pack is one object that stores many blocks. The pack layout wraps an *inner backend*, which
-//! stores each block that is not packed as an object of its own.
 
 use super::format::PackFormat;
 use super::label::BLOCK_MAX;

@@ -2,8 +2,7 @@
 //!
 //! A pack is named `<milliseconds>-<digest>.<extension>`, so names sort by creation time. The
 //! extension gives the format, the compression and the encryption key. Three other kinds of object
-//! have variants of such a name: packs of *second copies* of important blocks, *spare starts*
-//! (copies of a pack's first bytes), and *index objects* (the copy of the pack index).
+//! have variants of such a name: packs of second copies, spare starts and index objects.
 
 use ::cid::multibase::Base;
 

@@ -1,8 +1,7 @@
 //! Reads many blocks of one pack in few requests, for a caller that wants most of a backend.
 //!
-//! A *pack* is one object that stores many blocks, and its *label* has a row for each. A small pack
-//! is downloaded whole. In a larger one, the requested blocks are divided into *windows*, and one
-//! window is read with a range request for each run of adjacent blocks.
+//! A small pack is downloaded whole. In a larger one, the requested blocks are divided into
+//! *windows*, and one window is read with a range request for each run of adjacent blocks.
 
 use std::ops::Range;
 

@@ -1,9 +1,9 @@
 //! The Parquet pack format: one row group with the columns `cid`, `codec` and `bytes`.
 //!
 //! Each block is a separate zstd-compressed page of `bytes`, so it can be read on its own. The
-//! *label*, which is the pack's table of contents (see `label`), follows the pages, and the
-//! `cairn.label` metadata key holds its offset, length and CID, so a pack's contents can be read
-//! from its last bytes. Other tools read the columns and ignore the label.
+//! label (see `label`) follows the pages, and the `cairn.label` metadata key holds its offset,
+//! length and CID, so a pack's contents can be read from its last bytes. Other tools read the
+//! columns and ignore the label.
 //!
 //! ```text
 //! PAR1  page of cids  page of codecs  page of a block ..  label  page index  metadata  PAR1

@@ -2,8 +2,8 @@
 //! roughly the order in which they were written, so sequential reads are coalesced into larger
 //! requests.
 //!
-//! A *pack* is one object that stores many blocks. Each fetched range of a pack is cached briefly
-//! as an *extent*, and the cached extents also reveal the access pattern that sizes the next fetch.
+//! Each fetched range of a pack is cached briefly as an *extent*, and the cached extents also
+//! reveal the access pattern that sizes the next fetch.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;

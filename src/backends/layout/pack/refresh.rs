@@ -1,12 +1,10 @@
 //! Brings the local index of a [`PackBackend`] up to date with the head and the packs' labels.
 //!
-//! Other writers may add, delete and compact packs at any time. The *head*, the one mutable object
-//! of the layout, says which blocks are dead (deleted) and which packs are retired (to be ignored).
-//! The store's listing shows the packs that are not indexed yet. Each of those is indexed from its
-//! *label*, the table of contents that it carries.
+//! Other writers may add, delete and compact packs at any time. The head says which blocks are dead
+//! and which packs are retired. The store's listing shows the packs that are not indexed yet. Each
+//! of those is indexed from its label.
 //!
-//! The head names the dead blocks indirectly, through *dead lists*: immutable objects that give
-//! each such block's pack and its position there.
+//! The head names the dead blocks indirectly, through dead lists.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

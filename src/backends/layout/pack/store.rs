@@ -1,8 +1,7 @@
 //! The [`PackStore`] trait: the object storage underneath the pack layout.
 //!
-//! A *pack* is an immutable object that stores many blocks. The *head* is the only mutable object,
-//! and records which packed blocks have been deleted. Each version of the head has a *tag*, with
-//! which a reader skips an unchanged head and a writer detects a concurrent change.
+//! Each version of the head has a *tag*, with which a reader skips an unchanged head and a writer
+//! detects a concurrent change.
 
 use std::ops::Range;
 

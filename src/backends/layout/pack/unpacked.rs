@@ -1,7 +1,6 @@
 //! Counts the bytes of the blocks that are stored outside packs, garbage included.
 //!
-//! A *pack* is one object that stores many blocks. The other blocks are separate objects in the
-//! *inner backend*, which the pack layout wraps.
+//! Those blocks are separate objects in the inner backend.
 //!
 //! Uploads add to the count. A deletion does not say how much it frees, so the end of a garbage
 //! collection lists the blocks again. The count is saved beside the pack index.

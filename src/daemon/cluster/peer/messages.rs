@@ -1,7 +1,7 @@
 //! The requests and replies of the peer protocol, which the nodes of a cluster speak over HTTP.
 //!
-//! One node, the *leader*, writes the volume. The others are *followers*, and forward changes to
-//! it. A request that is marked "Leader only" is not run by any other node.
+//! The followers forward changes to the leader. A request that is marked "Leader only" is not run
+//! by any other node.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,8 +1,7 @@
 //! The HTTP routes that the other nodes of a cluster call.
 //!
-//! Every request carries a member's bearer token. If this node serves a directory as a backend (its
-//! *store*), those routes also admit *guests*: processes that are not members, but have registered
-//! a token in etcd.
+//! Every request carries a member's bearer token. If this node has a store, those routes also admit
+//! guests that have registered a token in etcd.
 //!
 //! Most calls are a JSON [`PeerRequest`]. Journal records, uploads, blocks and forwarded mounts
 //! have routes of their own. A node that cannot execute a request because it does not lead replies

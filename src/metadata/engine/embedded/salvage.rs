@@ -1,8 +1,7 @@
 //! Checks the engine's tables for damage, and copies the intact rows into a new engine.
 //!
-//! The *block index* is the set of rows that locate data blocks in the local store, and it can be
-//! rebuilt from that store. If only it is damaged, a repair can therefore keep all other rows
-//! instead of going back to a checkpoint, which is an older copy of the metadata.
+//! The block index can be rebuilt from the local store. If only it is damaged, a repair can
+//! therefore keep all other rows instead of going back to a checkpoint.
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -6,8 +6,8 @@
 //! to which the stream was durable when it was written. This distinguishes corruption of
 //! acknowledged data from the torn tail that a power failure leaves.
 //!
-//! A *position* is a byte offset in the whole stream. The log is *poisoned* after a failure that
-//! makes its contents uncertain, and then rejects all appends and syncs.
+//! A *position* is a byte offset in the whole stream. After a failure that makes its contents
+//! uncertain, the log is poisoned, and rejects all appends and syncs.
 
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;

@@ -4,9 +4,8 @@
 //! primary rows. It reports each difference from the stored values as a [`Problem`], and collects
 //! the corrections in [`Fixes`] for `repair` to apply.
 //!
-//! A *content record* counts the references to one file content, which is identified by its root
-//! CID. A referenced content is a *pin*, and has rows in several indexes for replication. Each
-//! directory entry has a second row, its *order row*, keyed by its position in listings (*cookie*).
+//! A pin has rows in several indexes for replication. Each directory entry has a second row, its
+//! *order row*, keyed by its cookie.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

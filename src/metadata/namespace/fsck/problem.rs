@@ -1,8 +1,7 @@
 //! The inconsistencies that a check can report.
 //!
 //! In each variant, `said` is the value that is stored, and `found` is the value that the check
-//! derived from other rows. A *content record* counts the references to one file content, which is
-//! identified by its root CID. An *orphan* is an inode that is listed as having no name.
+//! derived from other rows.
 
 use crate::types::{Cid, Ino};
 

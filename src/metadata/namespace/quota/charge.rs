@@ -1,9 +1,7 @@
 //! Charges the changes of a transaction to the quotas that they affect.
 //!
 //! Each function adds to the transaction's `Charges`, which the commit checks against the limits.
-//! An inode's *chain* is the list of the quotas at and above its directory. A file's *staged
-//! growth* is the change in size from writes that are not committed yet. An *orphan* is an inode
-//! without a link, which stays charged until it is *reaped* (deleted).
+//! An orphan stays charged until it is reaped.
 
 use std::sync::Arc;
 

@@ -4,9 +4,8 @@
 //! and its commit applies them in two steps: [`Quotas::prepare`] checks them and writes the usage
 //! rows, and [`PendingCharges::apply`] updates the table once the commit has succeeded.
 //!
-//! An inode's *chain* is the list of the quotas at and above its directory; it is charged to all of
-//! them. A file's *staged growth* is the change in size from writes that are not committed yet. It
-//! counts against the limits, but exists only in memory.
+//! An inode is charged to all quotas of its chain. A file's staged growth counts against the
+//! limits, but exists only in memory.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -3,9 +3,7 @@
 //! A new quota starts with a count of everything below its directory. The count reads a snapshot
 //! while the volume stays in use, and changes made meanwhile are charged as usual.
 //!
-//! The limits are an extended attribute of the directory, and the usage is a separate row. A
-//! *chain* is the list of the quotas at and above a directory. *Staged growth* is the change in a
-//! file's size from writes that are not committed yet.
+//! The limits are an extended attribute of the directory, and the usage is a separate row.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

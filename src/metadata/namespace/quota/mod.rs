@@ -9,9 +9,9 @@
 //! Directories and hard-linked inodes never move between chains. A directory's chain therefore
 //! changes only when a quota is set or removed, and can be cached until then.
 //!
-//! Growth that is written but not committed is *staged*: it is tracked only in memory, and the
-//! commit converts it to usage. Limits are checked under one lock, both at commit and when growth
-//! is staged, so concurrent writers cannot exceed them.
+//! Growth that is written but not committed is *staged growth*: it is tracked only in memory, and
+//! the commit converts it to usage. Limits are checked under one lock, both at commit and when
+//! growth is staged, so concurrent writers cannot exceed them.
 
 pub(in crate::metadata) mod charge;
 pub(crate) mod ledger;

@@ -1,10 +1,10 @@
 //! Reports quota usage, and reserves quota for writes that are not committed yet.
 //!
 //! A write must fail at once if it exceeds a quota, but its file is committed only later. Its
-//! growth is therefore *staged*: counted in memory until the commit turns it into stored usage.
+//! growth is therefore staged until the commit turns it into stored usage.
 //!
-//! A quota is set on a directory. An inode's *chain* is the list of its ancestors that have one,
-//! nearest first, and its growth is charged to all of them.
+//! A quota is set on a directory. An inode's growth is charged to all quotas of its chain, which
+//! lists them nearest first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

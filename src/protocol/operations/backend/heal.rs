@@ -4,8 +4,7 @@
 //! [`Heal`] and [`Trim`] act on the volume, and both respond with a [`HealReport`].
 //! [`SimulateLoss`] changes nothing, and responds with a [`LossReport`].
 //!
-//! The reports count *pins*. A pin is one distinct file content, which identical files share, and a
-//! *replica* is one location's copy of it.
+//! The reports count pins.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

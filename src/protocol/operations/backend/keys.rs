@@ -1,7 +1,4 @@
 //! The requests of `cairn key`. They never carry a passphrase or a key that can decrypt.
-//!
-//! Backends are encrypted with the keys in the volume's *keyring*. The *writer* is the one machine
-//! that may change the volume.
 
 use serde::{Deserialize, Serialize};
 

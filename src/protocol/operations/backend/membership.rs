@@ -3,8 +3,7 @@
 //! A new backend is named by its URL, and an existing one by its id. The requests come first in
 //! this file, and the responses follow. `admin::backend` implements them.
 //!
-//! The responses count *pins*. A pin is one distinct file content, and a *replica* is one
-//! location's copy of it.
+//! The responses count pins.
 
 use std::collections::BTreeMap;
 

@@ -3,8 +3,6 @@
 //! Each starts work that continues in the background, unless it is a preview or a dry run. The same
 //! request with `stop` ends the work, and with `wait` it returns only when the work has finished or
 //! can make no more progress.
-//!
-//! A *replica* is one location's copy of a file's content.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

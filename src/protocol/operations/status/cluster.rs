@@ -2,10 +2,6 @@
 //!
 //! A [`ClusterStatus`] is the view of the one node that was asked. That node queries the others, so
 //! the report can lack the details of a node that did not respond.
-//!
-//! The nodes elect a *leader*, the only one that writes, and each election starts a new *epoch*. A
-//! live node holds a *lease* in etcd. A *voting store* is a node's own disk that holds every file;
-//! writes need a majority of them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,7 +1,6 @@
 //! Requests and responses of `cairn events` and `cairn hooks test`.
 //!
-//! An *event* is an entry in the volume's event log. A *hook* is a command or a server, configured
-//! in `cairn.toml`, that is notified of alarms.
+//! An *event* is an entry in the volume's event log.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

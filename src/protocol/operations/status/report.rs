@@ -1,9 +1,5 @@
 //! The requests of `cairn status` and `cairn backend list`, and the sections of a
 //! [`VolumeStatus`], such as [`PinCounts`] and [`Capacity`].
-//!
-//! A *pin* is one distinct file content, and a *replica* is one location's copy of it. Locations in
-//! the same *failure domain*, such as one disk or one machine, may fail together. A *checkpoint* is
-//! a copy of the metadata from which the volume can be recovered.
 
 use std::collections::BTreeMap;
 

@@ -5,10 +5,7 @@
 //! the volume's state. The `Display` implementations give the phrases in which these facts are
 //! shown.
 //!
-//! A recovery needs the files' data and a *checkpoint*, which is a copy of the metadata. A *restore
-//! point* is an earlier state of the volume, and a backend's *last whole state* is the newest one
-//! for which it has all the data. A *follower* is a read-only mount of a volume that another
-//! machine writes.
+//! A recovery needs the files' data and a checkpoint.
 
 use std::time::Duration;
 

@@ -1,6 +1,4 @@
 //! The responses of `cairn status` and `cairn backend list`.
-//!
-//! A *pin* is one distinct file content, and a *replica* is one location's copy of it.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,10 @@
 //! Acknowledges a write once its metadata has the replicas that the consistency level requires.
 //!
 //! This has two parts. The local part writes a checkpoint with the changes. The remote part waits
-//! until enough *locations* (backends and the local store) hold that checkpoint. Locations that
-//! fail together form a *failure domain*, and count as one.
+//! until enough locations hold that checkpoint. Locations in one failure domain count as one.
 //!
-//! The *level* is the part of a policy that says how many copies a write waits for. Checkpoints are
-//! identified by their *sequence* number, and a later one includes the changes of all earlier ones.
+//! Checkpoints are identified by their sequence number, and a later one includes the changes of all
+//! earlier ones.
 
 use std::sync::Arc;
 

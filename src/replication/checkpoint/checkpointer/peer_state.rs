@@ -3,8 +3,7 @@
 //! A backend's publisher thread updates this state. Callers that wait for a checkpoint read it, and
 //! leave their requests for the publisher in it.
 //!
-//! Before anything is published to a backend, it is *reconciled*: the publisher checks its identity
-//! and its *head*, which is its newest checkpoint.
+//! Before anything is published to a backend, it is reconciled.
 
 use std::sync::{Arc, Weak};
 

@@ -3,12 +3,11 @@
 //! Each backend has a [`Peer`], which its publisher thread keeps current. The methods here read
 //! that state, leave requests for the publisher in it, and wait for the publisher to serve them.
 //!
-//! A backend is *reconciled* once the publisher has checked its identity and its *head*, which is
-//! its newest manifest. A session writes to a backend only while it holds the *claim* there. It
-//! releases its claims when it ends, and is *fenced* (stops writing) if another session takes one.
+//! A session writes to a backend only while it holds the claim there. It releases its claims when
+//! it ends, and is fenced if another session takes one.
 //!
-//! Between checkpoints, small changes reach a backend through the *journal*. Each session writes
-//! its own *stream* of journal *segments*. A *trim* deletes those that a checkpoint has replaced.
+//! Between checkpoints, small changes reach a backend through the journal. Each session writes its
+//! own stream of journal segments. A *trim* deletes those that a checkpoint has replaced.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,18 +1,17 @@
 //! Keeps one backend up to date with the newest checkpoint.
 //!
-//! A backend stores a *name* (a named pointer to a CID) for each checkpoint's manifest, and the
-//! newest manifest is its *head*. The *tip* is the head with the journal records that follow it.
-//! Only the *session* (mount) that holds the backend's *claim* may write there. A session that
-//! loses a claim to another is *fenced*, and stops writing.
+//! A backend stores a name for each checkpoint's manifest. The *tip* is the backend's head with the
+//! journal records that follow it. Only the session that holds the backend's claim may write there.
+//! A session that loses a claim to another is fenced.
 //!
 //! Nothing is published to a backend until it has been *reconciled*: its identity and its head
 //! are checked against what this volume directory last saw there, it is claimed, and a head that
 //! the local history does not contain is preserved as a conflict. A backend is reconciled again
 //! whenever it returns, and whenever its names are not what this session left. If it may have lost
-//! data, it is *distrusted*: its replicas do not count until they have been verified.
+//! data, it is distrusted.
 //!
-//! Some backends store *second copies* of the metadata, and a *second name* for the head, so that
-//! one bad sector does not lose the checkpoint.
+//! Some backends store second copies of the metadata, and a second name for the head, so that one
+//! bad sector does not lose the checkpoint.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,9 +1,8 @@
 //! Writes one checkpoint to the local disk: a base or a delta, and then its manifest.
 //!
-//! A *base* holds every row, and a *delta* the rows that have changed since the previous
-//! checkpoint. The manifest lists the base and the deltas that together make up the tree.
+//! The manifest lists the base and the deltas that together make up the tree.
 //!
-//! The metadata *marks* each row that has changed. Reading the rows returns a [`MarkToken`], which
+//! The metadata marks each row that has changed. Reading the rows returns a [`MarkToken`], which
 //! identifies that snapshot and the marks that it covers. The files become durable before the
 //! manifest, and the manifest before those marks are cleared. After a crash, a changed row is
 //! therefore either in a checkpoint or still marked.

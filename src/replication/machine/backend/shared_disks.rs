@@ -1,6 +1,5 @@
 //! Makes the planner treat filesystems on one physical disk as one failure domain.
 //!
-//! A *failure domain* is storage that fails as a unit, so the copies in one count as a single copy.
 //! Two partitions of a disk are different devices, and would otherwise count as two.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,8 +3,8 @@
 //! The table performs no I/O; the caller supplies the time and reports successes and failures. The
 //! planner reads an immutable [`Locations`] snapshot of it. Two counters tell the scheduler when to
 //! plan again: `epoch` when more work may be possible, and `losses` when replicas may have stopped
-//! counting. A replica *counts* as a copy until its backend has been unreachable for the *grace
-//! period*. The backend is then presumed lost, or *given up*; see the `health` module.
+//! counting. A replica *counts* as a copy until its backend has been unreachable for the grace
+//! period. The backend is then presumed lost, or *given up*; see the `health` module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,9 +1,8 @@
 //! The rule that acknowledges a write. File data, journal records and checkpoints all use it.
 //! Performs no I/O.
 //!
-//! A write waits until enough *failure domains* hold it. A domain is storage that fails as a unit,
-//! so copies in the same domain count once. The policy's *level* says how many are enough. A write
-//! that succeeds with fewer is *degraded*.
+//! A write waits until enough failure domains hold it. The policy's level says how many are enough.
+//! A write that succeeds with fewer is *degraded*.
 
 use super::level::LevelProgress;
 use super::locations::{DomainSet, Locations};

@@ -1,9 +1,8 @@
 //! Decides whether a policy gives a backend every file, or only a share. Performs no I/O.
 //!
 //! A backend with every file can restore the volume alone. It gets them all if it is configured
-//! with `complete=1`, or if the policy's *target* (the number of copies to keep) is so high that
-//! placement needs every eligible location. Copies count once per *failure domain*, which is
-//! storage that fails as a unit.
+//! with `complete=1`, or if the policy's target is so high that placement needs every eligible
+//! location. Copies count once per failure domain.
 //!
 //! A volume with more backends than that either *mirrors* its files to all of them, or *pools* them
 //! and gives each a share. It starts to mirror when a further backend would otherwise make it pool,

@@ -1,7 +1,5 @@
 //! Predicts a content's final placement by running the planner repeatedly and assuming that every
 //! job succeeds. Performs no I/O.
-//!
-//! A *content* is a file's data, and a *location* is a backend or the local store.
 
 use super::job::{Job, Plan};
 use super::outcome::{Outcome, apply};

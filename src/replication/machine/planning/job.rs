@@ -1,7 +1,4 @@
 //! The jobs that the planner can order, and the plan that it returns for a content.
-//!
-//! A *content* is a file's data, stored as a DAG of blocks. A *replica* is a copy of it at one
-//! *location*, which is a backend or the local store.
 
 use crate::types::BackendId;
 use crate::types::macros::named_enum;

@@ -1,8 +1,7 @@
 //! Measures a content's progress towards its policy's acknowledgement level. Performs no I/O.
 //!
-//! The *level* says how many replicas a write waits for. Replicas are counted by failure domain, so
-//! two on storage that fails together count once. The `TIERED` level counts only those in the
-//! policy's first *tier*, which is a named group of backends.
+//! Replicas are counted by failure domain, so two on storage that fails together count once. The
+//! `TIERED` level counts only those in the policy's first tier.
 
 use super::locations::{DomainSet, Locations, Standing};
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};

@@ -1,12 +1,11 @@
 //! A snapshot of a volume's locations (the backends and the local store) for the planner.
 //!
-//! A *failure domain* is storage that fails as a unit: a device, a host, a site or a provider.
 //! Replicas count once per failure domain, so most questions about a content come down to a set of
 //! domains. [`Locations`] numbers the locations and their domains, which makes such a set a
 //! [`DomainSet`] of bits. Nothing here performs I/O.
 //!
-//! A location's *number* is its index in [`Locations::all`]. A *content* is a file's data. A
-//! backend is *drained* to move all replicas off it.
+//! A location's *number* is its index in [`Locations::all`]. A backend is *drained* to move all
+//! replicas off it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The bounded set of contents that are being migrated, with the source and destination of each.
 //!
-//! A migration moves replicas from a *source* backend to its *successor*. Only a *window* of the
+//! A migration moves replicas from a *source* backend to its *successor*. Only a window of the
 //! contents is worked on at a time, which bounds memory. The job itself is stored as a
 //! `metadata::MoveRecord`; this set exists only in memory.
 

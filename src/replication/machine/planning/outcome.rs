@@ -1,7 +1,7 @@
 //! Job outcomes and their effect on a content record. Performs no I/O.
 //!
-//! A *content* is a file's data. Its record has one entry for each *location* (a backend or the
-//! local store) that has or had a replica, with the replica's state and the time of its last check.
+//! A content's record has one entry for each location that has or had a replica, with the replica's
+//! state and the time of its last check.
 
 use super::locations::Standing;
 use super::planner::{Content, Moment};

@@ -1,7 +1,6 @@
 //! Placement decides where new replicas are stored, and which replica is released first.
 //!
-//! A *content* is a file's data, identified by its CID. A *failure domain* is storage that fails as
-//! a unit. Locations are referred to by their index in [`Locations::all`].
+//! Locations are referred to by their index in [`Locations::all`].
 //!
 //! The policy's strategy gives each backend a [`Rank`], and rendezvous hashing of the content's CID
 //! spreads contents over the backends that tie. [`choose`] then takes the best backends that can

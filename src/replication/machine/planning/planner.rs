@@ -1,14 +1,13 @@
 //! The planner: compares a content's desired and actual replicas, and returns the jobs to run.
 //!
-//! A *content* is a file's data, identified by its root CID. Its policy wants replicas in a number
-//! of distinct *failure domains*, each of which is storage that fails as a unit. The policy gives a
-//! minimum, a *target* and a maximum for that number. It may also have *tier* rules, which ask for
-//! replicas on a named group of backends while the content has a certain age. A *location* is a
-//! backend or the local store, and is referred to by its index in [`Locations::all`].
+//! A content's policy wants replicas in a number of distinct failure domains. The policy gives a
+//! minimum, a target and a maximum for that number. It may also have tier rules, which ask for
+//! replicas on a tier while the content has a certain age. A location is referred to by its index
+//! in [`Locations::all`].
 //!
 //! Write-through, healing, draining, trimming and tiering all follow from this one comparison,
 //! which performs no I/O. No replica is released while an attainable one is missing, and a release
-//! requires enough *verified* replicas elsewhere.
+//! requires enough verified replicas elsewhere.
 //!
 //! This file classifies a content's replicas and plans the missing ones, with `extra` for those
 //! that add no failure domain. `releases` decides which replicas may go, and `eviction` when a

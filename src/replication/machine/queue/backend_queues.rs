@@ -1,10 +1,9 @@
 //! The in-memory window of the durable replication queue. The caller supplies the time.
 //!
-//! A *content* is a file's data, identified by its *root* CID. The durable queue has one *row* in
-//! the metadata for each content that needs work, written in the same transaction as the content's
-//! root. This bounded window holds newly submitted roots and one task queue per backend, riskiest
-//! first ([`Risk`], which also orders the rows). Work that does not fit is left to the next *scan*
-//! of the rows. A slow backend fills only its own queue.
+//! The durable queue has one row in the metadata for each content that needs work, written in the
+//! same transaction as the content's root. This bounded window holds newly submitted roots and one
+//! task queue per backend, riskiest first ([`Risk`], which also orders the rows). Work that does
+//! not fit is left to the next scan of the rows. A slow backend fills only its own queue.
 //!
 //! A content passes through these steps:
 //!

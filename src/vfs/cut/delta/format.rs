@@ -3,8 +3,7 @@
 //! A delta has three parts: the changed bytes, an [`Index`] that says where they belong, and a
 //! trailer. The changed bytes are in the order of the index's leaves and ranges.
 //!
-//! A *leaf* is one block of file data. The successive deltas of a file form a *chain*, which starts
-//! from the file's committed content, its *base*.
+//! A file's chain of deltas starts from its base.
 
 use std::io;
 use std::ops::Range;

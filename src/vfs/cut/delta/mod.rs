@@ -1,9 +1,9 @@
 //! Stores an open file in an automatic restore point as the bytes that have changed. See
 //! `src/docs/design/history.md`.
 //!
-//! Those bytes are called a *delta*. The point still has the file's true CID, but the new *leaves*
-//! (blocks of file data) are not uploaded. Whatever reads such a version of the file first rebuilds
-//! them in the local store, from the committed content and the deltas.
+//! Those bytes are a delta. The point still has the file's true CID, but the new leaves are not
+//! uploaded. Whatever reads such a version of the file first rebuilds them in the local store, from
+//! the committed content and the deltas.
 
 mod format;
 mod rebuild;

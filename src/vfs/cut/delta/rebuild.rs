@@ -1,9 +1,8 @@
 //! Rebuilds the blocks of a version from its base and its deltas.
 //!
-//! A *version* is the content that an open file had in an automatic restore point. Its changed
-//! leaves (blocks of file data) were never uploaded. What is stored is its *base*, the committed
-//! content, and a *chain* of *deltas* with the bytes that changed from one point to the next. The
-//! leaves are recreated in the local store by applying each delta's edits, oldest first.
+//! The changed leaves of such a version were never uploaded. What is stored is its base, and a
+//! chain of deltas with the bytes that changed from one point to the next. The leaves are recreated
+//! in the local store by applying each delta's edits, oldest first.
 
 use std::collections::BTreeMap;
 use std::io;

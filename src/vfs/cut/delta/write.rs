@@ -1,8 +1,7 @@
-//! Stores an open file in a restore point as a *delta*: only the bytes that have changed.
+//! Stores an open file in a restore point as a delta.
 //!
-//! The file has been *sealed* already, which means that its uncommitted data is hashed into local
-//! *leaves* (blocks of file data). The successive deltas of a file form a *chain*, whose newest
-//! delta is its *tip*.
+//! The file has been sealed already, so its leaves are in the local store. The newest delta of a
+//! chain is its *tip*.
 //!
 //! A delta is worth making when a few written bytes have changed many leaves. It continues the
 //! file's chain of deltas from the previous restore point if it can, and otherwise starts a new

@@ -2,8 +2,7 @@
 //! to restore a file.
 //!
 //! Each client logs its unsynced changes, and replays that log to a new leader after a failover. A
-//! *tenure* is the time during which one client is a file's writer, and that client's *mark* is the
-//! stored record of how much of its log is durable already.
+//! *tenure* is the time during which one client is a file's writer.
 //!
 //! Before another client changes a file, the leader makes the current writer's changes durable, and
 //! records in that writer's mark that its log must not be replayed. It holds the file's *permit*, a

@@ -1,6 +1,6 @@
 //! Bounds the memory of a client's write logs.
 //!
-//! A client keeps a *log* of each file's unsynced writes, to replay them after a failover. A sync
+//! A client keeps a log of each file's unsynced writes, to replay them after a failover. A sync
 //! makes those writes durable and frees their memory, so the file with the largest log is synced.
 
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! A seeded model of two clients that share a file, a lock and a counter through failovers.
 //!
 //! It uses the real rules, logs, roster and lock table; the parent module defines their terms. Only
-//! the leader's storage is modelled. A successor gets the replicated metadata (the *rows*) from any
-//! moment since it was last *published*, that is, made durable. It gets the file's data from any
-//! moment between its last sync and those rows.
+//! the leader's storage is modelled. A successor gets the replicated metadata (the rows) from any
+//! moment since it was last published. It gets the file's data from any moment between its last
+//! sync and those rows.
 //!
 //! Each [`Mutant`] removes one safeguard, which the model must notice.
 

@@ -1,9 +1,7 @@
 //! Restores a client's state after its connection to the leader has been replaced.
 //!
-//! A *client* is a mount that forwards its calls to the cluster's leader over a *link*. It keeps a
-//! *log* of each file's changes that are not durable yet. On a new link it *reclaims* its open
-//! files and its locks, that is, it has the leader create them again. If the leader is new as well,
-//! the client also replays its logs.
+//! A client keeps a log of each file's changes that are not durable yet. On a new link it reclaims
+//! its open files and its locks. If the leader is new as well, the client also replays its logs.
 //!
 //! No call runs meanwhile. If the link ends first, the next reconnection starts again from the same
 //! state, because each step may be repeated.

@@ -1,9 +1,8 @@
 //! The clients that a leader knows, and those that its grace period waits for.
 //!
-//! A *client* is a mount that forwards its calls, and a *session* is one of its connections. A new
-//! leader begins with the clients of its predecessor. It runs no other calls during a *grace
-//! period*, which lasts until each of them has *reclaimed* (restored) its open files and locks, or
-//! has been removed as overdue.
+//! A new leader begins with the clients of its predecessor. It runs no other calls during a *grace
+//! period*, which lasts until each of them has reclaimed its open files and locks, or has been
+//! removed as overdue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -5,12 +5,11 @@
 //! Replaying all of them in order therefore gives the same result from each of those states.
 //!
 //! An append is different, since its offset depends on the file's size. The leader therefore keeps
-//! a replicated *mark* for each client and file. It says up to which serial number the client's
-//! changes are durable, and may hold an *intent*: the serial number of a change that was about to
-//! be applied, and the file's size before it.
+//! a replicated mark for each client and file. It says up to which serial number the client's
+//! changes are durable, and may hold an intent.
 //!
-//! A *client* is a mount that forwards its changes, and keeps the unsynced ones in a log. After a
-//! failover, it *replays* the changes that were answered, and *repeats* the one that was not.
+//! After a failover, a client *replays* the changes that were answered, and *repeats* the one that
+//! was not.
 
 use super::shared_files::Tenure;
 use crate::metadata::{ClientId, WriteMark};

@@ -1,13 +1,11 @@
-//! Runs the calls of one *client* (a forwarding mount) on the leader, so that each change takes
-//! effect exactly once and in order, even if a successor takes over from this leader.
+//! Runs the calls of one client on the leader, so that each change takes effect exactly once and in
+//! order, even if a successor takes over from this leader.
 //!
-//! A *logged* change is answered at once, and its client keeps it until the file is synced. Any
-//! other change is answered when it is durable, together with a *receipt*: a replicated record of
-//! its result, which a repetition finds.
+//! A logged change is answered at once, and its client keeps it until the file is synced. Any other
+//! change is answered when it is durable, together with a receipt.
 //!
-//! Only one client at a time has logged changes to a file, and that time is its *tenure*. Its
-//! *mark* records how much of its log is durable, and may hold an *intent*, which announces the
-//! change that is about to be applied. A call holds the file's *permit*, a per-file lock, while it
+//! Only one client at a time has logged changes to a file, during its tenure. Its mark records how
+//! much of its log is durable, and may hold an intent. A call holds the file's permit while it
 //! changes any of these.
 //!
 //! # Example of a failover

@@ -1,10 +1,8 @@
 //! The files that the clients have open on the leader, and the one writer of each.
 //!
-//! A *client* is a mount that forwards its calls, and logs its unsynced changes for a replay. A
-//! file's *writer* is the only client whose log may have changes to it, and its time in that role
-//! is its *tenure*. A tenure ends with a *mark*, a record that this log must not be replayed, which
-//! is *published* once it is durable. Calls that could affect a tenure take the file's *permit*,
-//! one at a time.
+//! A file's writer is the only client whose log may have changes to it. Its tenure ends with a mark
+//! that this log must not be replayed, which is published once it is durable. Calls that could
+//! affect a tenure take the file's permit, one at a time.
 
 use std::collections::HashMap;
 use std::sync::Arc;

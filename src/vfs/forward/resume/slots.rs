@@ -1,10 +1,9 @@
 //! Numbers a client's changes.
 //!
-//! A *client* is a mount that forwards its changes to the cluster's leader. Each change gets a
-//! serial number, and one that the client does not log for a replay also gets a *slot*. For each
-//! slot, the leader keeps a *receipt*: the serial number and result of the last change, by which it
-//! recognizes a call that is sent again after a failover. A slot serves one call at a time, so the
-//! leader needs only as many receipts as calls were ever in flight together.
+//! Each change gets a serial number, and one that the client does not log for a replay also gets a
+//! slot. For each slot, the leader keeps a receipt with the serial number and result of the last
+//! change, by which it recognizes a call that is sent again after a failover. A slot serves one
+//! call at a time, so the leader needs only as many receipts as calls were ever in flight together.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,8 +1,8 @@
-//! A *term* is one node's time as the leader. This module has the state that all sessions of a term
-//! share: its clients, their locks and their open files.
+//! The state that all sessions of a leader's term share: its clients, their locks and their open
+//! files.
 //!
-//! A *client* is a mount that forwards its calls. The leader keeps *rows* about its clients in the
-//! replicated metadata, for its successor, and *publishes* them by waiting until they are durable.
+//! The leader keeps rows about its clients in the replicated metadata, for its successor, and
+//! publishes them by waiting until they are durable.
 //!
 //! A term begins with a grace period, in which the clients of the previous leader reclaim their
 //! open files and locks. They then repeat their unfinished truncations and copies. No other call

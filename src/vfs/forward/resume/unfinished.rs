@@ -1,8 +1,8 @@
 //! The truncations and copies that have begun, and have no durable receipt yet.
 //!
-//! These changes have no metadata transaction that could include their *receipt*, the record by
-//! which a leader recognises a repetition. So a successor may have the change without the receipt,
-//! and must then run it again. That is harmless as long as nobody has used the file in between.
+//! These changes have no metadata transaction that could include their receipt. So a successor may
+//! have the change without the receipt, and must then run it again. That is harmless as long as
+//! nobody has used the file in between.
 //!
 //! The leader therefore *announces* such a change in a row before it applies it. A successor that
 //! finds the row without a receipt extends its grace period, until the client has repeated the

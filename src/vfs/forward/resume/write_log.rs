@@ -1,5 +1,5 @@
-//! The changes that a *client* (a mount that forwards its calls to the cluster's leader) has made
-//! to its open files, and that are not durable yet. Each is identified by a rising serial number.
+//! The changes that a client has made to its open files, and that are not durable yet. Each is
+//! identified by a rising serial number.
 //!
 //! The leader answers a write before it is replicated, so a failover can lose it. The client
 //! therefore keeps each file's changes, in the order in which they were applied, until a sync has

@@ -10,18 +10,13 @@
 //!
 //! Data is therefore deleted only when the newest checkpoint no longer references it, and a crash
 //! at any point leaves at most garbage. An unreadable DAG node aborts the pass: its children are
-//! unknown, so no block is provably dead. The exception is a content that is *lost*: every location
-//! has answered that it cannot supply it. What remains of it is kept.
+//! unknown, so no block is provably dead. The exception is a lost content. What remains of it is
+//! kept.
 //!
-//! A *pin*, or *content*, is the data of a file, identified by its root CID. Its *row* in the
-//! metadata counts the files that refer to it, and lists its replicas.
+//! A content's row in the metadata counts the files that refer to it, and lists its replicas.
 //!
-//! A *restore point* is an earlier state of the volume. `versions` selects the unreferenced
-//! contents that stay because one needs them. A *sole copy* is such a content that no backend has.
-//! The row of a content stays for as long as any backend must keep it.
-//!
-//! The local store is either a full replica or a *cache*, which has a size limit and evicts data
-//! that the backends have.
+//! `versions` selects the unreferenced contents that stay because a restore point needs them. The
+//! row of a content stays for as long as any backend must keep it.
 
 mod versions;
 

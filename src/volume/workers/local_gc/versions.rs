@@ -1,12 +1,9 @@
 //! Decides which earlier versions of files stay in the local store.
 //!
 //! A version stays if a restore point needs it and no reachable backend has it, as long as there is
-//! space. A *sole copy* is one that no backend has at all. Those are uploaded when space runs
-//! short. If that fails and the disk is nearly full, they give way to the present files, and their
-//! points are marked as incomplete.
-//!
-//! A version is identified by its *root*, the CID of its content. A *held* restore point is
-//! protected from expiry. A backend's *goal* is the restore point that it is catching up to.
+//! space. Sole copies, which no backend has at all, are uploaded when space runs short. If that
+//! fails and the disk is nearly full, they give way to the present files, and their points are
+//! marked as incomplete.
 
 use std::collections::HashSet;
 

@@ -1,8 +1,7 @@
 //! Applies the rule for contents that exist nowhere while the volume is mounted.
 //!
-//! A *content* is one version of a file's data, and is *lost* once every location has answered that
-//! it cannot supply it. `replication::recovery::lost` has the rule, and this worker decides when its
-//! steps run. It reads only counters while every content has a good replica.
+//! `replication::recovery::lost` has the rule, and this worker decides when its steps run. It reads
+//! only counters while every content has a good replica.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -6,8 +6,7 @@
 //!
 //! The first of these rules that applies to a point decides:
 //!
-//! - A *pinned* point, which the user protects or a schedule has created, stays. So does one whose
-//!   own retention time has not passed.
+//! - A pinned point stays. So does one whose own retention time has not passed.
 //! - A point that is at most an hour old stays.
 //! - A point that is older than the configured retention time expires.
 //! - Of the points before bursts, the [`KEPT_PER_HOUR`] of each hour that lasted longest stay.

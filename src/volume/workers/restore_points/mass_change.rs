@@ -1,15 +1,13 @@
 //! Notices that much of the volume was overwritten or deleted, however slowly.
 //!
-//! A restore point is an earlier state of the volume. Each has a count of its files that have been
-//! *lost* since, that is overwritten or deleted. Ordinary work raises that count as the point ages,
-//! which is called *drift*. The *suspect* is the point whose count exceeds the drift the most, and
-//! so is the last one before the damage.
+//! Each restore point has a count of its files that have been *lost* since, that is overwritten or
+//! deleted. Ordinary work raises that count as the point ages, which is called *drift*. The
+//! *suspect* is the point whose count exceeds the drift the most, and so is the last one before the
+//! damage.
 //!
 //! A point does not expire while it is the suspect. Once a quarter of its files are lost, that is a
-//! *mass change*, and the point is *held*: it stays for a week. A point is *judged* once its losses
-//! have been reported or were intended, and can then no longer become the suspect.
-//!
-//! *Mounted time* advances only while the volume is mounted.
+//! *mass change*, and the point is held for a week. A point is *judged* once its losses have been
+//! reported or were intended, and can then no longer become the suspect.
 
 use std::time::{Duration, Instant};
 

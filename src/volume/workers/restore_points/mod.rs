@@ -1,16 +1,13 @@
 //! Creates automatic restore points when the tree comes to rest and while it changes, and removes
 //! them as they age.
 //!
-//! A *restore point* is an earlier state of the volume's files and directories (its *tree*).
-//!
 //! A point is created when the tree has been quiet for a while, so that it precedes the next burst
 //! of changes, and periodically while changes continue. Before an expired point is removed, the
-//! worker checks whether many files have been lost since. Such a *mass change* may be an accident
-//! or an attack, so the point before it is *held*, or protected from expiry, and the user is
-//! warned.
+//! worker checks whether many files have been lost since. Such a mass change may be an accident or
+//! an attack, so the point before it is held, and the user is warned.
 //!
-//! The worker also advances each backend's *whole point*, the newest point for which that backend
-//! has all data. A *sweep* deletes the versions of files that only removed points needed.
+//! The worker also advances each backend's whole point. A sweep deletes the versions of files that
+//! only removed points needed.
 
 mod expiry;
 pub(crate) mod mass_change;

@@ -1,8 +1,6 @@
 //! The Backups page: the schedules with their progress and history.
 //!
-//! A schedule takes a snapshot, makes a backup or checks backups at an interval. Its *target* is
-//! the location that stores those backups. A *backup folder* is a directory that the configuration
-//! allows requests to use for targets.
+//! A schedule takes a snapshot, makes a backup or checks backups at an interval.
 //!
 //! The page lists the backup folders, the schedules and their recent runs. All its forms post to
 //! [`change`], which selects the action by the `do` field.

@@ -3,9 +3,6 @@
 //! A target is a location that stores backups, independently of the volume and its backends.
 //! The query selects the target and one of three views: the list of backups, a directory in one
 //! backup, or the restore form. An encrypted target shows the unlock form until its key is given.
-//!
-//! A *hold* protects a backup from deletion. A *drill* tests a backup by restoring it into a
-//! temporary directory.
 
 use maud::{Markup, html};
 

@@ -1,8 +1,7 @@
 //! The parts that the file browser shares with the pages of earlier states: the time picker and
 //! the table of deleted paths.
 //!
-//! A *moment* is an earlier state of the volume: a restore point, which is usually recorded
-//! automatically, or a snapshot. A parameter `at` holds the name of one.
+//! A parameter `at` holds the name of a restore point or a snapshot.
 
 use maud::{Markup, html};
 

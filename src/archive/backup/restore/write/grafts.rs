@@ -1,8 +1,7 @@
 //! Sends the grafts of a restore to the volume in batches, and completes the files that it creates.
 //!
-//! A *graft* asks the volume to create a file from the backup's blocks, or to record the CID that
-//! an inode was imported with, so that CIDs survive the restore. A *step* is one row of the restore
-//! plan, which is kept in `SQLite` and selected here by SQL conditions.
+//! Grafts let CIDs survive the restore. The steps of the restore plan are kept in `SQLite`, and
+//! selected here by SQL conditions.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};

@@ -1,6 +1,6 @@
 //! Renews the locks of a volume's backend in a background task, which ends with the backend.
 //!
-//! With `lock=`, S3 Object Lock protects each object from deletion until a date. *Renewing* moves
+//! With `lock=`, S3 Object Lock protects each object from deletion until a date. Renewing moves
 //! that date forward for the objects that still exist.
 
 use std::sync::Arc;

@@ -1,12 +1,8 @@
 //! Implements [`Backend`] and [`PackLayout`] for [`PackBackend`]: routes each call to the packs, to
 //! the inner backend, or to both.
 //!
-//! A *pack* holds many blocks, and the *inner backend* stores the other blocks as separate objects.
 //! A lookup tries the indexed packs first, then the inner backend, and finally the packs that other
 //! writers have added since the last refresh. Names and the journal always go to the inner backend.
-//!
-//! A file consists of *leaves*, which hold its data, and *nodes*, which link to other blocks. The
-//! *head* is the object that records which packed blocks have been deleted.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! Groups the blocks of an upload by file, so that a file's root is stored right behind its leaves.
 //!
-//! A file is a tree of blocks: *leaves* hold its data, and *nodes* link to them, up to one *root*.
 //! A file is unreadable without its root. If the roots of many files were adjacent, one bad sector
 //! would destroy all of those files.
 

@@ -1,7 +1,5 @@
 //! Limits how much a bad sector in a pack store can destroy.
 //!
-//! A pack holds blocks of many files, and a *label*, which is its table of contents.
-//!
 //! `file_blocks` stores each file's root beside its own leaves. `second_copies` and `spare_start`
 //! duplicate what many files depend on. `salvage` reads the intact blocks of a damaged pack, and
 //! `structure` finds and rewrites packs with a damaged label, index or header.

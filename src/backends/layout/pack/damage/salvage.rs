@@ -1,9 +1,7 @@
-//! Finds the intact blocks of a pack that has unreadable sectors or has lost its label (its
-//! table of contents).
+//! Finds the intact blocks of a pack that has unreadable sectors or has lost its label.
 //!
 //! Unreadable sectors are isolated by bisection and read as zeros. Without a label, blocks are
-//! located through the index at the end of the CAR file, which gives the offset of each *section*:
-//! a block with its length and CID.
+//! located through the index at the end of the CAR file, which gives the offset of each section.
 
 use std::ops::Range;
 

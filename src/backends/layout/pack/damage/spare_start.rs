@@ -1,11 +1,10 @@
 //! Gives the encoded packs of earlier releases a second copy of their header and frame table.
 //!
-//! An *encoded* pack is compressed or encrypted in frames, which a table at its start locates.
-//! Current packs can also be opened from their end. Those of earlier releases cannot, so damage to
-//! their start would lose all of their blocks, and rewriting them would upload the whole backend
-//! again. Such a pack therefore gets a *spare start* if it has many blocks: a separate object with
-//! a copy of its first stored bytes. Without encryption, the copy is only the table, followed by a
-//! checksum.
+//! An encoded pack has a table at its start that locates its frames. Current packs can also be
+//! opened from their end. Those of earlier releases cannot, so damage to their start would lose all
+//! of their blocks, and rewriting them would upload the whole backend again. Such a pack therefore
+//! gets a *spare start* if it has many blocks: a separate object with a copy of its first stored
+//! bytes. Without encryption, the copy is only the table, followed by a checksum.
 
 use bytes::Bytes;
 

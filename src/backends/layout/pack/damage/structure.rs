@@ -1,10 +1,10 @@
 //! Verifies the parts of a pack that all of its blocks depend on, and rewrites the pack if one is
 //! damaged.
 //!
-//! These parts are the *label*, which is the pack's own table of contents, the index at the end of
-//! a CAR file, and the headers of a compressed or encrypted pack. The scrub of a file finds its
-//! blocks through the local index instead. Only a recovery reads the labels, so nothing else would
-//! notice their damage while it can still be repaired.
+//! These parts are the label, the index at the end of a CAR file, and the headers of a compressed
+//! or encrypted pack. The scrub of a file finds its blocks through the local index instead. Only a
+//! recovery reads the labels, so nothing else would notice their damage while it can still be
+//! repaired.
 
 use std::collections::HashSet;
 

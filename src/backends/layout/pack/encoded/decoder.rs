@@ -2,12 +2,10 @@
 //!
 //! The pack's frame table (see `frames`) maps a range of the CAR to the zstd frames that hold it,
 //! so only those are fetched, decrypted and decompressed. If the start of the pack is damaged, the
-//! header and the table are taken from their copies at its end, or from a separate object
-//! (its *spare start*).
+//! header and the table are taken from their copies at its end, or from its spare start.
 //!
 //! Offsets exist at three levels: in the *content* (the CAR), in the zstd *stream*, and in the
-//! *stored* object, which is the stream after any encryption. The first frame holds the *label*,
-//! which lists the blocks of the pack.
+//! *stored* object, which is the stream after any encryption. The first frame holds the label.
 
 use std::ops::Range;
 use std::sync::Arc;

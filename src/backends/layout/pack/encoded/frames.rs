@@ -1,8 +1,7 @@
 //! Splits a CAR pack into zstd frames that can be read separately.
 //!
 //! The frame table, its checksum, its copy and the padding are skippable frames, so `zstd -d`
-//! yields the CAR. A CAR stores each block in a *section*, and its first section is the *label*:
-//! the pack's table of contents.
+//! yields the CAR. The first section of the CAR is the label.
 //!
 //! The table has one row for each frame. The first frame holds the CAR's headers and label, and the
 //! last one its index. All numbers are little-endian `u32`:

@@ -1,7 +1,7 @@
 //! Compaction on an encrypted backend, which also rewrites plaintext and the packs of older keys.
 //!
-//! This *conversion* first moves the blocks that are separate plaintext objects into encrypted
-//! packs. It then rewrites the *outdated* packs, which are those not under the current key.
+//! A *conversion* encrypts a backend that already holds plaintext. It first moves the blocks that
+//! are separate plaintext objects into encrypted packs. It then rewrites the outdated packs.
 //!
 //! A block is always stored in its new pack before its old copy is deleted, and all progress is on
 //! the backend, so a conversion can be interrupted at any point.

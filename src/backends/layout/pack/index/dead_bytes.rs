@@ -1,8 +1,7 @@
 //! Counts the bytes of the dead blocks in each pack.
 //!
-//! A *dead* block has been deleted but still lies in its pack. Compaction uses these counts to
-//! choose the packs that are worth rewriting. The lengths come from the index's rows, which are in
-//! memory (`memtable`) or in sorted files (`runs`).
+//! Compaction uses these counts to choose the packs that are worth rewriting. The lengths come from
+//! the index's rows, which are in memory (`memtable`) or in sorted files (`runs`).
 
 use std::collections::HashMap;
 use std::io;

@@ -1,9 +1,8 @@
 //! The directory in which a pack index keeps its files.
 //!
-//! The index maps each block to its position in a pack, and stores these entries in *runs*:
-//! immutable files that are sorted by key. The directory holds the runs, a manifest that lists
-//! them, and a lock file. Only one open index (a *handle*) can own the directory, so a second
-//! handle for the same backend works on a temporary copy.
+//! The index stores its entries in runs. The directory holds the runs, a manifest that lists them,
+//! and a lock file. Only one open index (a *handle*) can own the directory, so a second handle for
+//! the same backend works on a temporary copy.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};

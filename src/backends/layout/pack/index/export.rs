@@ -1,9 +1,7 @@
 //! Selects and collects the rows that are written to new index objects.
 //!
-//! A *row* gives the position of one block in a pack. The local index keeps recent rows in memory
-//! and older ones in sorted files (*runs*). *Index objects* are the copy of the index on the
-//! backend (see `stored`). The local index records which object describes each pack, so that only
-//! the other packs need to be exported.
+//! The local index keeps recent rows in memory and older ones in runs. It records which index
+//! object (see `stored`) describes each pack, so that only the other packs need to be exported.
 
 use std::collections::{HashMap, HashSet};
 use std::io;

@@ -1,10 +1,8 @@
 //! The local index that maps each block to its pack and offset.
 //!
-//! The index is a cache of the packs' *labels* (their tables of contents), with one *row* for each
-//! block of each pack. It is organised like an LSM tree: rows of new packs are held in a
-//! *memtable*, and flushed to *runs*, which are sorted files in a directory of the volume. A lookup
-//! skips rows that are *dead* (deleted), and packs that compaction has *retired* (replaced, or not
-//! activated yet).
+//! The index is a cache of the packs' labels, with one *row* for each block of each pack. It is
+//! organised like an LSM tree: rows of new packs are held in a *memtable*, and flushed to *runs*,
+//! which are sorted files in a directory of the volume. A lookup skips dead rows and retired packs.
 //!
 //! An index that is unreadable or incomplete is discarded, and rebuilt from its copy on the backend
 //! (`stored`) and from the labels.

@@ -1,5 +1,5 @@
-//! The content of an *index object*, one part of the copy of the pack index that is kept on the
-//! backend. It describes some packs, with one *row* for each of their blocks, in stored order.
+//! The content of an index object. An index object describes some packs, with one row for each of
+//! their blocks, in stored order.
 //!
 //! ```text
 //! "cairn index 1\n", then for each pack:
@@ -7,8 +7,7 @@
 //!     key (33 bytes), offset (u32), length (u32)
 //! ```
 //!
-//! Numbers are little-endian. An object is one block, whose CID is recorded in the *head*, the one
-//! mutable object of the layout.
+//! Numbers are little-endian. An object is one block, whose CID is recorded in the head.
 
 use super::runs::Key;
 use crate::backends::layout::pack::label::BLOCKS_MAX;

@@ -1,9 +1,8 @@
 //! Immutable sorted runs, the on-disk files of the pack index.
 //!
-//! A *row* gives the position of one block in one pack, and a *run* is a file of rows. It consists
-//! of 4096-byte pages. Each page holds sorted rows, zero padding, the row count (u16) and an
-//! xxh3-64 of the preceding bytes, all little-endian. Runs are a cache: unreadable ones are rebuilt
-//! from the packs.
+//! A run consists of 4096-byte pages. Each page holds sorted rows, zero padding, the row count
+//! (u16) and an xxh3-64 of the preceding bytes, all little-endian. Runs are a cache: unreadable
+//! ones are rebuilt from the packs.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;

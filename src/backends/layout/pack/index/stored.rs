@@ -1,10 +1,10 @@
-//! Keeps a copy of the pack index on the backend, so that a new machine need not read the label
-//! (the table of contents) of every pack. See `src/docs/design/storage.md`.
+//! Keeps a copy of the pack index on the backend, so that a new machine need not read the label of
+//! every pack. See `src/docs/design/storage.md`.
 //!
-//! The copy consists of immutable *index objects*, which the *head* (the one mutable object of the
-//! layout) lists. Each is encoded like a pack of one block, so it is compressed and encrypted as
-//! the packs are. The copy is only a cache: an entry is used only if the backend lists a pack of
-//! that name and length. Every other pack is indexed from its label.
+//! The copy consists of immutable *index objects*, which the head lists. Each is encoded like a
+//! pack of one block, so it is compressed and encrypted as the packs are. The copy is only a cache:
+//! an entry is used only if the backend lists a pack of that name and length. Every other pack is
+//! indexed from its label.
 
 use std::collections::HashSet;
 use std::sync::Arc;

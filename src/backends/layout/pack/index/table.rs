@@ -1,9 +1,8 @@
 //! The summaries of the indexed packs, by name and by number.
 //!
-//! A pack is an object that stores many blocks. The index has one *row* for each of them, and keeps
-//! its rows in sorted files (*runs*). This table holds what is known about each pack as a whole. A
-//! backend may have a million packs, so each summary is stored only once, in a vector, and both
-//! lookups refer to its position there.
+//! The index has one row for each block of a pack. This table holds what is known about each pack
+//! as a whole. A backend may have a million packs, so each summary is stored only once, in a
+//! vector, and both lookups refer to its position there.
 
 use std::collections::HashMap;
 use std::sync::Arc;

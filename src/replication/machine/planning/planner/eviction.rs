@@ -1,4 +1,4 @@
-//! Decides whether the local cache may drop the blocks of a content (a file's data).
+//! Decides whether the local cache may drop the blocks of a content.
 //!
 //! The cache may hold the only intact data, so eviction needs replicas in enough failure domains
 //! that are readable and recently verified. A content that does not meet this is called *dirty*.

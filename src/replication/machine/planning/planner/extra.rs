@@ -1,8 +1,7 @@
 //! Plans the extra copies, which are made even if they add no failure domain.
 //!
-//! A *failure domain* is storage that fails as a unit, and normally gets one copy of a file. There
-//! are three exceptions: backends that must hold every file, the copy off this machine, and
-//! backends that share the local store's disk.
+//! A failure domain normally gets one copy of a file. There are three exceptions: backends that
+//! must hold every file, the copy off this machine, and backends that share the local store's disk.
 
 use super::PlanBuilder;
 use crate::replication::backend::status::BackendState;

@@ -1,11 +1,11 @@
 //! Decides which replicas are surplus, and when they may be released and deleted.
 //!
-//! A replica is removed in two steps. A *release* only marks its record, and garbage collection
+//! A replica is removed in two steps. A release only marks its record, and garbage collection
 //! deletes its blocks later. Both steps need enough recently verified replicas in other failure
 //! domains, so the planner schedules those verifications first.
 //!
-//! A *failure domain* is storage that fails as a unit. A verification is *fresh* if it hashed every
-//! byte within [`Moment::proof_age`]. Locations are referred to by their index in the snapshot.
+//! A verification is *fresh* if it hashed every byte within [`Moment::proof_age`]. Locations are
+//! referred to by their index in the snapshot.
 
 use super::{ClassifiedCopies, Content, KeptCopy, Moment, Verdict, is_active, of_tier, plan};
 use crate::replication::backend::status::BackendState;
