@@ -1,8 +1,7 @@
-//! Cargo's build script: passes the Git commit of the source to the crate as `CAIRN_COMMIT`, and
-//! the level of optimisation as `CAIRN_OPT_LEVEL`.
+//! Cargo's build script: passes the Git commit of the source to the crate as `CAIRN_COMMIT`.
 //!
-//! Each run of this script recompiles the library. So it runs again when the code changes, and not
-//! at every commit: after a commit of documents or tests, the binary still names the earlier one.
+//! Each run of this script recompiles the root crate. So it runs again when the code changes, and
+//! not at every commit: after a commit of documents or tests, the binary names the earlier one.
 
 use std::path::Path;
 use std::process::Command;
@@ -84,7 +83,6 @@ fn main() -> io::Result<()> {
         env::var("CAIRN_COMMIT").ok().or_else(commit_of_package).or_else(commit_of_checkout);
     let commit: String = commit.as_deref().unwrap_or("unknown").chars().take(DIGITS).collect();
     println!("cargo::rustc-env=CAIRN_COMMIT={commit}");
-    println!("cargo::rustc-env=CAIRN_OPT_LEVEL={}", env::var("OPT_LEVEL").unwrap_or_default());
 
     rerun_when_code_changes()
 }

@@ -43,39 +43,97 @@
 //! that backend kind, and are on by default. A URL of a kind that is not built is an error that
 //! names the feature. Directories, storage nodes and the IPFS kinds are always built.
 //!
-//! # Modules
+//! # Crates
 //!
-//! The modules are the layers of the implementation, described in
-//! `src/docs/internals/architecture.md`.
+//! This crate has the daemon, the HTTP API and the command line. The layers below them are the
+//! crates `cairnfs-*`, which `src/docs/internals/architecture.md` describes. Their interfaces change
+//! with every release, so use only what this crate exports.
 
-mod admin;
+#![warn(missing_docs)]
+
 pub mod api;
-pub mod archive;
-pub mod backends;
-pub mod cli;
-pub mod config;
-pub mod content;
+mod cli;
 pub mod daemon;
-pub mod fuse;
-pub mod metadata;
-pub mod node;
-mod protocol;
-pub mod replication;
-pub mod runtime;
-pub mod store;
-pub mod telemetry;
-pub mod types;
-pub mod vfs;
-mod volume;
+mod version;
+
+/// Export of a tree as a CAR archive.
+pub mod archive {
+    pub use cairnfs_archive::{ArchiveError, ExportReport, export};
+}
+
+/// Storage backends: the trait, and the registration of new kinds.
+pub mod backends {
+    pub use cairnfs_backends::{
+        Backend, BackendConfig, BackendError, BackendKind, BackendSpec, Capabilities, DirBackend,
+        ErrorKind, InvalidBackendUrl, Layout, Leaves, ListPage, OpenContext, PlaceOptions,
+        PlaceSettings, Presence, RegisterError, Setting, UrlParser, Usage, conformance, open,
+        register,
+    };
+}
+
+/// The sections of a volume's [`Config`].
+pub mod config {
+    pub use cairnfs_volume::config::{
+        CapacityConfig, CheckpointConfig, Config, ConfigError, EventsConfig, HookConfig,
+        HttpConfig, LocalChange, LocalRole, LogConfig, MountConfig, Origin, ReplicationConfig,
+        RuntimeSettings, StoreConfig,
+    };
+}
+
+/// Conversion of bytes and directories to DAGs.
+pub mod content {
+    pub use cairnfs_base::content::{
+        ContentError, DirectoryEntry, DirectoryEstimate, Link, Load, Profile, Sink,
+        build_directory, import_file,
+    };
+}
+
+/// The options of a mount.
+pub mod fuse {
+    pub use cairnfs_vfs::fuse::MountOptions;
+}
+
+/// The metadata that a [`Vfs`] takes and returns.
+pub mod metadata {
+    pub use cairnfs_metadata::{
+        Created, EventQuery, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode,
+        SetAttributes,
+    };
+}
+
+/// The parts of a [`Policy`], and the result of a recovery.
+pub mod replication {
+    pub use cairnfs_replication::{
+        Domain, InvalidPolicy, Level, OnDegraded, Policy, Recovered, Strategy, TierClock, TierRule,
+        Unsent, WaitOn, WriteResult,
+    };
+}
+
+/// Identifiers, names, sizes and times.
+pub mod types {
+    pub use cairnfs_base::types::{
+        AccessTimes, BackendId, Block, ByteSize, Cid, FileKind, Ino, InvalidName, Name, Timestamp,
+        VolumeId,
+    };
+}
+
+/// POSIX operations without a mount.
+pub mod vfs {
+    pub use cairnfs_vfs::{
+        DirEntry, Errno, FileInfo, HandleId, OpenOptions, SetAttr, StatFs, Vfs, VfsError,
+    };
+}
+
+pub use cairnfs_backends::{Backend, BackendError, Capabilities};
+pub use cairnfs_base::content::Profile;
+pub use cairnfs_base::types::{Block, Cid, FileKind, Ino, Name};
+pub use cairnfs_replication::{Level, Policy, Recovered};
+pub use cairnfs_vfs::fuse::MountOptions;
+pub use cairnfs_vfs::{OpenOptions, Vfs, VfsError};
+pub use cairnfs_volume::config::{Config, LocalChange, LocalRole};
+pub use cairnfs_volume::{CreateOptions, RecoverOptions, Volume, VolumeMode};
 
 pub use self::api::{Command, ErrorCode, Failure, connect};
-pub use self::backends::{Backend, BackendError, Capabilities};
-pub use self::config::{Config, LocalChange, LocalRole};
-pub use self::content::Profile;
-pub use self::daemon::{
-    CreateOptions, MountRequest, RecoverOptions, Volume, VolumeMode, run_mount,
-};
-pub use self::fuse::MountOptions;
-pub use self::replication::{Level, Policy, Recovered};
-pub use self::types::{Block, Cid, FileKind, Ino, Name};
-pub use self::vfs::{OpenOptions, Vfs, VfsError};
+#[doc(hidden)]
+pub use self::cli::main as run_command_line;
+pub use self::daemon::{MountRequest, run_mount};

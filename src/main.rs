@@ -1,5 +1,5 @@
 //! The `cairn` binary; also installed as `mount.cairn`.
 
 fn main() -> std::process::ExitCode {
-    cairnfs::cli::main()
+    cairnfs::run_command_line()
 }

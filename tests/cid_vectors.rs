@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use cairnfs::content::{DirectoryEntry, Link, Profile, build_directory, import_file, symlink};
-use cairnfs::types::cid::sha256;
+use cairnfs_base::content::{DirectoryEntry, Link, Profile, build_directory, import_file, symlink};
+use cairnfs_base::types::cid::sha256;
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher};
 use serde_json::Value;

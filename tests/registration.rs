@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cairnfs::backends::{
+use cairnfs_backends::{
     Backend, BackendConfig, BackendError, BackendKind, BackendSpec, MemoryBackend, OpenContext,
     RegisterError, Setting, kind_of, open, register,
 };

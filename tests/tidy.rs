@@ -1,6 +1,6 @@
-//! Checks the rules of the source tree: import direction and cycles, file and folder sizes, the
-//! contents of the root, no panics or directly spawned threads in production code, and unchanged
-//! golden files. Each rule also has a test that plants a violation.
+//! Checks the rules of the source tree: import cycles, file and folder sizes, the contents of the
+//! root, no panics or directly spawned threads in production code, and unchanged golden files.
+//! Each rule also has a test that plants a violation.
 //!
 //! The checks are textual. They parse only Rust's comments, literals and braces.
 
@@ -18,28 +18,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairnfs::types::cid::sha256;
+use cairnfs_base::types::cid::sha256;
 
 use self::cycles::import_cycles;
 use self::links::broken_links;
 use self::source::{production, sources};
-
-/// The layers from top to bottom. Layers in the same row are siblings, and a layer may import only
-/// from lower rows.
-const LAYERS: &[&[&str]] = &[
-    &["cli"],
-    &["daemon"],
-    &["fuse", "api"],
-    &["admin"],
-    &["volume"],
-    &["config", "protocol"],
-    &["vfs", "archive"],
-    &["replication", "node"],
-    &["metadata", "store", "backends"],
-    &["content"],
-    &["runtime", "telemetry"],
-    &["types"],
-];
 
 /// Maximum file length in lines, including tests.
 const LINES_MAX: usize = 800;
@@ -67,15 +50,15 @@ const ROOT: &[&str] = &[
 /// Files that may use `unsafe`, each with its reason.
 const UNSAFE: &[&str] = &[
     // Calls malloc_trim(3), which neither rustix nor nix wraps.
-    "src/runtime/os/heap.rs",
+    "src/base/runtime/os/heap.rs",
     // Calls fcntl(2) for leases, which neither rustix nor nix wraps.
-    "src/runtime/os/lease.rs",
+    "src/base/runtime/os/lease.rs",
     // Calls close_range(2), which neither rustix nor nix wraps.
-    "src/runtime/os/own_mount.rs",
+    "src/base/runtime/os/own_mount.rs",
     // Calls sync_file_range(2), which neither rustix nor nix wraps.
-    "src/runtime/writeback.rs",
+    "src/base/runtime/writeback.rs",
     // Calls the vector kernels after it has detected their instructions.
-    "src/types/sha256/kernels.rs",
+    "src/base/types/sha256/kernels.rs",
 ];
 
 /// The folders whose code takes all its time from the injected clock.
@@ -139,92 +122,6 @@ fn is_rust(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|extension| extension == "rs")
 }
 
-fn rank(layer: &str) -> Option<usize> {
-    LAYERS.iter().position(|line| line.contains(&layer))
-}
-
-fn layer_of(path: &str) -> Option<&str> {
-    path.strip_prefix("src/")?.split(['/', '.']).next().filter(|layer| rank(layer).is_some())
-}
-
-/// Returns the leading segments of a path or use group: `a::b` gives `a`, and `{a::b, c::{d, e}}`
-/// gives `a` and `c`.
-fn first_names(rest: &str) -> Vec<String> {
-    let word = |text: &str| -> String {
-        text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
-    };
-    let Some(group) = rest.strip_prefix('{') else { return vec![word(rest)] };
-    let mut names = Vec::new();
-    let mut depth = 0;
-    let mut start = 0;
-    for (i, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth > 0 => depth -= 1,
-            ',' | '}' if depth == 0 => {
-                names.push(word(&group[start..i]));
-                start = i + 1;
-                if c == '}' {
-                    break;
-                }
-            }
-            _ => {}
-        }
-    }
-
-    names
-}
-
-/// Returns the layers that a file refers to through `crate::`, `cairnfs::` or a `super::` chain.
-fn imports(path: &str, code: &str) -> BTreeSet<String> {
-    let compact: String =
-        code.split_whitespace().collect::<Vec<_>>().join(" ").replace(":: ", "::");
-    let mut names = BTreeSet::new();
-    for root in ["crate::", "cairnfs::"] {
-        for (i, _) in compact.match_indices(root) {
-            let inside_word =
-                compact[..i].chars().next_back().is_some_and(|c| c.is_alphanumeric() || c == '_');
-            if !inside_word {
-                names.extend(first_names(&compact[i + root.len()..]));
-            }
-        }
-    }
-
-    // `src/a/b.rs` is `crate::a::b`, so `super::super::` reaches the crate root.
-    let depth = path.split('/').count() - 1 - usize::from(path.ends_with("/mod.rs"));
-    let chain = "super::".repeat(depth.max(1));
-    for (i, _) in compact.match_indices(&chain) {
-        names.extend(first_names(&compact[i + chain.len()..]));
-    }
-    names.retain(|name| rank(name).is_some());
-    names
-}
-
-fn upward_imports(tree: &Tree) -> Vec<String> {
-    let mut found = Vec::new();
-    for (path, code) in sources(tree) {
-        let Some(own) = layer_of(path) else { continue };
-        for other in imports(path, &code) {
-            if other != own && rank(&other) <= rank(own) {
-                found.push(format!("{path}: `{own}` imports `{other}`, which is not below it"));
-            }
-        }
-    }
-
-    found
-}
-
-fn layers_without_a_place(tree: &Tree) -> Vec<String> {
-    let exempt = ["lib", "main", "docs"];
-    sources(tree)
-        .filter_map(|(path, _)| {
-            let first = path.strip_prefix("src/")?.split(['/', '.']).next()?;
-            let known = rank(first).is_some() || exempt.contains(&first);
-            (!known).then(|| format!("{path}: `{first}` is not a layer (LAYERS in tests/tidy.rs)"))
-        })
-        .collect()
-}
-
 fn long_files(tree: &Tree) -> Vec<String> {
     let counted = tree.iter().filter(|(path, _)| is_rust(path) || path.starts_with("scripts/"));
     counted
@@ -278,8 +175,8 @@ fn unfinished(tree: &Tree) -> Vec<String> {
 /// Reports threads that are spawned outside the runtime's worker and pipeline.
 fn hand_made_threads(tree: &Tree) -> Vec<String> {
     let may_spawn = |path: &str| {
-        path == "src/runtime/worker.rs"
-            || (path.starts_with("src/runtime/") && path.ends_with("/pipeline.rs"))
+        path == "src/base/runtime/worker.rs"
+            || (path.starts_with("src/base/runtime/") && path.ends_with("/pipeline.rs"))
     };
     let words = ["thread::Builder", "thread::spawn", "thread::scope"];
     let mut found = lines_with(tree, &words, "in production code: use `runtime::Worker`");
@@ -343,7 +240,7 @@ fn unsafe_code(tree: &Tree) -> Vec<String> {
 
 fn undocumented_modules(tree: &Tree) -> Vec<String> {
     tree.iter()
-        .filter(|(path, _)| path.ends_with("/mod.rs") || path.as_str() == "src/lib.rs")
+        .filter(|(path, _)| path.ends_with("/mod.rs") || path.ends_with("/lib.rs"))
         .filter(|(path, bytes)| path.starts_with("src/") && !bytes.starts_with(b"//! "))
         .map(|(path, _)| format!("{path}: does not open with `//!` and what the module owns"))
         .collect()
@@ -413,16 +310,6 @@ fn tests_that_are_not_there(tree: &Tree) -> Vec<String> {
 /// Asserts that there are no violations, listing any that were found.
 fn none(found: &[String]) {
     assert!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
-}
-
-#[test]
-fn layers_import_only_lower_layers() {
-    none(&upward_imports(&repository()));
-}
-
-#[test]
-fn every_folder_of_the_sources_is_a_layer() {
-    none(&layers_without_a_place(&repository()));
 }
 
 #[test]
@@ -528,38 +415,6 @@ mod rules {
     }
 
     #[test]
-    fn an_upward_import_is_found_however_it_is_written() {
-        finds(
-            upward_imports,
-            &[
-                ("src/api/mod.rs", "use crate::vfs::Vfs; use crate::fuse;"),
-                ("src/archive/car.rs", "use crate::{types::{Cid, store}, cli::main as m};"),
-                ("src/backends/dir/mod.rs", "fn f() { let x = crate::store::open(); }"),
-                ("src/backends/mod.rs", "use super::metadata::Engine; use super::types;"),
-                ("src/content/dag.rs", "use super::super::store::X; use super::store;"),
-                ("src/fuse/mod.rs", "use\n    crate::\n    daemon::Daemon;"),
-                ("src/store/pack.rs", "// use crate::vfs;\nconst S: &str = \"crate::vfs\";"),
-                ("src/types/mod.rs", "use crate::types::cid; use mycrate::vfs;"),
-                ("src/vfs/mod.rs", "use crate::{content, replication::Queue, runtime};"),
-            ],
-            &[
-                "`api` imports `fuse`",
-                "`archive` imports `cli`",
-                "`backends` imports `store`",
-                "`backends` imports `metadata`",
-                "`content` imports `store`",
-                "`fuse` imports `daemon`",
-            ],
-        );
-    }
-
-    #[test]
-    fn non_layer_folder_is_found() {
-        let files = [("src/lib.rs", ""), ("src/types/mod.rs", ""), ("src/utils/mod.rs", "")];
-        finds(layers_without_a_place, &files, &["utils"]);
-    }
-
-    #[test]
     fn a_long_file_is_found() {
         let fits = "\n".repeat(LINES_MAX);
         let long = "\n".repeat(LINES_MAX + 1);
@@ -571,8 +426,8 @@ mod rules {
     /// Plants the chain `a -> b -> c -> d`. It is a cycle if `d`, whose text is given, imports `a`.
     fn finds_in_chain(d: &str, wanted: &[&str]) {
         let files = [
-            ("src/vfs/mod.rs", "mod a; mod b; mod d;"),
-            ("src/vfs/a.rs", "use crate::vfs::b::B;"),
+            ("src/vfs/lib.rs", "mod a; mod b; mod d;"),
+            ("src/vfs/a.rs", "use crate::b::B;"),
             ("src/vfs/b/mod.rs", "mod c; pub use c::B;"),
             ("src/vfs/b/c.rs", "fn f() { super::super::d::g() }"),
             ("src/vfs/d.rs", d),
@@ -585,9 +440,9 @@ mod rules {
         for d in [
             "use super::a;",
             "use super::a::*;",
-            "pub(crate) use crate::vfs::a::A as Other;",
-            "use crate::{types::Cid, vfs::{x::{Y, Z}, a::{self, A},},};",
-            "fn g() -> Vec<crate::vfs::a::A> { Vec::new() }",
+            "pub(crate) use crate::a::A as Other;",
+            "use crate::{x::{Y, Z}, a::{self, A},};",
+            "fn g() -> Vec<crate::a::A> { Vec::new() }",
             "mod inner { fn g() {} use super::super::a::A; }",
             "mod inner { fn g() {} } use super::a::A;",
             "fn g() -> impl Sized + use<> { super::a::f::<u8>() }",
@@ -597,13 +452,25 @@ mod rules {
     }
 
     #[test]
+    fn an_import_cycle_in_the_root_crate_is_found() {
+        let files = [
+            ("src/lib.rs", "mod cli;"),
+            ("src/cli/a.rs", "use crate::cli::b;"),
+            ("src/cli/b.rs", "use crate::daemon::c;"),
+            ("src/daemon/c.rs", "use super::d;"),
+            ("src/daemon/d.rs", "use crate::cli::a;"),
+        ];
+        finds(import_cycles, &files, &["src/cli/a.rs: an import cycle of 4 files"]);
+    }
+
+    #[test]
     fn only_production_imports_close_a_cycle() {
         for d in [
-            "// use super::a;\nconst S: &str = \"crate::vfs::a\";",
-            "#[cfg(test)]\nuse super::a;\n#[cfg(test)]\nmod tests { use crate::vfs::a; }",
+            "// use super::a;\nconst S: &str = \"crate::a\";",
+            "#[cfg(test)]\nuse super::a;\n#[cfg(test)]\nmod tests { use crate::a; }",
             "mod inner { use super::a; }",
             "use other::vfs::a; use super::x as a;",
-            "pub(in crate::vfs::a) fn g() {}",
+            "pub(in crate::a) fn g() {}",
             // The parent only declares its children.
             "use super::Item;",
             // A cycle of three files is allowed.
@@ -617,7 +484,7 @@ mod rules {
     fn a_test_file_is_not_part_of_a_cycle() {
         let files = |root| {
             [
-                ("src/vfs/mod.rs", root),
+                ("src/vfs/lib.rs", root),
                 ("src/vfs/a.rs", "use super::b;"),
                 ("src/vfs/b.rs", "use super::c;"),
                 ("src/vfs/c.rs", "use super::d;"),
@@ -652,14 +519,14 @@ mod rules {
         finds(
             hand_made_threads,
             &[
-                ("src/runtime/bridge.rs", "use std::thread::Builder;"),
-                ("src/runtime/pipeline.rs", spawns),
-                ("src/runtime/sync/pipeline.rs", spawns),
-                ("src/runtime/worker.rs", spawns),
+                ("src/base/runtime/bridge.rs", "use std::thread::Builder;"),
+                ("src/base/runtime/pipeline.rs", spawns),
+                ("src/base/runtime/sync/pipeline.rs", spawns),
+                ("src/base/runtime/worker.rs", spawns),
                 ("src/vfs/a.rs", "// thread::spawn\n#[cfg(test)]\nfn f() { thread::spawn(g); }"),
                 ("src/vfs/pipeline.rs", spawns),
             ],
-            &["src/runtime/bridge.rs:1:", "src/vfs/pipeline.rs:1:"],
+            &["src/base/runtime/bridge.rs:1:", "src/vfs/pipeline.rs:1:"],
         );
     }
 

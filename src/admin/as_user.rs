@@ -4,26 +4,26 @@
 //! file permissions instead. A response contains only the names and CIDs (content identifiers) that
 //! the user could find in the mount. A request that [`execute`] does not list is refused.
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{FileKind, Ino};
+use cairnfs_metadata::Principal;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::operations::backend::heal::{Heal, HealReport, Trim};
+use cairnfs_volume::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
+use cairnfs_volume::protocol::operations::info::GetInfo;
+use cairnfs_volume::protocol::operations::pins::{GetPinStatus, What};
+use cairnfs_volume::protocol::operations::policy::ExplainPolicy;
+use cairnfs_volume::protocol::operations::status::history::GetHistory;
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, ListBackends};
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+use cairnfs_volume::protocol::request::{Message, Request, decode, encode};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use super::files::access::{denied, find_as, principal};
 use super::policy::single_files::WARNING_START;
-use crate::metadata::Principal;
-use crate::protocol::auth::Access;
-use crate::protocol::operations::backend::heal::{Heal, HealReport, Trim};
-use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
-use crate::protocol::operations::info::GetInfo;
-use crate::protocol::operations::pins::{GetPinStatus, What};
-use crate::protocol::operations::policy::ExplainPolicy;
-use crate::protocol::operations::status::history::GetHistory;
-use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::protocol::request::{Message, Request, decode, encode};
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{FileKind, Ino};
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
 
 /// The permissions that listing a directory requires.
 const LIST_ACCESS: u32 = Principal::READ | Principal::SEARCH;
@@ -31,7 +31,7 @@ const LIST_ACCESS: u32 = Principal::READ | Principal::SEARCH;
 const OWNER_ONLY: &str = "only the volume's owner sees the details";
 
 /// Executes a request on behalf of `user`. `run` executes it with the owner's permissions.
-pub(crate) fn execute(
+pub fn execute(
     volume: &Volume,
     user: &str,
     message: &Message,
@@ -177,11 +177,11 @@ fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_volume::{CreateOptions, VolumeMode};
     use serde_json::json;
 
     use super::*;
-    use crate::admin::status::report::status_json;
-    use crate::volume::{CreateOptions, VolumeMode};
+    use crate::status::report::status_json;
 
     #[test]
     fn redacted_status_names_no_file() {

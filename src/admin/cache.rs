@@ -9,20 +9,21 @@
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::runtime::Cancel;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{ByteSize, Cid, FileKind, Ino, printable_path};
+use cairnfs_replication::KeptPaths;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::maintenance::{
+    CachedPath, DropFromCache, DroppedPath, KeptInCache, KeptPath, ListKept, WarmCache,
+};
+
 use super::backup::interruption::Interruption;
 use super::operation::{Context, Operation, Registered, register};
 use super::ticking::with_ticks;
-use crate::content::is_self_contained;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::maintenance::{
-    CachedPath, DropFromCache, DroppedPath, KeptInCache, KeptPath, ListKept, WarmCache,
-};
-use crate::replication::KeptPaths;
-use crate::runtime::Cancel;
-use crate::types::error::{Result, failed, usage};
-use crate::types::{ByteSize, Cid, FileKind, Ino, printable_path};
-use crate::volume::Volume;
-use crate::volume::lookup::resolve;
 
 pub(super) const OPERATIONS: &[Registered] =
     &[register::<WarmCache>(), register::<DropFromCache>(), register::<ListKept>()];

@@ -6,17 +6,18 @@
 
 use std::time::Duration;
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
-use crate::protocol::progress_label::waiting_label;
-use crate::replication::{
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use cairnfs_base::types::{BackendId, Cid, counted};
+use cairnfs_replication::{
     BackendState, CheckpointStatus, LossList, ReplicationError, list_not_downloaded,
 };
-use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
-use crate::types::{BackendId, Cid, counted};
-use crate::volume::Volume;
-use crate::volume::lookup::withheld_backends;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::withheld_backends;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
+use cairnfs_volume::protocol::progress_label::waiting_label;
+
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<FetchAll>(), register::<WriteCheckpoint>()];

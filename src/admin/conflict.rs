@@ -10,30 +10,31 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::restore_points::other_tree::adopt_state;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::merge::Evidence;
-use crate::config::{LocalChange, LocalRole};
-use crate::metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
-use crate::protocol::operations::conflict::{
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::merge::Evidence;
+use cairnfs_base::types::error::{Result, busy, failed, not_found};
+use cairnfs_base::types::{ByteSize, FileKind, Ino, Name, printable_path};
+use cairnfs_metadata::{DentryRecord, EventKind, InodeRecord, MetadataError, Namespace};
+use cairnfs_replication::{Conflict, Survey, load_head};
+use cairnfs_volume::VolumeMode;
+use cairnfs_volume::config::{LocalChange, LocalRole};
+use cairnfs_volume::conflicts::{copy_checkpoint, find};
+use cairnfs_volume::create::{prepare_folder, write_settings};
+use cairnfs_volume::follow::cluster::RememberedCluster;
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::conflict::{
     AdoptConflict, Checkout, CheckoutConflict, CompareConflict, Comparison, Conflicts, Difference,
     DifferingPath, DiscardConflict, KeptSide, ListConflicts, Resolution,
 };
-use crate::replication::{Conflict, Survey, load_head};
-use crate::types::error::{Result, busy, failed, not_found};
-use crate::types::{ByteSize, FileKind, Ino, Name, printable_path};
-use crate::volume::VolumeMode;
-use crate::volume::conflicts::{copy_checkpoint, find};
-use crate::volume::create::{prepare_folder, write_settings};
-use crate::volume::follow::cluster::RememberedCluster;
-use crate::volume::identity::Lock;
-use crate::volume::lookup::split_path;
-use crate::volume::rebuild::new_namespace;
-use crate::volume::recovery::{SURVEY_DEADLINE, complete_folder, open_readers};
-use crate::volume::safety::summary;
-use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::rebuild::new_namespace;
+use cairnfs_volume::recovery::{SURVEY_DEADLINE, complete_folder, open_readers};
+use cairnfs_volume::safety::summary;
+use cairnfs_volume::startup::{Intent, StartOptions};
+use cairnfs_volume::{Volume, record_event};
+
+use crate::operation::{Context, Operation, Registered, register};
+use crate::restore_points::other_tree::adopt_state;
 
 /// Holds the scratch volumes through which the other sides are mounted.
 const CHECKOUTS_FOLDER: &str = "browse";
@@ -67,7 +68,7 @@ impl Operation for CompareConflict {
 impl Operation for CheckoutConflict {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Checkout> {
         let conflict = find(&volume.checkpointer.diverged_heads(), self.id.as_ref())?;
-        let dir = crate::types::named_path(&create_checkout(volume, &conflict)?);
+        let dir = cairnfs_base::types::named_path(&create_checkout(volume, &conflict)?);
         Ok(Checkout { volume: dir, id: conflict.id })
     }
 }
@@ -127,7 +128,7 @@ fn finish_resolution(
 }
 
 /// Resolves a conflict by discarding the other side.
-pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
+pub fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resolution> {
     finish_resolution(volume, find_resolvable(volume, id)?, KeptSide::Mine)
 }
 
@@ -135,7 +136,7 @@ pub(crate) fn keep_mine(volume: &Volume, id: Option<&String>) -> Result<Resoluti
 ///
 /// # Errors
 /// `Busy` if the volume is mounted, or is owned elsewhere.
-pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution> {
+pub fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution> {
     let mode = VolumeMode::default();
     let volume = Volume::start(dir, &mode, &StartOptions::new(Intent::Own))?;
     let conflict = find(&volume.checkpointer.diverged_heads(), id);
@@ -209,7 +210,7 @@ fn create_checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
 }
 
 /// Lists the differences between this side and the other side of a conflict.
-pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison> {
+pub fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison> {
     let conflict = find(&volume.checkpointer.diverged_heads(), request.id.as_ref())?;
     volume.vfs.commit_all().map_err(failed)?;
     let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;

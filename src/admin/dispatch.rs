@@ -2,6 +2,8 @@
 //!
 //! Each module lists its operations in an `OPERATIONS` table, and `GROUPS` collects those tables.
 
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::protocol::request::Message;
 use serde_json::Value;
 
 use super::operation::{Context, Registered};
@@ -9,8 +11,6 @@ use super::{
     backend, backup, cache, checkpoint, conflict, files, fsck, gc, inventory, pin, policy, quota,
     restore_points, schedule, settings, snapshot, sql, status, trash,
 };
-use crate::protocol::request::Message;
-use crate::types::error::Result;
 
 /// The table of each group of operations.
 const GROUPS: &[&[Registered]] = &[
@@ -72,13 +72,13 @@ fn operations() -> impl Iterator<Item = &'static Registered> {
 }
 
 /// Returns whether a request is for one of these operations and may write to the backends.
-pub(crate) fn writes(message: &Message) -> bool {
+pub fn writes(message: &Message) -> bool {
     operations()
         .any(|operation| operation.name == message.name() && !(operation.is_read_only)(message))
 }
 
 /// Runs a request with the permissions of the volume's owner.
-pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value> {
+pub fn dispatch(message: &Message, context: Context<'_>) -> Result<Value> {
     let operation = operations().find(|operation| operation.name == message.name());
     // Turn the journalled writes of closed files into blocks, so that the request sees the CIDs and
     // replicas of every file that was closed before it.

@@ -10,18 +10,19 @@ use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::content::{ContentError, Profile, import_file, walk_post_order};
-use crate::metadata::checkpoint::{Manifest, load_checkpoint};
-use crate::metadata::{ContentRecord, MetadataError, Problem, check_event_file};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::maintenance::{Fsck, FsckReport};
-use crate::replication::repair_event_file;
-use crate::store::IndexChange;
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::{Cid, Suggestion, counted, grouped, printable};
-use crate::volume::Volume;
-use crate::volume::workers::local_gc::Collector;
+use cairnfs_base::content::{ContentError, Profile, import_file, walk_post_order};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_base::types::{Cid, Suggestion, counted, grouped, printable};
+use cairnfs_metadata::checkpoint::{Manifest, load_checkpoint};
+use cairnfs_metadata::{ContentRecord, MetadataError, Problem, check_event_file};
+use cairnfs_replication::repair_event_file;
+use cairnfs_store::IndexChange;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::maintenance::{Fsck, FsckReport};
+use cairnfs_volume::workers::local_gc::Collector;
+
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<Fsck>()];
 

@@ -10,21 +10,22 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::admin::backend::other_keys::OtherKeys;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, RestorePoint};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
-use crate::replication::{CollectMode, CollectSetting, Collected, Retention};
-use crate::store::{CollectReport, space_reserve};
-use crate::types::error::{Result, busy, failed, usage};
-use crate::types::{BackendId, counted};
-use crate::volume::lookup::known_backend;
-use crate::volume::workers::backend_gc::report_pass;
-use crate::volume::workers::local_gc::Collector;
-use crate::volume::workers::recovery_check::RecoveryCheck;
-use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::{Volume, record_event};
+use cairnfs_base::types::error::{Result, busy, failed, usage};
+use cairnfs_base::types::{BackendId, counted};
+use cairnfs_metadata::{EventKind, RestorePoint};
+use cairnfs_replication::{CollectMode, CollectSetting, Collected, Retention};
+use cairnfs_store::{CollectReport, space_reserve};
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::gc::{CollectGarbage, GcPass, GcReport, LocalGcPass};
+use cairnfs_volume::workers::backend_gc::report_pass;
+use cairnfs_volume::workers::local_gc::Collector;
+use cairnfs_volume::workers::recovery_check::RecoveryCheck;
+use cairnfs_volume::workers::restore_points::RestorePointKeeper;
+use cairnfs_volume::{Volume, record_event};
+
+use crate::backend::other_keys::OtherKeys;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CollectGarbage>()];
 
@@ -35,11 +36,7 @@ impl Operation for CollectGarbage {
 }
 
 /// Collects garbage in the requested location, or in all locations.
-pub(crate) fn gc(
-    volume: &Volume,
-    request: &CollectGarbage,
-    progress: Progress<'_>,
-) -> Result<GcReport> {
+pub fn gc(volume: &Volume, request: &CollectGarbage, progress: Progress<'_>) -> Result<GcReport> {
     let run = request.run;
     if run && volume.vfs.is_read_only() {
         let text =
@@ -322,7 +319,7 @@ fn collect_local(volume: &Volume, run: bool) -> Result<GcPass> {
     } else {
         CollectReport::default()
     };
-    let evicted_bytes = if run { crate::volume::workers::eviction::evict_now(volume)? } else { 0 };
+    let evicted_bytes = if run { cairnfs_volume::workers::eviction::evict_now(volume)? } else { 0 };
     Ok(GcPass::Local(LocalGcPass {
         backend: "local".into(),
         evicted_bytes,
@@ -374,9 +371,10 @@ fn collect_backend(
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_volume::config::ReplicationConfig;
+    use cairnfs_volume::workers::backend_gc::interval_and_grace;
+
     use super::*;
-    use crate::config::ReplicationConfig;
-    use crate::volume::workers::backend_gc::interval_and_grace;
 
     #[test]
     fn only_a_run_that_leaves_work_is_unfinished() {

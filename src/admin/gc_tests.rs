@@ -6,16 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{CopyState, EventKind, NewNode};
+use cairnfs_replication::EventFiles;
+use cairnfs_store::IndexChange;
+use cairnfs_vfs::OpenOptions;
+use cairnfs_volume::protocol::operations::maintenance::{Fsck, FsckReport};
+use cairnfs_volume::workers::local_gc::Collector;
+use cairnfs_volume::{CreateOptions, Volume, VolumeMode};
+
 use super::fsck::fsck;
-use crate::content::Profile;
-use crate::metadata::{CopyState, EventKind, NewNode};
-use crate::protocol::operations::maintenance::{Fsck, FsckReport};
-use crate::replication::EventFiles;
-use crate::store::IndexChange;
-use crate::types::{FileKind, Ino, Name, Timestamp};
-use crate::vfs::OpenOptions;
-use crate::volume::workers::local_gc::Collector;
-use crate::volume::{CreateOptions, Volume, VolumeMode};
 
 struct Fixture {
     dir: tempfile::TempDir,
@@ -29,7 +30,7 @@ impl Fixture {
             backends: backends.iter().map(url).collect(),
             policy: policy.parse().unwrap(),
             profile: Profile::UNIXFS_V1_2025,
-            local: crate::config::LocalChange::default(),
+            local: cairnfs_volume::config::LocalChange::default(),
         };
         Volume::create(&dir.path().join("volume"), &options).unwrap();
         Self { dir }
@@ -206,7 +207,7 @@ fn local_gc_frees_dead_files_and_spares_backends() {
 
 #[test]
 fn gc_keeps_live_data_under_concurrent_changes() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     eprintln!("seed {seed}");
 
     // Without backends, no other replica can mask a loss.
@@ -270,7 +271,7 @@ fn churn(
     seed: u64,
 ) -> BTreeMap<String, Vec<u8>> {
     let mut rng = fastrand::Rng::with_seed(seed);
-    for _ in 0..crate::runtime::test_size(60, 150) {
+    for _ in 0..cairnfs_base::runtime::test_size(60, 150) {
         let file = format!("{prefix}{}", rng.u8(0..8));
         // Use few distinct values, so that deleted data is written again.
         let size = *rng.choice(&[3000, 70_000, 200_000, 2_500_000]).unwrap();
@@ -361,7 +362,7 @@ fn unreferenced_content_is_copied_not_shared() {
     volume.vfs.unlink(Ino::ROOT, &name("a")).unwrap();
 
     let inode = volume.namespace.inode(b).unwrap();
-    let commit = crate::metadata::ContentCommit {
+    let commit = cairnfs_metadata::ContentCommit {
         shared: true,
         ino: b,
         version: inode.version,
@@ -433,7 +434,7 @@ fn status_shows_damage_before_it_is_recorded() {
     write(&volume, "file", 0, &random_bytes(1, 4096), true);
     assert!(volume.drain(None, &mut |_| {}).unwrap());
 
-    let assessor = crate::volume::safety::Assessor::new(&volume);
+    let assessor = cairnfs_volume::safety::Assessor::new(&volume);
     let id = "b".parse().unwrap();
 
     // Nothing is verified again while the queue is paused.

@@ -4,16 +4,16 @@ use std::error::Error as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::protocol::request::{Message, Request};
 use serde_json::Value;
 
 use super::sql::SqlRunner;
-use crate::protocol::handler::Progress;
-use crate::protocol::request::{Message, Request};
-use crate::types::error::Result;
-use crate::volume::Volume;
 
 /// The volume and the client of one request.
-pub(crate) struct Context<'c> {
+pub struct Context<'c> {
     pub volume: &'c Arc<Volume>,
     /// `None` if the volume is not mounted.
     pub mountpoint: Option<&'c Path>,

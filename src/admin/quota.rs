@@ -3,16 +3,17 @@
 //! A quota limits the bytes or the inodes, or both, below a directory. A follower counts the usage
 //! for each request.
 
-use super::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
-use crate::protocol::operations::quota::{
+use cairnfs_base::types::error::{Result, failed, not_found, usage};
+use cairnfs_base::types::printable_path;
+use cairnfs_metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::lookup::{resolve, vfs_failure};
+use cairnfs_volume::protocol::operations::quota::{
     ListQuotas, Quota, Quotas, RemoveQuota, RemovedQuota, SetQuota, ShowQuotas,
 };
-use crate::types::error::{Result, failed, not_found, usage};
-use crate::types::printable_path;
-use crate::vfs::VfsError;
-use crate::volume::lookup::{resolve, vfs_failure};
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::{Volume, record_event};
+
+use super::operation::{Context, Operation, Registered, register};
 
 pub(super) const OPERATIONS: &[Registered] = &[
     register::<SetQuota>(),

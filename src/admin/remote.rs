@@ -8,21 +8,24 @@
 //! node or confirming its request. Some volume settings are owner-only, and can never be set
 //! remotely.
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::config::{Settings, is_owner_only};
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::operations::backend::membership::{
+    AddBackend, SetBackend, TestBackend,
+};
+use cairnfs_volume::protocol::operations::backend::migration::ReplaceBackend;
+use cairnfs_volume::protocol::operations::gc::CollectGarbage;
+use cairnfs_volume::protocol::operations::settings::{BackendChange, SetSettings};
+use cairnfs_volume::protocol::request::{Message, Request};
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
+use cairnfs_volume::{Volume, record_event};
+
 use super::backend::other_keys::with_keys_of;
 use super::backup::target::settings;
-use crate::backends::BackendSpec;
-use crate::config::{Settings, is_owner_only};
-use crate::metadata::EventKind;
-use crate::protocol::operations::backend::membership::{AddBackend, SetBackend, TestBackend};
-use crate::protocol::operations::backend::migration::ReplaceBackend;
-use crate::protocol::operations::gc::CollectGarbage;
-use crate::protocol::operations::settings::{BackendChange, SetSettings};
-use crate::protocol::request::{Message, Request};
-use crate::types::error::{Error, ErrorCode, Result, usage};
-use crate::types::{Suggestion, printable};
-use crate::volume::lookup::known_backend;
-use crate::volume::settings::unconfirmed::Unconfirmed;
-use crate::volume::{Volume, record_event};
 
 fn denied(text: String) -> Error {
     Error::new(ErrorCode::Denied, text)
@@ -82,7 +85,7 @@ fn refuse_owner_settings(message: &Message) -> Result<()> {
 }
 
 /// Fails if the request of an HTTP client names something that the owner has not allowed.
-pub(crate) fn admit_http(volume: &Volume, message: &Message) -> Result<()> {
+pub fn admit_http(volume: &Volume, message: &Message) -> Result<()> {
     refuse_owner_settings(message)?;
     let Some(requested) = opened_backend(volume, message)? else { return Ok(()) };
     let settings = settings(volume)?;
@@ -106,7 +109,7 @@ pub(crate) fn admit_http(volume: &Volume, message: &Message) -> Result<()> {
 ///
 /// If the sender is not trusted, a request that names a new source fails. If it adds, changes or
 /// replaces a backend, it is also saved, so that the owner can confirm it.
-pub(crate) fn admit_forwarded(
+pub fn admit_forwarded(
     volume: &Volume,
     message: &Message,
     leader: &str,

@@ -6,20 +6,21 @@
 
 use std::collections::BTreeMap;
 
-use super::operation::{Context, Operation, Registered, register};
-use super::policy::rules;
-use crate::config::{Config, ConfigError, RuntimeSettings, Settings};
-use crate::metadata::EventKind;
-use crate::protocol::operations::settings::{
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, usage};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::config::{Config, ConfigError, RuntimeSettings, Settings};
+use cairnfs_volume::protocol::operations::settings::{
     ChangedSettings, ConfirmSettings, ConfirmedSettings, GetSettings, SetSettings, VolumeSettings,
 };
-use crate::protocol::request::{decode, encode};
-use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::volume::settings::credentials::adopt_confirmed;
-use crate::volume::settings::protections::Protections;
-use crate::volume::settings::unconfirmed::Unconfirmed;
-use crate::volume::settings::{apply_to_machine, offline_grace};
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::protocol::request::{decode, encode};
+use cairnfs_volume::settings::credentials::adopt_confirmed;
+use cairnfs_volume::settings::protections::Protections;
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
+use cairnfs_volume::settings::{apply_to_machine, offline_grace};
+use cairnfs_volume::{Volume, record_event};
+
+use super::operation::{Context, Operation, Registered, register};
+use super::policy::rules;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<GetSettings>(), register::<SetSettings>(), register::<ConfirmSettings>()];
@@ -163,7 +164,7 @@ fn current_settings(volume: &Volume) -> Result<VolumeSettings> {
 }
 
 /// Writes `values` to `cairn.toml`, applies the runtime settings and returns the changed keys.
-pub(crate) fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>> {
+pub fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<String>> {
     // Hold the lock until the change is applied, so that concurrent changes leave the file and the
     // running values in agreement.
     let mut runtime_settings = volume.runtime_settings.write();
@@ -187,8 +188,9 @@ pub(crate) fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Resu
 mod tests {
     use std::time::Duration;
 
+    use cairnfs_replication::machine::MachineOptions;
+
     use super::*;
-    use crate::replication::machine::MachineOptions;
 
     #[test]
     fn manual_mode_disables_grace_scrub_and_sampling() {

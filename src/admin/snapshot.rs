@@ -11,30 +11,30 @@
 
 use std::ops::ControlFlow;
 
+use cairnfs_base::types::error::{Result, busy, damaged, failed, not_found, usage};
+use cairnfs_base::types::input::time::rfc3339_rounded_up;
+use cairnfs_base::types::{Ino, Name, Suggestion, printable};
+use cairnfs_metadata::{
+    EventKind, MetadataError, Restoration, RestorePoint, SnapshotNote, TreeCounts,
+};
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::restore_points::{RestorePath, RestoredPath};
+use cairnfs_volume::protocol::operations::snapshot::{
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
+    RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
+};
+use cairnfs_volume::spool::Spool;
+use cairnfs_volume::workers::restore_points::RestorePointKeeper;
+use cairnfs_volume::{Volume, record_event};
 use rustix::io::Errno;
 
 use super::backup::transfer::{Created, create_atomically};
 use super::files::tree::each_file;
 use super::restore_points::restore::{report_lost_files, require_readable};
 use super::restore_points::sources::VolumeSources;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{
-    EventKind, MetadataError, Restoration, RestorePoint, SnapshotNote, TreeCounts,
-};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
-use crate::protocol::operations::snapshot::{
-    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
-    RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
-};
-use crate::types::error::{Result, busy, damaged, failed, not_found, usage};
-use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{Ino, Name, Suggestion, printable};
-use crate::vfs::VfsError;
-use crate::volume::lookup::{resolve, split_path, vfs_failure};
-use crate::volume::spool::Spool;
-use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::{Volume, record_event};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<CreateSnapshot>(),

@@ -6,6 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy};
+use cairnfs_metadata::checkpoint::{IsOver, LoadedQuery, SqlError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::files::Found;
+use cairnfs_volume::protocol::operations::status::sql::{RunQuery, SaveQuery, SavedTable};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -13,11 +18,6 @@ use rustix::process::{Pid, test_kill_process};
 use super::backup::interruption::Interruption;
 use super::backup::transfer::client_output;
 use super::operation::{Context, Operation, Registered, register};
-use crate::metadata::checkpoint::{IsOver, LoadedQuery, SqlError};
-use crate::protocol::operations::files::Found;
-use crate::protocol::operations::status::sql::{RunQuery, SaveQuery, SavedTable};
-use crate::types::error::{Error, ErrorCode, Result, busy};
-use crate::volume::Volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<RunQuery>(), register::<SaveQuery>()];
 
@@ -55,7 +55,7 @@ impl Operation for SaveQuery {
 
 /// Runs queries one at a time, because each reads whole tables into its own database.
 #[derive(Default)]
-pub(crate) struct SqlRunner(Mutex<()>);
+pub struct SqlRunner(Mutex<()>);
 
 impl SqlRunner {
     /// Waits for any running query to end, loads the rows that `sql` reads, and passes the loaded

@@ -3,8 +3,8 @@
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use crate::runtime::side_by_side;
-use crate::types::error::{Result, failed};
+use cairnfs_base::runtime::side_by_side;
+use cairnfs_base::types::error::{Result, failed};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 

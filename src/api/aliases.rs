@@ -8,11 +8,11 @@ use axum::extract::Request;
 use axum::http::Method;
 use axum::http::header::AUTHORIZATION;
 use axum::http::uri::Builder;
+use cairnfs_base::types::path_in_url;
 
 use super::auth::middleware::wants_page;
 use super::error::{Problem, usage};
 use super::extract::path_in;
-use crate::types::path_in_url;
 
 /// The dashboard's forms below `/files/`.
 const FORMS: [&str; 3] = ["/files/folder", "/files/rename", "/files/delete"];

@@ -12,14 +12,14 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use cairnfs_backends::node::disposition_text;
+use cairnfs_volume::protocol::request::IntoMessage;
 use futures_util::stream::unfold;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::JoinHandle;
 
 use super::error::{Problem, ProblemCode};
 use super::provider::Provider;
-use crate::node::disposition_text;
-use crate::protocol::request::IntoMessage;
 
 /// Chunk size in bytes, and the number of chunks buffered for a slow client.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -54,7 +54,7 @@ fn forward_chunks(mut pipe: PipeReader, sender: &mpsc::Sender<std::io::Result<By
 
 /// A request that is writing to the pipe.
 struct RunningRequest {
-    task: JoinHandle<crate::types::error::Result<serde_json::Value>>,
+    task: JoinHandle<cairnfs_base::types::error::Result<serde_json::Value>>,
     /// Counts the download against the limit on transfers until it ends.
     permit: OwnedSemaphorePermit,
 }

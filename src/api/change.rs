@@ -11,6 +11,7 @@ use axum::http::header::LOCATION;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
+use cairnfs_volume::protocol::request::{IntoMessage, decode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -19,7 +20,6 @@ use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
 use super::jobs::{ChangeOutcome, IdempotencyKey};
 use super::provider::Provider;
-use crate::protocol::request::{IntoMessage, decode};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 

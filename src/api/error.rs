@@ -7,10 +7,9 @@
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use cairnfs_base::types::error::{Error, ErrorCode, Failure, PathError};
 use serde::Serialize;
 use utoipa::ToSchema;
-
-use crate::types::error::{Error, ErrorCode, Failure, PathError};
 
 /// Value of the `Retry-After` header, in seconds.
 const RETRY_AFTER_S: u64 = 5;
@@ -26,6 +25,7 @@ macro_rules! codes {
 
         impl ProblemCode {
             /// Every problem code.
+            #[cfg(test)]
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             /// Returns the name used in the `code` field.
@@ -223,8 +223,8 @@ mod tests {
 
     #[test]
     fn busy_error_keeps_its_own_hint() {
-        let error =
-            crate::types::error::busy("there is no leader").with_hint("see the cluster's status");
+        let error = cairnfs_base::types::error::busy("there is no leader")
+            .with_hint("see the cluster's status");
         assert_eq!(Problem::from(error).hint, "see the cluster's status");
     }
 

@@ -6,13 +6,12 @@
 
 use std::sync::Arc;
 
+use cairnfs_metadata::EventQuery;
+use cairnfs_volume::protocol::handler::Handler;
+use cairnfs_volume::protocol::operations::status::events::{Event, ListEvents};
+use cairnfs_volume::protocol::request::{Message, decode};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::metadata::EventQuery;
-use crate::protocol::handler::Handler;
-use crate::protocol::operations::status::events::{Event, ListEvents};
-use crate::protocol::request::{Message, decode};
 
 /// Publishes the number of the newest event while there are subscribers.
 pub(crate) struct EventWatch {
@@ -89,11 +88,11 @@ impl EventWatch {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use cairnfs_base::types::error::Error;
+    use cairnfs_volume::protocol::handler::ProgressReport;
     use serde_json::Value;
 
     use super::*;
-    use crate::protocol::handler::ProgressReport;
-    use crate::types::error::Error;
 
     fn event(number: u64) -> Value {
         serde_json::json!({

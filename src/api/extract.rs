@@ -11,12 +11,12 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::input::time::parse_time;
 use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
 use super::error::{Problem, ProblemCode, usage};
-use crate::types::Timestamp;
-use crate::types::input::time::parse_time;
 
 /// Returns the problem for a value that `axum` could not deserialize. Its message is a generic
 /// sentence, a colon and the cause.

@@ -7,6 +7,10 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, StatusCode};
+use cairnfs_base::runtime::SystemClock;
+use cairnfs_base::types::error::{Error, not_found};
+use cairnfs_volume::protocol::handler::{Handler, ProgressReport};
+use cairnfs_volume::protocol::request::Message;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use proptest::prelude::*;
 use serde_json::Value;
@@ -16,10 +20,6 @@ use tower::ServiceExt as _;
 
 use super::auth::Role;
 use super::{Auth, Files, Provider, Site, router, routes};
-use crate::protocol::handler::{Handler, ProgressReport};
-use crate::protocol::request::Message;
-use crate::runtime::SystemClock;
-use crate::types::error::{Error, not_found};
 
 /// A handler that responds to every command with `NotFound`.
 struct NotFoundHandler;
@@ -40,7 +40,7 @@ struct Server {
 fn start_server() -> Server {
     let dir = tempfile::tempdir().unwrap();
     let auth = Arc::new(Auth::new(dir.path(), Arc::new(SystemClock)));
-    let (_, token) = auth.create("fuzz", Role::Admin, None, None).unwrap();
+    let (_, token) = auth.create_until("fuzz", Role::Admin, None, None).unwrap();
     let site = Site { cookie: "cairn_x".into(), ..Site::default() };
     let uploads_dir: PathBuf = dir.path().join("uploads");
     let provider = Provider::new(

@@ -13,6 +13,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::types::cid::sha256;
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::{Timestamp, hex};
+use cairnfs_volume::protocol::handler::{Handler, ProgressReport};
+use cairnfs_volume::protocol::request::Message;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -22,11 +27,6 @@ use utoipa::ToSchema;
 use super::auth::Caller;
 use super::error::{Problem, ProblemCode};
 use super::provider::NO_CLIENT;
-use crate::protocol::handler::{Handler, ProgressReport};
-use crate::protocol::request::Message;
-use crate::types::cid::sha256;
-use crate::types::error::Result;
-use crate::types::{Timestamp, hex};
 
 /// Maximum number of retained jobs. The oldest finished job is evicted first.
 const MAX_RETAINED: usize = 256;
@@ -356,17 +356,18 @@ impl Jobs {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use cairnfs_base::types::error::Error;
+    use cairnfs_volume::protocol::released::command::Command;
+    use cairnfs_volume::protocol::request::IntoMessage;
+
     use super::super::auth::Role;
     use super::*;
-    use crate::protocol::released::command::Command;
-    use crate::protocol::request::IntoMessage;
-    use crate::types::error::Error;
 
     /// A handler that counts its calls. `Fetch` blocks until `unblock` is triggered.
     #[derive(Default)]
     struct CountingHandler {
         calls: AtomicUsize,
-        unblock: crate::runtime::Shutdown,
+        unblock: cairnfs_base::runtime::Shutdown,
     }
 
     impl Handler for CountingHandler {

@@ -26,21 +26,21 @@ mod routes;
 mod tus;
 mod unknown_input;
 
-pub use self::auth::{Access, Auth, Caller, Role, SIGN_IN, Token, TokenCommand};
-pub use self::error::{Problem, ProblemCode};
-pub use self::extract::time_of;
-pub use self::jobs::{Job, JobProgress, JobState};
-pub use self::limits::{HISTORY_POINTS, MAX_SQL_ROWS, SQL_ROWS};
-pub use self::provider::{Files, Provider, Site};
-pub use self::router::router;
-pub use crate::protocol::handler::{Expected, Handler, ProgressReport, Seen, Upload, Written};
-pub use crate::protocol::operations::pin_requests::{
-    NameMatch, PinRequest, PinRequests, RequestFilter, RequestState, WantedPin,
+pub use cairnfs_base::types::error::{ErrorCode, Failure};
+pub use cairnfs_volume::protocol::auth::Role;
+pub use cairnfs_volume::protocol::handler::ProgressReport;
+pub use cairnfs_volume::protocol::operations::pin_requests::{
+    NameMatch, RequestFilter, RequestState, WantedPin,
 };
-pub use crate::protocol::operations::pins::What;
-pub use crate::protocol::released::command::Command;
-pub use crate::protocol::released::pin_requests::RequestCommand;
-pub use crate::protocol::released::pins::{PinCommand, QueueCommand};
-pub use crate::protocol::released::snapshots::SnapshotCommand;
-pub use crate::protocol::socket::{connect, serve};
-pub use crate::types::error::{ErrorCode, Failure};
+pub use cairnfs_volume::protocol::operations::pins::What;
+pub use cairnfs_volume::protocol::released::command::Command;
+pub use cairnfs_volume::protocol::released::pin_requests::RequestCommand;
+pub use cairnfs_volume::protocol::released::pins::{PinCommand, QueueCommand};
+pub use cairnfs_volume::protocol::released::snapshots::SnapshotCommand;
+pub use cairnfs_volume::protocol::released::tokens::TokenCommand;
+pub use cairnfs_volume::protocol::socket::connect;
+
+pub(crate) use self::auth::{Auth, SIGN_IN, Token};
+pub(crate) use self::limits::{HISTORY_POINTS, MAX_SQL_ROWS, SQL_ROWS};
+pub(crate) use self::provider::{Files, Provider, Site};
+pub(crate) use self::router::router;

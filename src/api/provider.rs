@@ -9,6 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::protocol::handler::Handler;
+use cairnfs_volume::protocol::operations::backend::heal::{Heal, Trim};
+use cairnfs_volume::protocol::request::{IntoMessage, Message, Request, decode};
 use quick_cache::sync::Cache;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -22,10 +26,6 @@ use super::event_watch::EventWatch;
 use super::jobs::{ChangeOutcome, IdempotencyKey, Job, Jobs};
 use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
-use crate::protocol::handler::Handler;
-use crate::protocol::operations::backend::heal::{Heal, Trim};
-use crate::protocol::request::{IntoMessage, Message, Request, decode};
-use crate::types::error::Result;
 
 /// Maximum number of concurrent commands. Further commands wait.
 const MAX_COMMANDS: usize = 16;

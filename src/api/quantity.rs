@@ -2,12 +2,12 @@
 
 use std::fmt;
 
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::input::duration::parse_seconds;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::error::{Problem, usage};
-use crate::types::ByteSize;
-use crate::types::input::duration::parse_seconds;
 
 /// Rejects a number above the range of `int64`, which the `OpenAPI` document declares for integers.
 pub(crate) fn within_int64(field: &str, number: u64) -> Result<u64, Problem> {

@@ -9,6 +9,11 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_base::types::{Name, printable};
+use cairnfs_volume::protocol::handler::{Expected, Upload, Written};
+use cairnfs_volume::protocol::operations::info::Info;
+use cairnfs_volume::protocol::request::decode;
 use futures_util::{Stream, StreamExt as _};
 use multer::{Field, Multipart};
 use tokio::sync::mpsc;
@@ -16,11 +21,6 @@ use tokio::sync::mpsc;
 use super::auth::Access;
 use super::error::{Problem, ProblemCode, usage};
 use super::provider::Provider;
-use crate::protocol::handler::{Expected, Upload, Written};
-use crate::protocol::operations::info::Info;
-use crate::protocol::request::decode;
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::{Name, printable};
 
 /// Number of body chunks buffered ahead of the writer.
 const BUFFERED_CHUNKS: usize = 4;

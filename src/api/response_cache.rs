@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::body::Bytes;
+use cairnfs_volume::protocol::handler::Seen;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::error::Problem;
-use crate::protocol::handler::Seen;
 
 /// Time for which a response is reused while no client changes anything. Background changes, such
 /// as a backend outage, are not detected faster than this anyway.

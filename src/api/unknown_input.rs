@@ -22,6 +22,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use cairnfs_base::types::printable;
 use http_body::Body as _;
 use serde_json::{Map, Value};
 use url::form_urlencoded;
@@ -32,7 +33,6 @@ use utoipa_axum::router::UtoipaMethodRouter;
 use super::error::{Problem, usage};
 use super::extract::unreadable_body;
 use super::provider::Provider;
-use crate::types::printable;
 
 /// The handlers of one path, with their `OpenAPI` description.
 pub(super) type DocumentedRoute = UtoipaMethodRouter<Arc<Provider>>;

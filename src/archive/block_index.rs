@@ -11,12 +11,12 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
 use bytes::Bytes;
+use cairnfs_base::content::inline_block;
+use cairnfs_base::types::{Cid, cid};
 use hashbrown::HashTable;
 use multihash::Multihash;
 
 use super::scan::spool::Spool;
-use crate::content::inline_block;
-use crate::types::{Cid, cid};
 
 /// A CID, stored in less than half the space of [`Cid`] if its digest has 256 bits.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -15,12 +15,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use cairnfs_base::runtime::{Directory, SavedAccess, if_exists, open_entry, rename_new};
+use cairnfs_base::types::{FileKind, printable};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::io::Errno;
 
-use crate::archive::backup::error::{BackupError, Message, Result};
-use crate::runtime::{Directory, SavedAccess, if_exists, open_entry, rename_new};
-use crate::types::{FileKind, printable};
+use crate::backup::error::{BackupError, Message, Result};
 
 /// A path that reaches one name through its open parent directory. It is valid only while this
 /// value exists.
@@ -205,12 +205,7 @@ pub(super) fn publish(from: &Path, to: &Path, replace: bool) -> io::Result<()> {
 
 /// Creates and opens a private entry that has no content. `target` is that of a symbolic link, and
 /// `rdev` the number of a device.
-pub(crate) fn create_empty(
-    path: &Path,
-    kind: FileKind,
-    target: &[u8],
-    rdev: u32,
-) -> io::Result<File> {
+pub fn create_empty(path: &Path, kind: FileKind, target: &[u8], rdev: u32) -> io::Result<File> {
     let make_node = |kind| mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, rdev.into());
     match kind {
         FileKind::Symlink => symlink(OsStr::from_bytes(target), path)?,
@@ -234,7 +229,7 @@ pub(crate) fn create_empty(
 /// Closes a file that was written, and returns an `O_PATH` descriptor through which its attributes
 /// can be set. Some filesystems update the modification time on close, so that must come first.
 pub(super) fn close_written(file: File) -> io::Result<File> {
-    let path = crate::runtime::descriptor_path(&file);
+    let path = cairnfs_base::runtime::descriptor_path(&file);
     File::options().read(true).custom_flags(libc::O_PATH).open(path)
 }
 

@@ -1,10 +1,11 @@
 //! Errors from reading and writing archives.
 
+use cairnfs_base::content::ContentError;
+use cairnfs_base::content::car::CarError;
+use cairnfs_base::types::Cid;
+use cairnfs_metadata::MetadataError;
+
 use super::report::Report;
-use crate::content::ContentError;
-use crate::content::car::CarError;
-use crate::metadata::MetadataError;
-use crate::types::Cid;
 
 /// An error in reading, importing or exporting an archive.
 #[derive(Debug, thiserror::Error)]

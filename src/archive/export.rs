@@ -8,15 +8,15 @@ use std::collections::HashSet;
 use std::io::Write;
 
 use bytes::Bytes;
+use cairnfs_base::content::Load;
+use cairnfs_base::content::car::{
+    IndexBuilder, V2_DATA_OFFSET, encode_wide_header, put_v2_header, section_len, stream::CarStream,
+};
+use cairnfs_base::content::ipld::{Child, children};
+use cairnfs_base::types::{Block, Cid, WideCid, cid};
 
 use super::block_index::Key;
 use super::error::ArchiveError;
-use crate::content::Load;
-use crate::content::car::{
-    IndexBuilder, V2_DATA_OFFSET, encode_wide_header, put_v2_header, section_len, stream::CarStream,
-};
-use crate::content::ipld::{Child, children};
-use crate::types::{Block, Cid, WideCid, cid};
 
 /// Statistics of an export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,7 +158,7 @@ pub fn export_telling(
 
 /// The progress of an export's second pass.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ExportProgress {
+pub struct ExportProgress {
     pub blocks: u64,
     pub total_blocks: u64,
     /// Bytes of block data.
@@ -169,7 +169,7 @@ pub(crate) struct ExportProgress {
 
 /// Like [`export_telling`], with progress in bytes as well as blocks. The DAG under `preamble` is
 /// written first, and the header does not name it.
-pub(crate) fn export_measured(
+pub fn export_measured(
     out: &mut dyn Write,
     version: u8,
     preamble: Option<Cid>,

@@ -14,6 +14,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cairnfs_base::content::{ContentError, Link, Node, Run, parse_node, runs, zeros_for};
+use cairnfs_base::runtime::{
+    Refusal, SavedAccess, SavedAttributes, Writeback, descriptor_path, if_exists,
+};
+use cairnfs_base::types::{Block, Cid, FileKind, Timestamp, acl, printable_path};
 use rusqlite::{Connection, OptionalExtension, params};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use serde::{Deserialize, Serialize};
@@ -29,11 +34,6 @@ use super::error::ArchiveError;
 use super::node::ImportNode;
 use super::origin::write_car_file;
 use super::tree::{Step, Tree};
-use crate::content::{ContentError, Link, Node, Run, parse_node, runs, zeros_for};
-use crate::runtime::{
-    Refusal, SavedAccess, SavedAttributes, Writeback, descriptor_path, if_exists,
-};
-use crate::types::{Block, Cid, FileKind, Timestamp, acl, printable_path};
 
 /// The table `names` has one path for each node that a hard link may refer to. The table
 /// `directories` has the attributes that are set at the end, and `skipped` the directories whose
@@ -48,7 +48,7 @@ const SCHEMA: &str = "
 const OWNER_BITS: u32 = 0o700;
 
 /// The settings of an extraction.
-pub(crate) struct Options {
+pub struct Options {
     pub destination: PathBuf,
     /// Extract only these paths and everything below them; everything if empty.
     pub paths: Vec<Vec<u8>>,
@@ -58,7 +58,7 @@ pub(crate) struct Options {
 
 /// The result of an extraction.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Extracted {
+pub struct Extracted {
     /// Number of names created, other than directories.
     pub files: u64,
     pub bytes: u64,
@@ -516,11 +516,7 @@ fn create_file(path: &Path, node: &ImportNode) -> io::Result<File> {
 
 /// Extracts the tree. Files that are damaged or cannot be created are reported in the result, and
 /// do not stop the rest.
-pub(crate) fn extract(
-    tree: &Tree<'_>,
-    options: &Options,
-    progress: Progress<'_>,
-) -> Result<Extracted> {
+pub fn extract(tree: &Tree<'_>, options: &Options, progress: Progress<'_>) -> Result<Extracted> {
     // An empty path opens a temporary file that is deleted when the connection ends.
     let db = Connection::open("")?;
     db.execute_batch(SCHEMA)?;

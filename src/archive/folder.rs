@@ -9,11 +9,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{CarReader, ReadSection, varint_len};
+use cairnfs_base::types::{Cid, cid};
 
 use super::block_index::Key;
 use super::error::ArchiveError;
-use crate::content::car::{CarReader, ReadSection, varint_len};
-use crate::types::{Cid, cid};
 
 /// Maximum blocks indexed, at about 80 bytes of memory each. Covers 2 TiB of 1 MiB leaves.
 const MAX_BLOCKS: usize = 1 << 21;

@@ -10,6 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::content::car::CarHeader;
+use cairnfs_base::content::{ContentError, inline_block};
+use cairnfs_base::types::{Cid, WideCid};
 
 use super::error::{ArchiveError, io_error};
 use super::limits::{Allowance, DagStats};
@@ -18,9 +21,6 @@ use super::scan::input::Interruptible;
 use super::scan::preambles::LeadingMetadata;
 use super::scan::sections::{Roots, Scanned, Scanner};
 use super::scan::spool::Rereadable;
-use crate::content::car::CarHeader;
-use crate::content::{ContentError, inline_block};
-use crate::types::{Cid, WideCid};
 
 /// A validated archive: all blocks match their hashes and the DAG is complete.
 pub struct Archive {
@@ -78,7 +78,7 @@ impl Archive {
 
     /// Like [`Archive::read_file`], with an `allowance` that also applies to all later use of the
     /// archive.
-    pub(crate) fn read_within(
+    pub fn read_within(
         mut file: File,
         spool_dir: &Path,
         allowance: &Allowance,
@@ -94,7 +94,7 @@ impl Archive {
     }
 
     /// Combines the archives that `scanner` has read. Fails for a defect that it does not tolerate.
-    pub(crate) fn complete(scanner: Scanner, roots: Roots<'_>) -> Result<Self, ArchiveError> {
+    pub fn complete(scanner: Scanner, roots: Roots<'_>) -> Result<Self, ArchiveError> {
         let scanned = scanner.finish(roots)?;
         if !scanned.tolerance.accepts(&scanned.report) {
             return Err(ArchiveError::Faulty(Box::new(scanned.report)));
@@ -110,7 +110,7 @@ impl Archive {
     }
 
     /// Describes the defects that were tolerated, if any.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         let report = &self.scanned.report;
         if !report.has_all_data() {
             return Some(format!("the archive is damaged: {report}"));
@@ -135,13 +135,13 @@ impl Archive {
     }
 
     /// Returns whether a block is inline, or is stored and reachable from a root.
-    pub(crate) fn has(&self, id: &Cid) -> bool {
+    pub fn has(&self, id: &Cid) -> bool {
         inline_block(id).is_some()
             || self.scanned.block_table.get(id).is_some_and(|entry| entry.reached)
     }
 
     /// Returns the roots as the archive encodes them, including inline CIDs too long for a [`Cid`].
-    pub(crate) fn wide_roots(&self) -> &[WideCid] {
+    pub fn wide_roots(&self) -> &[WideCid] {
         &self.scanned.roots
     }
 
@@ -155,7 +155,7 @@ impl Archive {
     }
 
     /// Returns whether the tree's metadata precedes it, as in a default export.
-    pub(crate) fn has_leading_metadata(&self) -> bool {
+    pub fn has_leading_metadata(&self) -> bool {
         matches!(self.leading_metadata(), LeadingMetadata::Tables(_))
     }
 
@@ -167,7 +167,7 @@ impl Archive {
     }
 
     /// Fails if the archive expands beyond the import limits.
-    pub(crate) fn check_limits(&self) -> Result<(), ArchiveError> {
+    pub fn check_limits(&self) -> Result<(), ArchiveError> {
         self.scanned.dag_stats.check()
     }
 
@@ -221,7 +221,7 @@ impl Archive {
     }
 
     /// Adapts [`Archive::load`] to the callbacks of `content`.
-    pub(crate) fn load_node(&self, id: &Cid) -> Result<Bytes, ContentError> {
+    pub fn load_node(&self, id: &Cid) -> Result<Bytes, ContentError> {
         self.load(id).map_err(|error| match error {
             ArchiveError::Missing(id) => ContentError::Missing(id),
             ArchiveError::Io(error) => ContentError::Io(error),

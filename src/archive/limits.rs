@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{ByteSize, grouped};
+
 use super::error::ArchiveError;
-use crate::types::{ByteSize, grouped};
 
 /// Maximum directory levels below the root (4095 bytes of path, 2 per level).
 pub(super) const MAX_DEPTH: u64 = 2048;
@@ -41,7 +42,7 @@ const MAX_BLOCKS: u64 = 1 << 26;
 
 /// The block limit and cancellation check for reading one archive.
 #[derive(Clone)]
-pub(crate) struct Allowance {
+pub struct Allowance {
     /// The maximum number of distinct blocks.
     pub(super) blocks: u64,
     /// Fails once the operation has been cancelled.
@@ -81,7 +82,7 @@ impl Allowance {
 }
 
 /// Returns a warning if an import with `memory` bytes would refuse an archive of `blocks` blocks.
-pub(crate) fn import_warning(blocks: u64, memory: u64) -> Option<String> {
+pub fn import_warning(blocks: u64, memory: u64) -> Option<String> {
     let required_memory = blocks.saturating_mul(BUDGET_PER_BLOCK);
     if blocks > MAX_BLOCKS {
         Some(format!(

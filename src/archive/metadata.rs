@@ -13,19 +13,19 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cairnfs_base::content::{
+    ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
+    measure_file, parse_node, read_directory,
+};
+use cairnfs_base::types::{Block, ByteSize, Cid, Ino, WideCid};
+use cairnfs_metadata::Change;
+use cairnfs_metadata::checkpoint::BaseWriter;
 
 use super::error::ArchiveError;
 use super::import::Archive;
 use super::metadata_db::{MAX_INODE_XATTRS, MetadataDb, TABLES, XATTR_OVERHEAD_BYTES, file_name};
 use super::parquet_limits::too_large;
 use super::scan::preambles::LeadingMetadata;
-use crate::content::{
-    ContentError, DirectoryEntry, Node, Profile, build_directory, import_file, leaves,
-    measure_file, parse_node, read_directory,
-};
-use crate::metadata::Change;
-use crate::metadata::checkpoint::BaseWriter;
-use crate::types::{Block, ByteSize, Cid, Ino, WideCid};
 
 /// Bytes by which a table may exceed the total size of the archive's blocks. A real Parquet file
 /// hardly repeats any block, so a much larger one can only be crafted to fill the disk.
@@ -46,7 +46,7 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
 }
 
 /// Does the work of [`encode_metadata`] row by row, so that the rows need not be in memory.
-pub(crate) struct MetadataEncoder {
+pub struct MetadataEncoder {
     writer: BaseWriter,
     /// The memory that an import needs for the extended attributes of each inode.
     xattr_bytes: HashMap<Ino, u64>,

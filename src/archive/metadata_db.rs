@@ -6,6 +6,9 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};
+use cairnfs_metadata::checkpoint::{Table, read_table_in_batches};
+use cairnfs_metadata::{Change, InodeRecord};
 use rusqlite::{Connection, OptionalExtension, Statement, params};
 use serde::{Deserialize, Serialize};
 
@@ -13,9 +16,6 @@ use super::error::ArchiveError;
 use super::limits::{Allowance, DagStats};
 use super::node::ImportNode;
 use super::parquet_limits::{rows_per_batch, too_large};
-use crate::metadata::checkpoint::{Table, read_table_in_batches};
-use crate::metadata::{Change, InodeRecord};
-use crate::types::{ByteSize, Cid, FileKind, Ino, Name, Timestamp, grouped};
 
 /// The tables that an archive carries.
 pub(super) const TABLES: [Table; 3] = [Table::Inodes, Table::Dentries, Table::Xattrs];

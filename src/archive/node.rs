@@ -1,7 +1,7 @@
 //! A file, directory or special file that an import creates.
 
-use crate::content::Link;
-use crate::types::{FileKind, Timestamp};
+use cairnfs_base::content::Link;
+use cairnfs_base::types::{FileKind, Timestamp};
 
 /// The modes of nodes whose real permissions are unknown.
 const PRIVATE_DIRECTORY_MODE: u32 = 0o700;

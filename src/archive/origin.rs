@@ -7,17 +7,17 @@ use std::collections::HashSet;
 use std::io::Write;
 
 use bytes::Bytes;
+use cairnfs_base::content::block_file::BlockFile;
+use cairnfs_base::content::car::{encode_wide_header, put_section_head};
+use cairnfs_base::content::{Link, Node, Sink, Subtree, inline_block, ipld, parse_node};
+use cairnfs_base::types::{Cid, Name};
+use cairnfs_metadata::{EntriesDigest, Origin};
 use data_encoding::BASE64;
 
 use super::block_index::Key;
 use super::error::ArchiveError;
 use super::import::Archive;
 use super::node::ImportContent;
-use crate::content::block_file::BlockFile;
-use crate::content::car::{encode_wide_header, put_section_head};
-use crate::content::{Link, Node, Sink, Subtree, inline_block, ipld, parse_node};
-use crate::metadata::{EntriesDigest, Origin};
-use crate::types::{Cid, Name};
 
 /// Describes a finished block file as file content. Its profile is `foreign`, the name for a tree
 /// that no import profile builds.

@@ -10,12 +10,12 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use cairnfs_backends::PageHeader;
+use cairnfs_base::types::{ByteSize, grouped};
+use cairnfs_metadata::MetadataError;
 use parquet::file::metadata::ParquetMetaDataReader;
 
 use super::error::ArchiveError;
-use crate::backends::PageHeader;
-use crate::metadata::MetadataError;
-use crate::types::{ByteSize, grouped};
 
 /// Memory limit for the decoded pages of all columns, and separately for a batch of rows.
 const MAX_DECODED_BYTES: u64 = 96 << 20;

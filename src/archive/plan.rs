@@ -2,12 +2,13 @@
 //!
 //! A plan is the result of walking an archive's tree, collected in memory.
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::Name;
+
 use super::error::ArchiveError;
 use super::import::Archive;
 use super::node::ImportNode;
 use super::tree::{Step, Tree};
-use crate::content::Profile;
-use crate::types::Name;
 
 /// A directory entry to create. Several entries for one node are hard links.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +47,7 @@ impl Archive {
     }
 
     /// Like [`Archive::plan`], for a volume that uses `profile`. Content with that profile gets an
-    /// empty profile name, as in [`crate::metadata::InodeRecord`].
+    /// empty profile name, as in [`cairnfs_metadata::InodeRecord`].
     ///
     /// # Errors
     /// Same as [`Archive::plan`].

@@ -7,10 +7,10 @@
 //! The block is dag-cbor, which no block of an ordinary file is. It names the tree as text, and not
 //! by a link, so that its own DAG holds only the metadata.
 
+use cairnfs_base::types::{Block, Cid, cid};
 use serde::{Deserialize, Serialize};
 
 use super::error::ArchiveError;
-use crate::types::{Block, Cid, cid};
 
 const FORMAT: u32 = 1;
 /// A longer block is not decoded.
@@ -34,7 +34,7 @@ struct FormatField {
 
 /// Ties a directory of metadata tables to the tree that they describe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Preamble {
+pub struct Preamble {
     pub tree: Cid,
     pub metadata: Cid,
 }

@@ -5,8 +5,9 @@
 
 use std::fmt;
 
+use cairnfs_base::types::Cid;
+
 use super::error::ArchiveError;
-use crate::types::Cid;
 
 /// A finding about one block.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -113,7 +114,7 @@ impl Report {
 
 /// The defects of an archive that its reader accepts instead of failing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tolerance {
+pub enum Tolerance {
     /// Every defect is an error.
     Nothing,
     /// An index that is damaged or of an unknown kind. Cairn never looks a block up in one.

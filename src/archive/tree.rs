@@ -13,6 +13,12 @@ use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
+use cairnfs_base::content::{
+    ContentError, DirectoryEntry, Node, Profile, Sink, ipld, measure_file, parse_node,
+    read_present_shards, unescape_name,
+};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
+use cairnfs_metadata::Origin;
 
 use super::error::ArchiveError;
 use super::import::Archive;
@@ -23,12 +29,6 @@ use super::node::{ImportContent, ImportNode};
 use super::origin::{self, DirectoryOrigin, FinishedDirectory};
 use super::scan::preambles::LeadingMetadata;
 use super::tree_path::TreePath;
-use crate::content::{
-    ContentError, DirectoryEntry, Node, Profile, Sink, ipld, measure_file, parse_node,
-    read_present_shards, unescape_name,
-};
-use crate::metadata::Origin;
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid, printable};
 
 /// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
 const MAX_TARGET_BYTES: usize = 4095;
@@ -50,7 +50,7 @@ const LOST_AND_FOUND_SUFFIX_CHARS: usize = 6;
 const PERMISSION_BITS: u32 = 0o7777;
 
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
-pub(crate) enum Step {
+pub enum Step {
     /// Creates a node, with its parent directory and name unless it is the root. `dag` is the root
     /// of a DAG without files, if the node is the CAR file of one.
     Make { place: Option<(u64, Name)>, path: TreePath, node: ImportNode, dag: Option<Cid> },
@@ -79,10 +79,10 @@ impl Step {
 }
 
 /// Executes a step. The returned id is used only for [`Step::Make`].
-pub(crate) type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
+pub type Visit<'v> = dyn FnMut(Step) -> Result<u64, ArchiveError> + 'v;
 
 /// The directory tree of an archive that has passed the limits on expansion.
-pub(crate) struct Tree<'a> {
+pub struct Tree<'a> {
     archive: &'a Archive,
     metadata: Option<Metadata>,
     /// Why the metadata of a damaged archive is unreadable. An unreadable second root is assumed to

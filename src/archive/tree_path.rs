@@ -5,7 +5,7 @@ use std::rc::Rc;
 /// A path from the top of a tree. It shares its directories with their other entries, so its size
 /// does not grow with its depth.
 #[derive(Clone, Default)]
-pub(crate) struct TreePath {
+pub struct TreePath {
     /// The last name, or `None` for the top.
     last: Option<Rc<Component>>,
 }

@@ -14,6 +14,7 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -23,7 +24,6 @@ use super::layout::pack_layout::PackLayout;
 use super::layout::second_copies::SecondCopies;
 use super::leaves::Leaves;
 use super::notice::Notice;
-use crate::types::{Block, Cid};
 
 /// The arrangement of blocks in a backend's storage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,7 +184,7 @@ pub trait Backend: Send + Sync + 'static {
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()>;
 
     /// Returns the names that start with `prefix`, sorted, with their CIDs. A damaged name, or a
-    /// foreign file among the names, is listed with [`of_nothing`](crate::types::cid::of_nothing).
+    /// foreign file among the names, is listed with [`of_nothing`](cairnfs_base::types::cid::of_nothing).
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>>;
 
     /// Deletes a name. Succeeds if the name does not exist.
@@ -232,12 +232,14 @@ pub trait Backend: Send + Sync + 'static {
 
 impl dyn Backend {
     /// Returns the warnings of the [`ObjectService`], if there is one. Makes no request.
-    pub(crate) fn notices(&self) -> Vec<Notice> {
+    #[doc(hidden)]
+    pub fn notices(&self) -> Vec<Notice> {
         self.object_service().map(ObjectService::notices).unwrap_or_default()
     }
 
     /// Returns the second copies of the [`PackLayout`], if there is one and it keeps them.
-    pub(crate) fn second_copies(&self) -> Option<&dyn SecondCopies> {
+    #[doc(hidden)]
+    pub fn second_copies(&self) -> Option<&dyn SecondCopies> {
         self.pack_layout()?.second_copies()
     }
 }

@@ -5,15 +5,15 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 
 use super::error::{BackendError, ErrorKind, Result};
-use crate::types::{Block, Cid, cid};
 
 /// Maximum length of a name, in bytes.
 pub(crate) const NAME_MAX: usize = 200;
 
 /// Rejects a block that exceeds [`Block::MAX_LEN`], which no reader would accept.
-pub(crate) fn block(block: &Block) -> Result<()> {
+pub fn block(block: &Block) -> Result<()> {
     if block.data.len() <= Block::MAX_LEN {
         return Ok(());
     }
@@ -31,7 +31,7 @@ pub(crate) fn block(block: &Block) -> Result<()> {
 
 /// Returns the requested range, or the whole block if there is none. Rejects a range that is out of
 /// bounds.
-pub(crate) fn range(cid: &Cid, requested: Option<Range<u64>>, len: u64) -> Result<Range<u64>> {
+pub fn range(cid: &Cid, requested: Option<Range<u64>>, len: u64) -> Result<Range<u64>> {
     let range = requested.unwrap_or(0..len);
     if range.start <= range.end && range.end <= len {
         return Ok(range);
@@ -50,14 +50,14 @@ pub(crate) fn range(cid: &Cid, requested: Option<Range<u64>>, len: u64) -> Resul
 ///
 /// Damage is not an error, so that one damaged name cannot fail a whole listing, and callers still
 /// learn that it exists.
-pub(crate) fn name_value(content: &[u8]) -> Cid {
+pub fn name_value(content: &[u8]) -> Cid {
     let Ok(text) = std::str::from_utf8(content) else { return cid::of_nothing() };
     text.trim_end().parse().unwrap_or_else(|_| cid::of_nothing())
 }
 
 /// Rejects a name that is not portable across backends. A valid name has 1 to 200 bytes from
 /// `a-z0-9-_./`, and no component is empty, `.` or `..`.
-pub(crate) fn name(name: &str) -> Result<()> {
+pub fn name(name: &str) -> Result<()> {
     let is_allowed = |b: u8| {
         b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.' | b'/')
     };

@@ -11,13 +11,13 @@ use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::future::join_all;
 
 use super::backend::{Backend, Presence};
 use super::check::NAME_MAX;
 use super::error::{BackendError, ErrorKind, Result};
 use super::leaves::{Leaves, Source};
-use crate::types::{Block, Cid, cid};
 
 /// A conformance rule that a backend violated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,9 +1,9 @@
 //! [`BackendError`] and the kinds of failure that callers distinguish.
 
-use crate::types::error::text_with_hint;
-use crate::types::macros::named_enum;
+use cairnfs_base::types::error::text_with_hint;
+use cairnfs_base::types::macros::named_enum;
 
-pub(crate) type Result<T, E = BackendError> = std::result::Result<T, E>;
+pub type Result<T, E = BackendError> = std::result::Result<T, E>;
 
 named_enum! {
     /// Classification of a failure. Retries and health tracking depend on it.
@@ -39,7 +39,7 @@ named_enum! {
 /// A specific cause of a [`BackendError`], attached as its source. These are not variants of
 /// [`ErrorKind`], because adding one to that public enum would break its users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Condition {
+pub enum Condition {
     #[error("the disk is unplugged")]
     Unplugged,
     #[error("this volume lacks a key")]
@@ -82,13 +82,16 @@ impl BackendError {
     }
 
     /// Creates the error for a setting that cannot be used.
-    pub(crate) fn invalid(cause: impl ToString) -> Self {
+    #[doc(hidden)]
+    pub fn invalid(cause: impl ToString) -> Self {
         Self::new(ErrorKind::Invalid, cause.to_string())
     }
 
     /// Adds the user's next step. It becomes part of the message, because adding a field to this
     /// public struct would break its users.
-    pub(crate) fn with_hint(self, hint: &str) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_hint(self, hint: &str) -> Self {
         Self { message: text_with_hint(&self.message, hint), ..self }
     }
 
@@ -100,18 +103,23 @@ impl BackendError {
     }
 
     /// Returns the source, if it has the type `T`.
-    pub(crate) fn source_as<T: std::error::Error + 'static>(&self) -> Option<&T> {
+    #[doc(hidden)]
+    pub fn source_as<T: std::error::Error + 'static>(&self) -> Option<&T> {
         self.source.as_ref()?.downcast_ref()
     }
 
     /// Copies the error. Its source is dropped, unless it is a [`Condition`].
-    pub(crate) fn duplicate(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
         let source = self.source_as::<Condition>().map(|condition| (*condition).into());
         Self { message: self.message.clone(), source, ..*self }
     }
 
     /// Puts `context` and a colon before the message.
-    pub(crate) fn after(self, context: &str) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after(self, context: &str) -> Self {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 

@@ -14,16 +14,17 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{BackendId, Suggestion};
+
 use super::kinds::peer::members::node_of;
 use super::open::parse;
 use super::registry::setting::Setting;
 use super::spec::BackendSpec;
-use crate::types::error::{Result, usage};
-use crate::types::{BackendId, Suggestion};
 
 /// What the owner has said about encrypting a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EncryptionChoice {
+pub enum EncryptionChoice {
     /// A backend has `encrypt=1`, or a backup has a key or a passphrase.
     Encrypted,
     /// The destination has `encrypt=0`.
@@ -33,7 +34,7 @@ pub(crate) enum EncryptionChoice {
 
 /// Storage that is about to receive files and their names.
 #[derive(Debug, Clone)]
-pub(crate) struct Destination {
+pub struct Destination {
     /// The subject of messages, such as `backend "s3"`.
     pub name: String,
     pub encryption: EncryptionChoice,
@@ -49,7 +50,7 @@ pub(crate) struct Destination {
 
 /// The result of a check that did not refuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Clearance {
+pub enum Clearance {
     Allowed,
     /// A command at a terminal proposes encryption first. Any other caller goes ahead.
     Ask,
@@ -126,7 +127,7 @@ impl Destination {
 }
 
 /// Returns whether anyone may be able to fetch what the backend stores, encrypted or not.
-pub(crate) fn is_public(url: &str) -> bool {
+pub fn is_public(url: &str) -> bool {
     parse(url).is_ok_and(|parsed| parsed.config.exposure().is_some())
 }
 
@@ -134,7 +135,7 @@ pub(crate) fn is_public(url: &str) -> bool {
 ///
 /// One whose URL is read-only receives nothing. The store of a cluster's node is that node's own
 /// disk, which has the volume folder and its plaintext anyway.
-pub(crate) fn check_new_backend(spec: &BackendSpec, backends: &[BackendSpec]) -> Result<Clearance> {
+pub fn check_new_backend(spec: &BackendSpec, backends: &[BackendSpec]) -> Result<Clearance> {
     if spec.has_read_only_url() || node_of(&spec.url).is_some() {
         return Ok(Clearance::Allowed);
     }
@@ -143,7 +144,7 @@ pub(crate) fn check_new_backend(spec: &BackendSpec, backends: &[BackendSpec]) ->
 
 /// Checks the change of a backend's URL from `old` to `new`. A backend that becomes writable counts
 /// as new, because it was not checked when it was added.
-pub(crate) fn check_changed_backend(
+pub fn check_changed_backend(
     old: &BackendSpec,
     new: &BackendSpec,
     backends: &[BackendSpec],
@@ -156,7 +157,7 @@ pub(crate) fn check_changed_backend(
 
 /// A backend of the volume that gets nothing new, because it would publish it in plaintext.
 #[derive(Debug, Clone)]
-pub(crate) struct Withheld {
+pub struct Withheld {
     pub id: BackendId,
     cause: &'static str,
 }

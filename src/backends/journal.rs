@@ -3,7 +3,7 @@
 //! The journal's records are written to segments. This module defines only their storage, and
 //! `replication` defines their content.
 
-pub(crate) mod vote;
+pub mod vote;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use super::error::{BackendError, ErrorKind, Result};
 pub(super) const FOLDER: &str = "journal";
 
 /// The first bytes of an unencrypted record.
-pub(crate) const RECORD_MAGIC: &[u8; 8] = b"CAIRNJNL";
+pub const RECORD_MAGIC: &[u8; 8] = b"CAIRNJNL";
 
 /// The strongest way in which a store can write journal records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

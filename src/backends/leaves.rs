@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use tokio::task::JoinHandle;
 
 use super::backend::Backend;
 use super::error::{BackendError, ErrorKind, Result};
-use crate::types::{Block, Cid};
 
 /// Number of leaves buffered per batch for backends that cannot stream an upload.
 const BATCH_LEAVES: usize = 8;
@@ -49,12 +49,13 @@ impl Leaves {
     }
 
     /// Attaches the blocks that the caller would upload after the leaves, such as their roots.
-    pub(crate) fn with_trailer(self, blocks: Vec<Block>) -> Self {
+    #[must_use]
+    pub fn with_trailer(self, blocks: Vec<Block>) -> Self {
         Self { trailer: Arc::new(Trailer { blocks, ..Trailer::default() }), ..self }
     }
 
     /// Returns the trailer, unless the backend has stored it.
-    pub(crate) fn pending_trailer(&self) -> &[Block] {
+    pub fn pending_trailer(&self) -> &[Block] {
         if self.trailer.is_stored.load(Ordering::Acquire) { &[] } else { &self.trailer.blocks }
     }
 

@@ -4,14 +4,14 @@
 //! prefix, and from a different backend at the same address. Nothing can be read without it, so it
 //! has a checksum and a second copy.
 
+use cairnfs_base::types::{Timestamp, cid, hex};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::error::{BackendError, ErrorKind};
-use crate::types::{Timestamp, cid, hex};
 
 /// File or object name of the marker.
-pub(crate) const MARKER: &str = "cairn-backend.json";
+pub const MARKER: &str = "cairn-backend.json";
 /// The name of its second copy, which is read only if the first is missing or damaged.
 pub(crate) const SECOND_MARKER: &str = "cairn-backend-2.json";
 /// Version of the backend's storage layout.
@@ -157,7 +157,7 @@ impl Marker {
 /// The source of the error for an address without a marker. It has the problem and what to check.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct NoMarker(String);
+pub struct NoMarker(String);
 
 /// Returns the error for an address without a marker. `check` says what the user should look at.
 pub(super) fn no_marker(location: &str, check: &str) -> BackendError {

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use cairnfs_base::types::macros::named_enum;
 use parking_lot::Mutex;
-
-use crate::types::macros::named_enum;
 
 named_enum! {
     /// The subject of a [`Notice`].

@@ -10,6 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::runtime::{SecretSource, is_secret_name};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{BackendId, ByteSize, printable};
 use url::Url;
 
 use super::backend::Backend;
@@ -32,9 +35,6 @@ use super::registry::url_secrets::{refuse_password, without_secrets};
 use super::settings::{CONTROL_CHARACTER, PlaceOptions, PlaceSettings, flag, is_name};
 use super::spec::BackendSpec;
 use super::url_options::UrlOptions;
-use crate::runtime::{SecretSource, is_secret_name};
-use crate::types::error::{Result, usage};
-use crate::types::{BackendId, ByteSize, printable};
 
 /// A server that does not complete the requests of opening within this time is unreachable.
 const OPEN_DEADLINE: Duration = Duration::from_secs(9);
@@ -113,7 +113,7 @@ fn as_sftp_url(text: &str) -> Option<String> {
     }
 
     let home = if path.starts_with('/') { "" } else { "/~/" };
-    let path = crate::types::path_in_url(path.trim_start_matches("~/").as_bytes());
+    let path = cairnfs_base::types::path_in_url(path.trim_start_matches("~/").as_bytes());
     Some(format!("sftp://{login}{home}{}", if path.is_empty() { "FOLDER" } else { &path }))
 }
 
@@ -276,7 +276,7 @@ pub fn kind_of(url: &str) -> &'static str {
 }
 
 /// Returns whether opening a backend without its cached state needs requests for all of its data.
-pub(crate) fn opens_by_listing_everything(url: &str) -> bool {
+pub fn opens_by_listing_everything(url: &str) -> bool {
     parse(url).is_ok_and(|parsed| parsed.kind.is_on_ipfs || parsed.kind.name == "filecoin")
 }
 
@@ -307,7 +307,7 @@ pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> 
 }
 
 /// Returns the Object Lock that a URL asks for, unless the URL is read-only. Sends no request.
-pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<Box<dyn ObjectLock>>, BackendError> {
+pub fn object_lock(spec: &BackendSpec) -> Result<Option<Box<dyn ObjectLock>>, BackendError> {
     let parsed = parse_spec(spec)?;
     let Some(settings) = parsed.writable_lock_settings() else { return Ok(None) };
     settings.object_lock()
@@ -315,7 +315,7 @@ pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<Box<dyn ObjectLoc
 
 /// Returns `spec` with the `lock=` that was last renewed at its address, if it has none of its own
 /// and those locks have not ended. May send a request.
-pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpec>, BackendError> {
+pub fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpec>, BackendError> {
     let parsed = parse_spec(spec)?;
     let Some(settings) = parsed.writable_lock_settings() else { return Ok(None) };
     let recorded = settings.recorded_lock(OPEN_DEADLINE)?;
@@ -355,7 +355,7 @@ pub fn open_in(
 }
 
 /// Like [`open_in`], with the keys of any volume.
-pub(crate) fn open_with_keys(
+pub fn open_with_keys(
     spec: &BackendSpec,
     create: bool,
     dir: Option<&Path>,
@@ -366,7 +366,7 @@ pub(crate) fn open_with_keys(
 
 /// Opens an existing backend. Also returns the files at its address, if its kind stores files,
 /// whether or not they are a backend.
-pub(crate) fn open_with_folder(
+pub fn open_with_folder(
     spec: &BackendSpec,
 ) -> (Result<Arc<dyn Backend>, BackendError>, Option<Arc<dyn PlainFolder>>) {
     let slot = PlainFolderSlot::default();
@@ -452,7 +452,7 @@ fn open_encoded(
 }
 
 /// Opens a backend without its compression or encryption, to reach its key files.
-pub(crate) fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
+pub fn open_plain(spec: &BackendSpec, create: bool) -> Result<Plain, BackendError> {
     open_parsed(spec, parse_spec(spec)?, PlainRequest { create, ..PlainRequest::default() })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A call can also be allowed to use the backend's reserve. See `with_reserve`.
 
-use crate::types::macros::named_enum;
+use cairnfs_base::types::macros::named_enum;
 
 named_enum! {
     /// A method of [`super::Backend`] that performs I/O. Used as a metrics label and as the target

@@ -7,8 +7,9 @@ use std::io::{Error, ErrorKind as IoKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::Mount;
+
 use super::error::{BackendError, ErrorKind};
-use crate::runtime::Mount;
 
 /// Returns whether two directories are the same or one contains the other. Neither has to exist.
 ///
@@ -45,7 +46,7 @@ fn overlap_on_device(a: &Path, b: &Path) -> std::io::Result<bool> {
 }
 
 /// Returns the mountpoint of the filesystem that holds a path, or would hold it.
-pub(crate) fn mount_point_of(path: &Path) -> std::io::Result<PathBuf> {
+pub fn mount_point_of(path: &Path) -> std::io::Result<PathBuf> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
     let existing = existing.unwrap_or_else(|| path.to_owned());
     let mounts = Mount::all()?;

@@ -7,13 +7,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use cairnfs_base::runtime::TokenBucket;
+use cairnfs_base::runtime::progress::restart_deadline;
+use cairnfs_base::types::input::timetable::Timetable;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::operation::Operation;
-use crate::runtime::TokenBucket;
-use crate::runtime::progress::restart_deadline;
-use crate::types::input::timetable::Timetable;
 
 tokio::task_local! {
     static REQUEST_RATE: Option<Arc<RequestRate>>;
@@ -60,7 +60,7 @@ pub(super) fn as_express<F: Future>(call: F) -> impl Future<Output = F::Output> 
 }
 
 /// Returns whether the current call runs within [`as_express`].
-pub(crate) fn is_express() -> bool {
+pub fn is_express() -> bool {
     EXPRESS.try_with(|()| ()).is_ok()
 }
 
@@ -166,7 +166,7 @@ pub(super) async fn admit_request() {
 
 /// A rate limiter. A request larger than one second's allowance proceeds immediately, and later
 /// requests wait correspondingly longer.
-pub(crate) struct Rate {
+pub struct Rate {
     state: Mutex<RateState>,
 }
 
@@ -192,14 +192,14 @@ impl Drop for Reservation<'_> {
 }
 
 impl Rate {
-    pub(crate) fn new(per_second: u64) -> Self {
+    pub fn new(per_second: u64) -> Self {
         let burst = 0;
         let bucket = TokenBucket::new(per_second, burst);
         Self { state: Mutex::new(RateState { bucket, last_refill: Instant::now() }) }
     }
 
     /// Waits until `amount` may be consumed. Cancelling the wait consumes nothing.
-    pub(crate) async fn acquire(&self, amount: u64) {
+    pub async fn acquire(&self, amount: u64) {
         let mut reservation = Reservation { rate: self, amount, is_consumed: false };
         let start = self.reserve(amount);
         restart_deadline(start);
@@ -208,7 +208,7 @@ impl Rate {
     }
 
     /// Reserves `amount` and returns the time at which it may be consumed.
-    pub(crate) fn reserve(&self, amount: u64) -> Instant {
+    pub fn reserve(&self, amount: u64) -> Instant {
         let RateState { bucket, last_refill } = &mut *self.state.lock();
         let now = Instant::now();
         bucket.refill(now.saturating_duration_since(*last_refill));
@@ -224,7 +224,7 @@ impl Rate {
 /// A rate limiter whose limit follows a timetable. When the limit changes, a new limiter starts
 /// without the old one's backlog.
 #[derive(Default)]
-pub(crate) struct VariableRate {
+pub struct VariableRate {
     current: Mutex<Option<ActiveRate>>,
 }
 
@@ -236,7 +236,7 @@ struct ActiveRate {
 
 impl VariableRate {
     /// Returns the limiter for the limit that is in effect, if there is one.
-    pub(crate) fn at(&self, per_second: Option<u64>) -> Option<Arc<Rate>> {
+    pub fn at(&self, per_second: Option<u64>) -> Option<Arc<Rate>> {
         let per_second = per_second?;
         let mut current = self.current.lock();
         current.take_if(|active| active.per_second != per_second);
@@ -252,8 +252,9 @@ impl VariableRate {
 mod tests {
     use std::time::Duration;
 
+    use cairnfs_base::runtime::progress::unless_stalled;
+
     use super::*;
-    use crate::runtime::progress::unless_stalled;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::input::number::parse_amount;
+use cairnfs_base::types::input::timetable::Timetable;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::backend::{Capabilities, Layout};
 use super::error::{BackendError, ErrorKind};
-use crate::types::ByteSize;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::parse_duration;
-use crate::types::input::number::parse_amount;
-use crate::types::input::timetable::Timetable;
 
 /// The error for a URL or path that contains a control character.
 pub(super) const CONTROL_CHARACTER: &str =
@@ -301,10 +301,10 @@ fn parse_parallel(value: &str) -> Result<usize> {
 
 impl PlaceSettings {
     /// The host, site and provider of this machine, and of a backend that names no others.
-    pub(crate) const THIS_HOST: &str = "this-host";
+    pub const THIS_HOST: &str = "this-host";
 
     /// Returns whether the backend is on another host, by its URL or by `host=`.
-    pub(crate) fn is_off_machine(&self) -> bool {
+    pub fn is_off_machine(&self) -> bool {
         self.host.as_ref().is_some_and(|host| host != Self::THIS_HOST)
     }
 

@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::input::timetable::Timetable;
+use cairnfs_base::types::input::word::keyword;
 use serde::{Deserialize, Serialize};
 use url::Url;
 use uuid::Uuid;
@@ -26,9 +29,6 @@ use super::registry::table::kind_for_scheme;
 use super::settings::{PlaceSettings, Scrub};
 use super::url_input::{self, parse_input};
 use super::url_options::UrlOptions;
-use crate::types::BackendId;
-use crate::types::input::timetable::Timetable;
-use crate::types::input::word::keyword;
 
 /// Keys that are treated as credential settings in any URL, even if this process does not know its
 /// kind and so has no descriptor to consult.
@@ -61,7 +61,7 @@ pub struct BackendSpec {
     /// The backend's ID, unique within the volume.
     pub id: BackendId,
     /// The URL, such as `file:///path` or `s3://bucket/prefix`. Its scheme selects a built-in or
-    /// [registered](crate::backends::register) kind.
+    /// [registered](crate::register) kind.
     ///
     /// Query parameters hold the settings: `domain=`, `capacity=`, `read_only=1`, the
     /// [`PlaceSettings`], and those specific to the backend kind.
@@ -128,13 +128,15 @@ impl BackendSpec {
 
     /// Resolves a relative path or `~`, so that the URL means the same to the daemon as to the
     /// caller. An explicit `id=` is kept.
-    pub(crate) fn absolute_url(text: &str) -> Result<String, InvalidBackendUrl> {
+    #[doc(hidden)]
+    pub fn absolute_url(text: &str) -> Result<String, InvalidBackendUrl> {
         Self::parse(text, &[])?;
         Ok(parse_input(text)?.url.into())
     }
 
     /// Validates the `url` of a backend in `cairn.toml`, and returns the form to use.
-    pub(crate) fn configured_url(text: &str) -> Result<String, InvalidBackendUrl> {
+    #[doc(hidden)]
+    pub fn configured_url(text: &str) -> Result<String, InvalidBackendUrl> {
         if parse(text).is_ok() {
             return Ok(text.to_owned());
         }
@@ -144,7 +146,8 @@ impl BackendSpec {
     }
 
     /// Fails for a relative path, in input that has no working directory.
-    pub(crate) fn refuse_relative(text: &str) -> Result<(), InvalidBackendUrl> {
+    #[doc(hidden)]
+    pub fn refuse_relative(text: &str) -> Result<(), InvalidBackendUrl> {
         let start = text.trim_start();
         // The settings are left out of the error, because they may hold a credential.
         let address = start.split('?').next().unwrap_or(start);
@@ -157,7 +160,8 @@ impl BackendSpec {
     }
 
     /// Fails if creating this backend would also create the mount directory of an absent disk.
-    pub(crate) fn check_parent(&self) -> Result<(), InvalidBackendUrl> {
+    #[doc(hidden)]
+    pub fn check_parent(&self) -> Result<(), InvalidBackendUrl> {
         let Some(path) = self.path() else { return Ok(()) };
         if self.is_read_only() {
             return Ok(());
@@ -175,12 +179,16 @@ impl BackendSpec {
 
     /// Returns a copy that is *pinned* to one disk with `disk=`: it opens only the directory whose
     /// marker file has the ID `marker`.
-    pub(crate) fn pinned(&self, marker: Uuid) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pinned(&self, marker: Uuid) -> Self {
         self.with_filtered_query(|key| key != DISK.key, &[(DISK.key.into(), disk_id(marker))])
     }
 
     /// Like [`Self::pinned`], if the backend is removable and its marker is known.
-    pub(crate) fn pinned_if_removable(self, marker: Option<Uuid>) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pinned_if_removable(self, marker: Option<Uuid>) -> Self {
         let needs_pin = self.is_removable() && pinned_disk(&self.url).is_none();
         match marker {
             Some(marker) if needs_pin => self.pinned(marker),
@@ -189,46 +197,58 @@ impl BackendSpec {
     }
 
     /// Returns a copy without `disk=`.
-    pub(crate) fn unpinned(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unpinned(&self) -> Self {
         self.without(DISK.key)
     }
 
     /// Returns a copy without the URL parameter `setting`.
-    pub(crate) fn without(&self, setting: &str) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without(&self, setting: &str) -> Self {
         self.with_filtered_query(|key| key != setting, &[])
     }
 
     /// Returns whether the backend is another Cairn process, reached through a `cairn://` URL.
-    pub(crate) fn is_storage_node(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_storage_node(&self) -> bool {
         self.url.split([':', '+']).next() == Some("cairn")
     }
 
-    pub(crate) fn is_removable(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_removable(&self) -> bool {
         Removable::of(&self.url).is_some() && self.path().is_some()
     }
 
     /// Returns `usb` for `/mnt/usb/cairn`, and `None` unless the directory is called `cairn`.
-    pub(crate) fn disk_name(&self) -> Option<BackendId> {
+    #[doc(hidden)]
+    pub fn disk_name(&self) -> Option<BackendId> {
         parse(&self.url).ok()?.disk_name()?.parse().ok()
     }
 
     /// Returns whether `disk` is the name of this backend's disk, or an absolute path above it.
-    pub(crate) fn is_on_disk(&self, disk: &str) -> bool {
+    #[doc(hidden)]
+    pub fn is_on_disk(&self, disk: &str) -> bool {
         self.disk_name().is_some_and(|name| name.as_str() == disk)
             || (disk.starts_with('/') && self.path().is_some_and(|path| path.starts_with(disk)))
     }
 
-    pub(crate) fn is_encrypted(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_encrypted(&self) -> bool {
         self.options().is_encrypted()
     }
 
     /// Returns whether the URL says `encrypt=1` or `encrypt=0`.
-    pub(crate) fn mentions_encryption(&self) -> bool {
+    #[doc(hidden)]
+    pub fn mentions_encryption(&self) -> bool {
         self.options().encrypt.is_some()
     }
 
     /// Returns a copy with `encrypt=1`. Adding it drops `packs=`, since encryption needs packs.
-    pub(crate) fn encrypted(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encrypted(&self) -> Self {
         if self.is_encrypted() {
             return self.clone();
         }
@@ -241,7 +261,9 @@ impl BackendSpec {
     }
 
     /// Returns a copy without `encrypt=` and `compress=`.
-    pub(crate) fn unencoded(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unencoded(&self) -> Self {
         self.with_filtered_query(
             |key| key != Setting::ENCRYPT.key && key != Setting::COMPRESS.key,
             &[],
@@ -249,14 +271,18 @@ impl BackendSpec {
     }
 
     /// Returns a copy with `encrypt=0`.
-    pub(crate) fn plaintext(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn plaintext(&self) -> Self {
         debug_assert!(!self.is_encrypted(), "a backend cannot be decrypted in place");
         let encrypt = Setting::ENCRYPT.key;
         self.with_filtered_query(|key| key != encrypt, &[(encrypt.into(), "0".into())])
     }
 
     /// Returns a copy with the `public=` of `other`, if that has one and names the same storage.
-    pub(crate) fn with_publishing_choice_of(&self, other: &Self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_publishing_choice_of(&self, other: &Self) -> Self {
         let is_choice = |key: &str| key == Setting::PUBLIC.key;
         let choice = other.settings_where(is_choice);
         if choice.is_empty()
@@ -269,19 +295,22 @@ impl BackendSpec {
     }
 
     /// Returns whether the URL says `public=0`.
-    pub(crate) fn refuses_publishing(&self) -> bool {
+    #[doc(hidden)]
+    pub fn refuses_publishing(&self) -> bool {
         let is_stated = !self.settings_where(|key| key == Setting::PUBLIC.key).is_empty();
         is_stated && !self.options().public
     }
 
     /// Returns whether the URL has `read_only=1` or `as_is=1`.
-    pub(crate) fn has_read_only_url(&self) -> bool {
+    #[doc(hidden)]
+    pub fn has_read_only_url(&self) -> bool {
         let options = self.options();
         options.as_is || options.read_only
     }
 
     /// Returns whether a write would publish plaintext, which the owner has not accepted.
-    pub(crate) fn is_withheld(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_withheld(&self) -> bool {
         let options = self.options();
         let is_chosen = options.public || options.is_encrypted();
         !is_chosen
@@ -290,7 +319,8 @@ impl BackendSpec {
     }
 
     /// Returns whether a volume must neither write nor delete anything at this URL.
-    pub(crate) fn is_read_only(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_read_only(&self) -> bool {
         self.has_read_only_url() || self.is_withheld()
     }
 
@@ -314,23 +344,27 @@ impl BackendSpec {
         settings
     }
 
-    pub(crate) fn options(&self) -> UrlOptions {
+    #[doc(hidden)]
+    pub fn options(&self) -> UrlOptions {
         UrlOptions::of(&self.url)
     }
 
     /// Returns the limits of `bandwidth=`, which was validated when it was set.
-    pub(crate) fn timetable(&self) -> Timetable {
+    #[doc(hidden)]
+    pub fn timetable(&self) -> Timetable {
         self.options().bandwidth.unwrap_or_default()
     }
 
     /// Returns whether the URL asks for every byte to be read back, whatever that costs.
-    pub(crate) fn reads_everything_back(&self) -> bool {
+    #[doc(hidden)]
+    pub fn reads_everything_back(&self) -> bool {
         self.options().scrub_is_full == Some(true)
     }
 
     /// Returns the monthly egress budget of the scrub, unless `scrub=` selects a mode. Cloud object
     /// stores have one by default.
-    pub(crate) fn scrub_budget(&self) -> Option<u64> {
+    #[doc(hidden)]
+    pub fn scrub_budget(&self) -> Option<u64> {
         let options = self.options();
         let has_scrub_mode = options.scrub_is_full.is_some();
         if has_scrub_mode {
@@ -348,7 +382,8 @@ impl BackendSpec {
     }
 
     /// Returns how long opening this backend may take, where most kinds get `usual`.
-    pub(crate) fn open_deadline(&self, usual: Duration, create: bool) -> Duration {
+    #[doc(hidden)]
+    pub fn open_deadline(&self, usual: Duration, create: bool) -> Duration {
         let minimum = if create { CREATE_DEADLINE.max(usual) } else { usual };
         let Ok(parsed) = parse(&self.url) else { return minimum };
         parsed.kind.open_deadline(create).max(minimum)
@@ -356,7 +391,8 @@ impl BackendSpec {
 
     /// Returns `notices` without those that a setting in the URL has acknowledged, such as
     /// `versioned=1`.
-    pub(crate) fn unaccepted(&self, mut notices: Vec<Notice>) -> Vec<Notice> {
+    #[doc(hidden)]
+    pub fn unaccepted(&self, mut notices: Vec<Notice>) -> Vec<Notice> {
         notices.retain(|notice| match notice.topic {
             Topic::Versioned => !self.options().versioned && !self.is_locked(),
             Topic::Unflushed => !self.options().durable,
@@ -366,12 +402,14 @@ impl BackendSpec {
     }
 
     /// Returns whether the URL has `lock=`.
-    pub(crate) fn is_locked(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_locked(&self) -> bool {
         self.options().has_lock
     }
 
     /// Describes the fees of this kind of backend, if it has its own.
-    pub(crate) fn fees(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn fees(&self) -> Option<String> {
         parse(&self.url).ok()?.kind.fees.map(str::to_owned)
     }
 
@@ -388,7 +426,8 @@ impl BackendSpec {
 
     /// Returns a path on the filesystem of this machine that holds the backend's data: its
     /// directory, or the repository of a Kubo node that this process has opened.
-    pub(crate) fn data_path(&self) -> Option<PathBuf> {
+    #[doc(hidden)]
+    pub fn data_path(&self) -> Option<PathBuf> {
         let config = parse(&self.url).ok()?.config;
         match config.downcast_ref::<KuboConfig>() {
             Some(kubo) => repository::known(&kubo.address).map(|repository| repository.path),
@@ -397,7 +436,8 @@ impl BackendSpec {
     }
 
     /// Like [`Self::data_path`], but asks a Kubo node that need not be open. Blocks.
-    pub(crate) fn find_data_path(&self) -> Result<Option<PathBuf>, BackendError> {
+    #[doc(hidden)]
+    pub fn find_data_path(&self) -> Result<Option<PathBuf>, BackendError> {
         let config = parse(&self.url).map_err(BackendError::invalid)?.config;
         if let Some(KuboConfig { address }) = config.downcast_ref()
             && address.is_loopback()
@@ -420,7 +460,8 @@ impl BackendSpec {
     }
 
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
-    pub(crate) fn is_same_backend(&self, other: &Self) -> bool {
+    #[doc(hidden)]
+    pub fn is_same_backend(&self, other: &Self) -> bool {
         self.is_same_location(other) && self.options().as_is == other.options().as_is
     }
 
@@ -436,13 +477,15 @@ impl BackendSpec {
 
     /// Returns each setting that names a command, a program's options or a secret of this machine,
     /// as `KEY=VALUE`.
-    pub(crate) fn local_sources(&self) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn local_sources(&self) -> Vec<String> {
         let sources = self.settings_where(|key| self.role_of(key) == SettingRole::Credential);
         sources.into_iter().map(|(key, value)| format!("{key}={value}")).collect()
     }
 
     /// Returns whether both would send their credentials to the same servers.
-    pub(crate) fn has_servers_of(&self, other: &Self) -> bool {
+    #[doc(hidden)]
+    pub fn has_servers_of(&self, other: &Self) -> bool {
         let Some(own) = self.servers() else { return false };
         other.servers() == Some(own)
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{BackendId, Block, Cid, cid};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -22,7 +23,6 @@ use super::settings::{PlaceOptions, PlaceSettings};
 use super::spec::BackendSpec;
 use super::wrap::{Around, Fault, FaultPlan, Limit, Metered, Retry, Timeout, Wrapped};
 use super::{conformance, wrap};
-use crate::types::{BackendId, Block, Cid, cid};
 
 fn memory() -> Arc<dyn Backend> {
     Arc::new(MemoryBackend::new("m"))
@@ -563,7 +563,7 @@ async fn calls_are_counted_by_how_they_end() {
     let get = stats[&Operation::Get];
     assert_eq!((get.succeeded, get.failed, get.cancelled, get.bytes), (1, 1, 1, 10));
 
-    let text = crate::telemetry::metrics().encode();
+    let text = cairnfs_base::telemetry::metrics().encode();
     for outcome in ["ok", "not_found", "cancelled"] {
         let line = format!(
             "cairn_backends_calls_total{{kind=\"counted\",operation=\"get\",outcome=\"{outcome}\"}} 1"

@@ -6,17 +6,17 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::path::parse_path;
+use cairnfs_base::types::input::word::{keyword, parse_bool};
+use cairnfs_base::types::input::zoneless::ZonelessTime;
 use jiff::tz::TimeZone;
 use url::Url;
 
 use super::open::{InvalidBackendUrl, Parsed, parse};
 use super::registry::url_secrets::refuse_password;
 use super::settings::CONTROL_CHARACTER;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Result, usage};
-use crate::types::input::path::parse_path;
-use crate::types::input::word::{keyword, parse_bool};
-use crate::types::input::zoneless::ZonelessTime;
 
 /// Settings that are stored as `1` or `0`.
 const FLAGS: [&str; 14] = [
@@ -184,7 +184,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::backends::spec::BackendSpec;
+    use crate::spec::BackendSpec;
 
     fn spec(text: &str) -> BackendSpec {
         BackendSpec::parse(text, &[]).unwrap()

@@ -5,17 +5,16 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::input::timetable::Timetable;
 use url::Url;
-
-use crate::types::ByteSize;
-use crate::types::input::duration::parse_duration;
-use crate::types::input::timetable::Timetable;
 
 /// The parsed query of a URL. A field is named after its key, and `None` means that the key is
 /// absent. `has_lock` and `has_domain` only record that `lock=` and `domain=` are present.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate setting")]
 #[derive(Default)]
-pub(crate) struct UrlOptions {
+pub struct UrlOptions {
     pub encrypt: Option<bool>,
     pub compress: Option<bool>,
     pub packs: Option<bool>,

@@ -5,15 +5,15 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::{Result, busy};
+use cairnfs_base::types::{ByteSize, counted, grouped};
+use cairnfs_volume::protocol::operations::maintenance::{DropFromCache, ListKept, WarmCache};
 use clap::{Args, Subcommand};
 
 use super::args::target::MountOrVolume;
 use super::client::{Target, TargetPath};
 use super::output::Output;
 use super::table::Table;
-use crate::protocol::operations::maintenance::{DropFromCache, ListKept, WarmCache};
-use crate::types::error::{Result, busy};
-use crate::types::{ByteSize, counted, grouped};
 
 #[derive(Debug, Args)]
 pub(super) struct CachePath {

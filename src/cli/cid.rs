@@ -11,19 +11,19 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::content::{
+    DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
+    symlink,
+};
+use cairnfs_base::types::error::{Error, Result, failed, not_found, usage};
+use cairnfs_base::types::printable;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::files::GetCid;
 use rustix::io::Errno;
 use serde::Serialize;
 
 use super::client::{MountedPath, Target, TargetPath, mount_containing};
 use super::output::{Output, Progress};
-use crate::content::{
-    DirectoryEntry, Link, Profile, UnknownProfile, build_directory, escape_name, import_file,
-    symlink,
-};
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::files::GetCid;
-use crate::types::error::{Error, Result, failed, not_found, usage};
-use crate::types::printable;
 
 /// Size of the buffer for the `user.cairn.cid` attribute.
 const MAX_CID_ATTRIBUTE_BYTES: usize = 256;

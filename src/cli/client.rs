@@ -13,6 +13,18 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_volume::identity::{Identity, Lock, default_volume};
+use cairnfs_volume::mountpoint::beside::moved_with;
+use cairnfs_volume::mountpoint::memory::remembered;
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::open::blame_damaged_metadata;
+use cairnfs_volume::protocol::handler::Handler;
+use cairnfs_volume::protocol::request::{Message, Request, StreamRequest, decode};
+use cairnfs_volume::protocol::socket::{send, send_within};
+use cairnfs_volume::startup::{Intent, StartOptions};
+use cairnfs_volume::{Volume, VolumeMode};
 use serde_json::Value;
 
 use super::args::path::expand_home;
@@ -22,18 +34,6 @@ use super::owner::enter_volume;
 use super::owner::links::refuse_planted_links;
 use crate::daemon::cluster::join::{reach_stores, refuse_outside_cluster};
 use crate::daemon::offline;
-use crate::protocol::handler::Handler;
-use crate::protocol::request::{Message, Request, StreamRequest, decode};
-use crate::protocol::socket::{send, send_within};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::{Suggestion, printable};
-use crate::volume::identity::{Identity, Lock, default_volume};
-use crate::volume::mountpoint::beside::moved_with;
-use crate::volume::mountpoint::memory::remembered;
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::open::blame_damaged_metadata;
-use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::{Volume, VolumeMode};
 
 /// A Cairn mount on this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(super) struct MountEntry {
 /// Returns the FUSE mounts whose source is a path, without accessing any of them.
 fn fuse_mounts() -> Vec<MountEntry> {
     let mut entries = Vec::new();
-    for mount in crate::runtime::Mount::all().unwrap_or_default() {
+    for mount in cairnfs_base::runtime::Mount::all().unwrap_or_default() {
         // The type is `fuse` for mounts made by root and `fuse.cairn` for fusermount3.
         let is_fuse = matches!(mount.filesystem.as_str(), "fuse" | "fuse.cairn");
         if is_fuse && mount.source.is_absolute() {
@@ -64,7 +64,7 @@ fn fuse_mounts() -> Vec<MountEntry> {
 /// Returns the present path of a volume that was mounted from the path `volume`. It differs if the
 /// volume directory has since been moved together with its mountpoint.
 pub(super) fn present_volume(volume: PathBuf) -> PathBuf {
-    let mounts = crate::runtime::Mount::all().unwrap_or_default();
+    let mounts = cairnfs_base::runtime::Mount::all().unwrap_or_default();
     let mount = mounts.iter().find(|mount| mount.source == volume);
     mount.and_then(|mount| moved_with(&mount.point, &volume)).unwrap_or(volume)
 }
@@ -415,7 +415,7 @@ impl Target {
         self.mountpoint().is_some_and(|root| root.join(path_in_volume).symlink_metadata().is_ok())
     }
 
-    /// Returns the volume directory. [`crate::types::named_path`] gives its name for the user.
+    /// Returns the volume directory. [`cairnfs_base::types::named_path`] gives its name for the user.
     pub fn volume(&self) -> &Path {
         &self.volume
     }

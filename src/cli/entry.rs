@@ -3,12 +3,13 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use cairnfs_base::types::error::Error;
+
 use super::args::secrets::{hide_users, refuse_secrets};
 use super::args::tree::{ParseError, command, parse};
 use super::exit::report_failure;
 use super::output::print_stderr;
 use super::verbs::run;
-use crate::types::error::Error;
 
 /// The exit code for an invalid command line.
 const USAGE_EXIT_CODE: u8 = 2;
@@ -61,8 +62,8 @@ pub fn main() -> ExitCode {
         }
     };
 
-    if let Err(error) = crate::types::sha256::check_environment() {
-        return report_failure(&crate::types::error::usage(error));
+    if let Err(error) = cairnfs_base::types::sha256::check_environment() {
+        return report_failure(&cairnfs_base::types::error::usage(error));
     }
 
     let result = run(arguments, command);

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::runtime::Worker;
-use crate::types::counted;
-use crate::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::counted;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
 
 /// Returns the process's exit code for a kind of failure. Scripts rely on these numbers.
 pub(super) fn exit_code(code: ErrorCode) -> u8 {

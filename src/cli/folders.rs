@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use cairnfs_base::types::named_path;
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::mountpoint::memory::remembered_volumes;
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::owner::own_volume;
+
 use super::client::{Target, present_volume};
-use crate::types::named_path;
-use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::memory::remembered_volumes;
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::owner::own_volume;
 
 /// A folder whose files are in one of this user's volumes.
 pub(super) struct Folder {

@@ -6,21 +6,21 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::address::parse_listen_address;
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::input::word::keyword;
+use cairnfs_base::types::printable;
+use cairnfs_volume::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSummary};
+use cairnfs_volume::protocol::operations::daemon::OpenDashboard;
+use cairnfs_volume::protocol::request::Request;
 use clap::{Args, Subcommand};
 
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
-use crate::protocol::auth::{CreateToken, ListTokens, RevokeToken, Role, TokenSummary};
-use crate::protocol::operations::daemon::OpenDashboard;
-use crate::protocol::request::Request;
-use crate::types::error::Result;
-use crate::types::input::address::parse_listen_address;
-use crate::types::input::duration::parse_duration;
-use crate::types::input::time::local_time;
-use crate::types::input::word::keyword;
-use crate::types::printable;
 
 /// HTTP options of a mount.
 #[derive(Debug, Default, Args)]

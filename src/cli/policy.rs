@@ -7,6 +7,16 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
+use cairnfs_replication::{ReplicationStatus, check_name};
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::protocol::operations::policy::{
+    DefinePolicy, ExplainPolicy, ListPolicies, Placement, Policies, PolicyChange,
+    PolicyExplanation, PolicyPreview, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
+    ShowPolicy,
+};
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
@@ -15,16 +25,6 @@ use super::output::{Output, ask, is_interactive, print_stderr};
 use super::pins::select::{Scope, is_volume_directory};
 use super::pins::text::{copies, files};
 use super::table::Table;
-use crate::protocol::operations::policy::{
-    DefinePolicy, ExplainPolicy, ListPolicies, Placement, Policies, PolicyChange,
-    PolicyExplanation, PolicyPreview, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
-    ShowPolicy,
-};
-use crate::replication::{ReplicationStatus, check_name};
-use crate::types::error::{Result, failed, usage};
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
-use crate::volume::file_names::printable_once;
 
 /// Runs a subcommand of `cairn policy`.
 pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {

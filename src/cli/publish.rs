@@ -11,22 +11,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_backends::{BackendError, BackendSpec, Publisher, publisher};
+use cairnfs_base::runtime::{Bridge, Worker};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found};
+use cairnfs_base::types::{Cid, printable};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::archive::publication::{
+    ExportPublication, SensitiveFiles, sensitive_lines,
+};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use clap::Args;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
 use super::client::{Target, TargetPath};
 use super::output::{Output, shown};
-use crate::archive::backup::manifest::Problems;
-use crate::backends::{BackendError, BackendSpec, Publisher, publisher};
-use crate::protocol::operations::archive::publication::{
-    ExportPublication, SensitiveFiles, sensitive_lines,
-};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::runtime::{Bridge, Worker};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
-use crate::types::{Cid, printable};
-use crate::volume::identity::Identity;
 
 /// Effectively unlimited: uploading terabytes takes days, and the user can interrupt it.
 const UPLOAD_TIMEOUT: Duration = Duration::from_hours(24 * 30);

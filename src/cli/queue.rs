@@ -8,6 +8,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, Suggestion, grouped, printable};
+use cairnfs_volume::protocol::operations::pins::{Paused, QueueRow};
+use cairnfs_volume::protocol::operations::queue::{
+    CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
+    QueuePauses, ResumeQueue, RetryQueued,
+};
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
@@ -19,15 +28,6 @@ use super::pins::select::{
 };
 use super::pins::text::{files, path_cell};
 use super::table::Table;
-use crate::protocol::operations::pins::{Paused, QueueRow};
-use crate::protocol::operations::queue::{
-    CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
-    QueuePauses, ResumeQueue, RetryQueued,
-};
-use crate::types::error::Result;
-use crate::types::input::duration::format_duration;
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Suggestion, grouped, printable};
 
 /// Maximum number of distinct reasons printed below the queue.
 const MAX_LISTED_REASONS: usize = 8;

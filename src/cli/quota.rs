@@ -5,17 +5,17 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::number::parse_count;
+use cairnfs_base::types::{ByteSize, grouped};
+use cairnfs_volume::protocol::operations::quota::{
+    ListQuotas, Quota, Quotas, RemoveQuota, SetQuota, ShowQuotas,
+};
 use clap::{Args, Subcommand};
 
 use super::client::{Target, TargetPath};
 use super::output::{Output, or_dash};
 use super::table::Table;
-use crate::protocol::operations::quota::{
-    ListQuotas, Quota, Quotas, RemoveQuota, SetQuota, ShowQuotas,
-};
-use crate::types::error::Result;
-use crate::types::input::number::parse_count;
-use crate::types::{ByteSize, grouped};
 
 fn resolve(selection: QuotaPath) -> Result<TargetPath> {
     Target::of_path_or_root(selection.path.as_deref(), selection.volume)

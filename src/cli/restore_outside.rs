@@ -10,16 +10,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::{fs, io};
 
+use cairnfs_base::runtime::{
+    Directory, descriptor_path, if_exists, open_entry, remove_default_acl, rename_new,
+};
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_volume::protocol::operations::restore_points::{
+    LocateVersion, LocatedVersion, RestoredPath,
+};
 use tempfile::TempDir;
 
 use super::client::Target;
 use super::output::{Output, print_stderr, shown};
-use crate::protocol::operations::restore_points::{LocateVersion, LocatedVersion, RestoredPath};
-use crate::runtime::{
-    Directory, descriptor_path, if_exists, open_entry, remove_default_acl, rename_new,
-};
-use crate::types::Suggestion;
-use crate::types::error::{Result, failed, usage};
 
 /// The mode bit that lets a file's owner write to it.
 const OWNER_WRITE: u32 = 0o200;

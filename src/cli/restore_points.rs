@@ -7,6 +7,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{ErrorCode, Result, damaged, usage};
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::input::time::{exact_local_time, local_time, parse_time};
+use cairnfs_base::types::{ByteSize, Suggestion, counted, grouped};
+use cairnfs_volume::protocol::operations::restore_points::{
+    ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, MAX_CHANGES, Moment,
+    PathVersion, RestorePath, RestoredPath,
+};
 use clap::Args;
 
 use super::args::path::expand_home;
@@ -15,15 +24,6 @@ use super::client::{Target, TargetPath, is_same_directory, mount_containing};
 use super::output::{Output, or_dash};
 use super::restore_outside::copy_out;
 use super::table::Table;
-use crate::protocol::operations::restore_points::{
-    ChangeKind, ChangedPath, CompareTrees, ListVersions, LocateVersion, MAX_CHANGES, Moment,
-    PathVersion, RestorePath, RestoredPath,
-};
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{ErrorCode, Result, damaged, usage};
-use crate::types::input::duration::format_duration;
-use crate::types::input::time::{exact_local_time, local_time, parse_time};
-use crate::types::{ByteSize, Suggestion, counted, grouped};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -9,6 +9,21 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_admin::schedule::daily;
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::create::plaintext::PlannedTarget;
+use cairnfs_archive::backup::retention::Retention;
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use cairnfs_backends::{BackendSpec, Removable, UrlOptions};
+use cairnfs_base::types::error::{Result, not_found, usage};
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, counted, printable};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::protocol::operations::schedule::{
+    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
+};
 use clap::{Args, Subcommand};
 
 use super::args::target::MountOrVolume;
@@ -19,21 +34,6 @@ use super::backup::plaintext::{wants_encryption, warn_of_unused_passphrase};
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
-use crate::admin::schedule::daily;
-use crate::archive::backup::Location;
-use crate::archive::backup::create::plaintext::PlannedTarget;
-use crate::archive::backup::retention::Retention;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::backends::{BackendSpec, Removable, UrlOptions};
-use crate::config::Settings;
-use crate::protocol::operations::schedule::{
-    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
-};
-use crate::types::error::{Result, not_found, usage};
-use crate::types::input::duration::format_duration;
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, printable};
-use crate::volume::file_names::printable_once;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ScheduleVerb {

@@ -9,6 +9,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairnfs_backends::node::{Serve, serve};
+use cairnfs_backends::peer::PORT;
+use cairnfs_backends::{BackendError, BackendSpec, Destination, ErrorKind, open_in, wrap};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::input::address::parse_listen_address;
+use cairnfs_base::types::{printable, readable_url};
+use cairnfs_volume::protocol::operations::daemon::{
+    DashboardUrl, ServeGateway, ServeHttp, ServerStopped,
+};
 use clap::{ArgGroup, Args};
 use serde::Serialize;
 use url::Url;
@@ -17,15 +26,8 @@ use super::args::path::expand_home;
 use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::Output;
-use crate::backends::peer::PORT;
-use crate::backends::{BackendError, BackendSpec, Destination, ErrorKind, open_in, wrap};
 use crate::daemon::cluster::join::refuse_outside_cluster;
 use crate::daemon::run_serve;
-use crate::node::{Serve, serve};
-use crate::protocol::operations::daemon::{DashboardUrl, ServeGateway, ServeHttp, ServerStopped};
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::input::address::parse_listen_address;
-use crate::types::{printable, readable_url};
 
 const OWNER_ONLY_NOTE: &str = "only you and root have access; use --tokens FILE to allow others";
 /// Timeout for one call to the store.

@@ -6,20 +6,20 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, counted, grouped, printable};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::snapshot::{
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot,
+    Snapshot,
+};
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
 use super::client::{Target, TargetPath, mount_containing};
 use super::output::{Output, shell_word, shown};
 use super::table::Table;
-use crate::protocol::operations::snapshot::{
-    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot,
-    Snapshot,
-};
-use crate::types::error::{Result, usage};
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, grouped, printable};
-use crate::volume::identity::Identity;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotVerb {
@@ -132,7 +132,8 @@ fn is_directory_argument(word: &str) -> Result<bool> {
     // Without a default volume, reading the word as a name would not work.
     let Ok(default_target) = Target::of_volume(None) else { return Ok(true) };
     let quoted = shell_word(word);
-    let volume = shell_word(&crate::types::named_path(default_target.volume()).to_string_lossy());
+    let volume =
+        shell_word(&cairnfs_base::types::named_path(default_target.volume()).to_string_lossy());
     let problem = format!("`{}` can be a snapshot name or a volume", printable(word));
     Err(usage(problem).with_hint(format!(
         "for the volume, run `cairn snapshot create --volume {quoted}`; for the name, add \

@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_replication::WriteResult;
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::protocol::operations::files::SyncPath;
+
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
-use crate::protocol::operations::files::SyncPath;
-use crate::replication::WriteResult;
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::volume::file_names::printable_once;
 
 pub(crate) fn sync(path: Option<&Path>, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let TargetPath { target, path } = Target::of_path_or_root(path, volume)?;

@@ -6,6 +6,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairnfs_base::telemetry::repeats::collapse_repeats;
+use cairnfs_base::telemetry::{LogFormat, init_logging};
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_base::types::input::duration::parse_seconds;
 use clap::{Parser, Subcommand};
 use clap_complete::Shell;
 
@@ -37,17 +41,13 @@ use super::volume::conflict::ConflictVerb;
 use super::volume::gc::{GcArguments, TrashVerb};
 use super::volume::recover::Recover;
 use super::volume::setup::{ConfigVerb, Init};
-use crate::telemetry::repeats::collapse_repeats;
-use crate::telemetry::{LogFormat, init_logging};
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::input::duration::parse_seconds;
 
 /// Help heading of the options that every command accepts.
 const GLOBAL: &str = "Global options";
 
 /// A filesystem that keeps verified copies of every file on several backends.
 #[derive(Debug, Parser)]
-#[command(name = "cairn", version = crate::types::version::VERSION_AND_COMMIT)]
+#[command(name = "cairn", version = crate::version::VERSION_AND_COMMIT)]
 pub(super) struct Arguments {
     #[arg(
         long,

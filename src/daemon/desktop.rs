@@ -9,11 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Worker, desktop, if_exists, replace_file};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_volume::Volume;
+use cairnfs_volume::safety::{MASS_CHANGE_TITLE, alarm_title};
+
 use super::state::DaemonState;
-use crate::runtime::{Worker, desktop, if_exists, replace_file};
-use crate::types::{Suggestion, printable};
-use crate::volume::Volume;
-use crate::volume::safety::{MASS_CHANGE_TITLE, alarm_title};
 
 const STATE_FILE: &str = "notified.json";
 const STATE_FILE_MODE: u32 = 0o600;

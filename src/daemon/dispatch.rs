@@ -1,40 +1,40 @@
 //! Routes each request to the operation that implements it.
 //!
-//! Most operations need only the open volume, and are in [`crate::admin`]. This module runs those
+//! Most operations need only the open volume, and are in [`cairnfs_admin`]. This module runs those
 //! that need the daemon's own state, such as its cluster node, its tokens or its mount, and adds
 //! the cluster's part to the responses of the others.
 
 use std::sync::Arc;
 
+use cairnfs_admin::dispatch::dispatch;
+use cairnfs_admin::files::edit::edit;
+use cairnfs_admin::operation::Context;
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::auth::{CreateToken, DelegateToken, ListTokens, RevokeToken};
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::protocol::operations::backend::keys::{EditKeys, EditedKeys};
+use cairnfs_volume::protocol::operations::daemon::{
+    OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
+};
+use cairnfs_volume::protocol::operations::files::EditFiles;
+use cairnfs_volume::protocol::operations::pin_requests::{
+    AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, RemovePinRequest,
+};
+use cairnfs_volume::protocol::operations::schedule::{RemoveSchedule, SetSchedule};
+use cairnfs_volume::protocol::operations::settings::{ConfirmSettings, SetSettings};
+use cairnfs_volume::protocol::operations::status::cluster::{
+    AwaitLatest, GetCluster, LeaveCluster, PromoteNode,
+};
+use cairnfs_volume::protocol::operations::status::history::GetStats;
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+use cairnfs_volume::protocol::request::{Message, Request, decode, encode};
 use serde_json::Value;
 
 use super::cluster::node::Node;
 use super::state::DaemonState;
 use super::unmount::{remount, umount};
-use crate::admin::dispatch::dispatch;
-use crate::admin::files::edit::edit;
-use crate::admin::operation::Context;
-use crate::protocol::auth::{CreateToken, DelegateToken, ListTokens, RevokeToken};
-use crate::protocol::handler::Progress;
-use crate::protocol::operations::backend::keys::{EditKeys, EditedKeys};
-use crate::protocol::operations::daemon::{
-    OpenDashboard, Remount, ServeGateway, ServeHttp, Unmount,
-};
-use crate::protocol::operations::files::EditFiles;
-use crate::protocol::operations::pin_requests::{
-    AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, RemovePinRequest,
-};
-use crate::protocol::operations::schedule::{RemoveSchedule, SetSchedule};
-use crate::protocol::operations::settings::{ConfirmSettings, SetSettings};
-use crate::protocol::operations::status::cluster::{
-    AwaitLatest, GetCluster, LeaveCluster, PromoteNode,
-};
-use crate::protocol::operations::status::history::GetStats;
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::protocol::request::{Message, Request, decode, encode};
-use crate::types::error::{Error, Result, failed, usage};
-use crate::volume::Volume;
 
 /// The requests that change settings. After each, the settings are stored on the backends, from
 /// where a recovery restores them.

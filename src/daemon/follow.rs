@@ -7,11 +7,12 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cairnfs_admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page, resolve_filter};
+use cairnfs_base::types::error::{Result, busy, usage};
+use cairnfs_volume::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
+use cairnfs_volume::protocol::request::Sink;
+
 use super::state::DaemonState;
-use crate::admin::status::events::{FOLLOW_POLL_INTERVAL, PAGE, read_page, resolve_filter};
-use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
-use crate::protocol::request::Sink;
-use crate::types::error::{Result, busy, usage};
 
 /// Maximum number of concurrent followers. Each occupies a thread.
 const MAX_FOLLOWERS: usize = 8;

@@ -1,6 +1,6 @@
 //! `cairn gateway`: serves a volume's files and blocks over HTTP while the command stays connected.
 //!
-//! The HTTP server itself is in [`crate::node`]. This module supplies its two data sources:
+//! The HTTP server itself is in [`cairnfs_backends::node`]. This module supplies its two data sources:
 //! [`BlockSource`] serves blocks by CID, and [`FileTree`] serves paths of the live tree with the
 //! permissions of the gateway's identity. Both hold the volume weakly, so that a gateway does not
 //! keep it open.
@@ -14,26 +14,28 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_admin::files::access::principal;
+use cairnfs_admin::files::names::describe_inode;
+use cairnfs_backends::node::{
+    CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway,
+};
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::runtime::{Step, Worker};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, usage};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name};
+use cairnfs_metadata::{InodeRecord, Principal};
+use cairnfs_replication::{BackendState, ReplicationError};
+use cairnfs_vfs::{FetchedBlocks, HIDDEN, HandleId, OpenOptions, VfsError};
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::operations::daemon::{GatewayUrls, ServeGateway, ServerStopped};
+use cairnfs_volume::protocol::request::Sink;
+use cairnfs_volume::{Volume, blocks};
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
 use super::public_cids::PublicCids;
 use super::state::{DaemonState, VolumeRef};
-use crate::admin::files::access::principal;
-use crate::admin::files::names::describe_inode;
-use crate::backends::{BackendError, ErrorKind};
-use crate::metadata::{InodeRecord, Principal};
-use crate::node::{CidPolicy, Found, Gateway, Listed, Opened, Serve, Source, Tree, serve_gateway};
-use crate::protocol::auth::Access;
-use crate::protocol::operations::daemon::{GatewayUrls, ServeGateway, ServerStopped};
-use crate::protocol::request::Sink;
-use crate::replication::{BackendState, ReplicationError};
-use crate::runtime::{Step, Worker};
-use crate::types::error::{Error, ErrorCode, Result, busy, usage};
-use crate::types::{Cid, FileKind, Ino, Name};
-use crate::vfs::{FetchedBlocks, HIDDEN, HandleId, OpenOptions, VfsError};
-use crate::volume::{Volume, blocks};
 
 /// Maximum number of concurrent gateways per volume.
 const MAX_GATEWAYS: usize = 4;

@@ -11,6 +11,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cairnfs_admin::files::access::authorize_traversal;
+use cairnfs_admin::files::upload::{ArchiveUpload, FileUpload, remove};
+use cairnfs_admin::{as_user, remote};
+use cairnfs_base::types::error::{Failure, PathError, Result, busy, failed};
+use cairnfs_base::types::{Ino, printable_path};
+use cairnfs_metadata::EventKind;
+use cairnfs_replication::voting::await_backlog;
+use cairnfs_replication::{Level, Policy};
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
+use cairnfs_volume::protocol::operations::daemon::{ServeGateway, ServeHttp};
+use cairnfs_volume::protocol::operations::status::events::ListEvents;
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::protocol::request::{Message, Request};
+use cairnfs_volume::{Volume, record_event};
 use serde_json::Value;
 
 use super::cluster::forward::UploadTarget;
@@ -20,22 +36,6 @@ use super::placement::{
     runs_during_failover, runs_local_schedule,
 };
 use super::state::DaemonState;
-use crate::admin::files::access::authorize_traversal;
-use crate::admin::files::upload::{ArchiveUpload, FileUpload, remove};
-use crate::admin::{as_user, remote};
-use crate::metadata::EventKind;
-use crate::protocol::auth::Access;
-use crate::protocol::handler::{Expected, Handler, Progress, Seen, Upload};
-use crate::protocol::operations::daemon::{ServeGateway, ServeHttp};
-use crate::protocol::operations::status::events::ListEvents;
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::request::{Message, Request};
-use crate::replication::voting::await_backlog;
-use crate::replication::{Level, Policy};
-use crate::types::error::{Failure, PathError, Result, busy, failed};
-use crate::types::{Ino, printable_path};
-use crate::volume::lookup::vfs_failure;
-use crate::volume::{Volume, record_event};
 
 /// The time that a request for the latest state waits for a follower to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -353,12 +353,13 @@ impl Handler for DaemonState {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::content::Profile;
+    use cairnfs_volume::protocol::operations::snapshot::CreateSnapshot;
+    use cairnfs_volume::{CreateOptions, VolumeMode};
+
     use super::*;
-    use crate::content::Profile;
     use crate::daemon::gateway::gateway_of;
     use crate::daemon::stop_signal::StopSignal;
-    use crate::protocol::operations::snapshot::CreateSnapshot;
-    use crate::volume::{CreateOptions, VolumeMode};
 
     #[test]
     fn only_the_status_is_served_before_a_new_leader_has_all_writes() {
@@ -368,7 +369,7 @@ mod tests {
             backends: Vec::new(),
             policy: "level=LOCAL_DURABILITY".parse().unwrap(),
             profile: Profile::UNIXFS_V1_2025,
-            local: crate::config::LocalChange::default(),
+            local: cairnfs_volume::config::LocalChange::default(),
         };
         Volume::create(&dir, &options).unwrap();
         let volume = Arc::new(Volume::open(&dir, &VolumeMode::default()).unwrap());

@@ -11,23 +11,24 @@ use std::sync::mpsc::sync_channel;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::node::{self, Serve, serve_routes};
+use cairnfs_base::runtime::{Shutdown, User, Worker};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_base::types::{Timestamp, named_path};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::protocol::auth::{
+    CreateToken, CreatedToken, DelegateToken, RevokeToken, RevokedToken, TokenSummary, Tokens,
+};
+use cairnfs_volume::protocol::handler::Handler;
+use cairnfs_volume::protocol::operations::daemon::{DashboardUrl, ServerStopped, SignInUrl};
+use cairnfs_volume::protocol::request::Sink;
+use cairnfs_volume::{Volume, record_event};
+
 use super::gateway::gateway_of;
 use super::pin_requests;
 use super::state::DaemonState;
 use crate::api;
 use crate::api::{Auth, Files, Provider, SIGN_IN, Site, Token};
-use crate::metadata::EventKind;
-use crate::node::{self, Serve, serve_routes};
-use crate::protocol::auth::{
-    CreateToken, CreatedToken, DelegateToken, RevokeToken, RevokedToken, TokenSummary, Tokens,
-};
-use crate::protocol::handler::Handler;
-use crate::protocol::operations::daemon::{DashboardUrl, ServerStopped, SignInUrl};
-use crate::protocol::request::Sink;
-use crate::runtime::{Shutdown, User, Worker};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::{Timestamp, named_path};
-use crate::volume::{Volume, record_event};
 
 /// The time to wait for a listen address that is in use.
 const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_secs(2);

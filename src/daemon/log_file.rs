@@ -6,10 +6,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_volume::Volume;
 use rustix::stdio::{dup2_stderr, stderr};
-
-use crate::runtime::Worker;
-use crate::volume::Volume;
 
 /// A log above this size is rotated: it is renamed to `daemon.log.1`, replacing the previous one.
 const MAX_BYTES: u64 = 16 << 20;

@@ -35,13 +35,10 @@ mod stop_signal;
 mod tail;
 mod unmount;
 
+pub use cairnfs_volume::VolumeMode;
+pub use cairnfs_volume::identity::Identity;
+
 pub(crate) use self::cluster::join::has_joined;
-pub use self::offline::{Offline, offline};
-pub use self::run::{MountRequest, run_mount, run_serve};
-pub(crate) use self::run::{Sharing, notify_parent, run_mount_with};
-pub use crate::admin::backend::self_test::test_backend;
-pub use crate::admin::status::report::status_json;
-pub use crate::volume::Volume;
-pub use crate::volume::identity::{Identity, Lock, default_volume};
-pub use crate::volume::workers::hooks::hook_name;
-pub use crate::volume::{CreateOptions, RecoverOptions, VolumeMode};
+pub(crate) use self::offline::offline;
+pub use self::run::{MountRequest, run_mount};
+pub(crate) use self::run::{Sharing, notify_parent, run_mount_with, run_serve};

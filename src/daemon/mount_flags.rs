@@ -6,10 +6,10 @@
 
 use std::path::Path;
 
-use crate::config::{AccessConfig, Config, MOUNT_FLAGS_KEY, Settings};
-use crate::fuse::restrictions_of;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_vfs::fuse::restrictions_of;
+use cairnfs_volume::Volume;
+use cairnfs_volume::config::{AccessConfig, Config, MOUNT_FLAGS_KEY, Settings};
 
 /// Returns the flags in `access.mount_flags`. An adopted volume that lacks the setting takes them
 /// from the filesystem of the mountpoint, and records them.

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::error::{Failure, Result};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::{Handler, Progress};
+use cairnfs_volume::protocol::request::Message;
 use serde_json::Value;
 
 use super::state::DaemonState;
 use super::stop_signal::StopSignal;
-use crate::protocol::handler::{Handler, Progress};
-use crate::protocol::request::Message;
-use crate::types::error::{Failure, Result};
-use crate::volume::Volume;
 
 /// A command handler for a volume that this process has opened itself.
 pub struct Offline {

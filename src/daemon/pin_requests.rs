@@ -18,29 +18,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_admin::backup::car_import::{Unpacking, import};
+use cairnfs_admin::files::info::{describe as describe_path, sync};
+use cairnfs_admin::files::names::{EntryPath, NameEditor};
+use cairnfs_admin::files::upload::resolve_entry;
+use cairnfs_admin::pin::select::find_pin;
+use cairnfs_backends::{Retriever, retriever};
+use cairnfs_base::runtime::{Bridge, Worker, if_exists, replace_file};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_base::types::input::cid::parse_cid;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::MetadataError;
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::operations::pin_requests::{
+    AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
+    PinRequests, RequestFilter, RequestState, WantedPin,
+};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::state::DaemonState;
-use crate::admin::backup::car_import::{Unpacking, import};
-use crate::admin::files::info::{describe as describe_path, sync};
-use crate::admin::files::names::{EntryPath, NameEditor};
-use crate::admin::files::upload::resolve_entry;
-use crate::admin::pin::select::find_pin;
-use crate::backends::{Retriever, retriever};
-use crate::metadata::MetadataError;
-use crate::protocol::operations::pin_requests::{
-    AddPinRequest, AddPinRequests, GetPinRequest, ListPinRequests, NameMatch, PinRequest,
-    PinRequests, RequestFilter, RequestState, WantedPin,
-};
-use crate::runtime::{Bridge, Worker, if_exists, replace_file};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::input::cid::parse_cid;
-use crate::types::{FileKind, Ino, Name, Timestamp};
-use crate::vfs::VfsError;
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
 
 /// The newest format of `pin-requests.json`.
 const FORMAT: u32 = 1;

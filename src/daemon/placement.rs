@@ -4,12 +4,12 @@
 //! the tree, so they run some requests themselves and forward the rest. This file classifies
 //! requests by their operation names; `handler` does the routing.
 
-use crate::admin::dispatch::writes;
-use crate::admin::schedule::manage::is_bound_to_machine;
-use crate::protocol::operations::schedule::RunSchedule;
-use crate::protocol::request::{Message, Request};
-use crate::types::error::Result;
-use crate::volume::Volume;
+use cairnfs_admin::dispatch::writes;
+use cairnfs_admin::schedule::manage::is_bound_to_machine;
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::schedule::RunSchedule;
+use cairnfs_volume::protocol::request::{Message, Request};
 
 /// The machine on which a request runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

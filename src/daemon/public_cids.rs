@@ -14,18 +14,18 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_backends::node::{CidPolicy, Source, Tree};
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::content::{Node, inline_block, ipld, parse_node, unescape_name};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, cid};
+use cairnfs_metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
+use cairnfs_volume::Volume;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::gateway::{backend_error, upgrade};
 use super::state::VolumeRef;
-use crate::backends::{BackendError, ErrorKind};
-use crate::content::{Node, inline_block, ipld, parse_node, unescape_name};
-use crate::metadata::{InodeRecord, MetadataError, Principal, SNAPSHOTS_FOLDER};
-use crate::node::{CidPolicy, Source, Tree};
-use crate::types::{Cid, FileKind, Ino, Name, cid};
-use crate::volume::Volume;
 
 /// Capacity of the cache of admitted roots and of the blocks that served nodes link to.
 const ORIGIN_CACHE_ENTRIES: usize = 32_768;

@@ -16,6 +16,26 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Shutdown, Worker, failpoint, own_mount, raise_descriptor_limit};
+use cairnfs_base::types::error::{Error, Failure, Result, failed, usage};
+use cairnfs_base::types::named_path;
+use cairnfs_metadata::EventKind;
+use cairnfs_vfs::ActiveVfs;
+use cairnfs_vfs::fuse::{self, MountOptions};
+use cairnfs_volume::config::{RESTRICTIONS, Settings};
+use cairnfs_volume::folder_check::check_folder;
+use cairnfs_volume::follow::cluster::RememberedCluster;
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::mountpoint::hidden::HiddenFiles;
+use cairnfs_volume::mountpoint::present_path;
+use cairnfs_volume::protocol::handler::Handler;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
+use cairnfs_volume::protocol::socket;
+use cairnfs_volume::safety::Assessor;
+use cairnfs_volume::startup::{Intent, NodeOptions, StartOptions};
+use cairnfs_volume::{Volume, VolumeMode};
+
 use super::cluster::join::reach_stores;
 use super::cluster::node::ClusterOptions;
 use super::cluster::service::ClusterService;
@@ -24,24 +44,6 @@ use super::sessions::{Sessions, start_workers};
 use super::state::DaemonState;
 use super::stop_signal::{BUSY_MOUNT_TIMEOUT, StopSignal};
 use super::{desktop, http, tail};
-use crate::api;
-use crate::config::{RESTRICTIONS, Settings};
-use crate::fuse::{self, MountOptions};
-use crate::metadata::EventKind;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::runtime::{Shutdown, Worker, failpoint, own_mount, raise_descriptor_limit};
-use crate::types::error::{Error, Failure, Result, failed, usage};
-use crate::types::named_path;
-use crate::vfs::ActiveVfs;
-use crate::volume::folder_check::check_folder;
-use crate::volume::follow::cluster::RememberedCluster;
-use crate::volume::identity::Identity;
-use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::hidden::HiddenFiles;
-use crate::volume::mountpoint::present_path;
-use crate::volume::safety::Assessor;
-use crate::volume::startup::{Intent, NodeOptions, StartOptions};
-use crate::volume::{Volume, VolumeMode};
 
 /// The time that a stopping daemon waits for the replication queue to drain. The next mount resumes
 /// the remaining work.
@@ -137,8 +139,8 @@ impl Daemon {
     /// Starts the control socket and the background workers.
     fn start(&self, sharing: &Sharing) -> Result<()> {
         let volume = &self.state.volume()?;
-        let handler = Arc::clone(&self.state) as Arc<dyn api::Handler>;
-        api::serve(&volume.dir, handler).map_err(|error| {
+        let handler = Arc::clone(&self.state) as Arc<dyn Handler>;
+        socket::serve(&volume.dir, handler).map_err(|error| {
             let socket = volume.dir.join("control.sock");
             failed(format!("cannot create the control socket {}: {error}", socket.display()))
         })?;

@@ -4,15 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_admin::status::report::status_json;
+use cairnfs_base::runtime::{Shutdown, Worker};
+use cairnfs_base::types::printable;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+use cairnfs_volume::protocol::request::decode;
 use sd_notify::NotifyState;
 
 use super::state::DaemonState;
-use crate::admin::status::report::status_json;
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::protocol::request::decode;
-use crate::runtime::{Shutdown, Worker};
-use crate::types::printable;
-use crate::volume::Volume;
 
 /// The interval between updates of the line that `systemctl status` shows.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);

@@ -6,26 +6,26 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cairnfs_admin::backup::locks::LockedTargets;
+use cairnfs_admin::files::names::NameEditor;
+use cairnfs_admin::schedule::scheduler::Scheduler;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_replication::voting::Keeper;
+use cairnfs_replication::{ContentName, Peers};
+use cairnfs_vfs::ActiveVfs;
+use cairnfs_volume::startup::{Intent, NodeOptions, StartOptions};
+use cairnfs_volume::workers::hooks::Hooks;
+use cairnfs_volume::workers::local_gc::Collector;
+use cairnfs_volume::workers::migration::MigrationWorker;
+use cairnfs_volume::workers::monitor::Monitor;
+use cairnfs_volume::workers::recovery::RecoveryWorker;
+use cairnfs_volume::workers::recovery_check::RecoveryCheck;
+use cairnfs_volume::workers::restore_points::RestorePointKeeper;
+use cairnfs_volume::workers::{backend_gc, encryption, eviction, pack_maintenance, staging_repair};
+use cairnfs_volume::{Volume, VolumeMode};
 use parking_lot::Mutex;
 
 use super::state::DaemonState;
-use crate::admin::backup::locks::LockedTargets;
-use crate::admin::files::names::NameEditor;
-use crate::admin::schedule::scheduler::Scheduler;
-use crate::replication::voting::Keeper;
-use crate::replication::{ContentName, Peers};
-use crate::types::error::{Result, failed};
-use crate::vfs::ActiveVfs;
-use crate::volume::startup::{Intent, NodeOptions, StartOptions};
-use crate::volume::workers::hooks::Hooks;
-use crate::volume::workers::local_gc::Collector;
-use crate::volume::workers::migration::MigrationWorker;
-use crate::volume::workers::monitor::Monitor;
-use crate::volume::workers::recovery::RecoveryWorker;
-use crate::volume::workers::recovery_check::RecoveryCheck;
-use crate::volume::workers::restore_points::RestorePointKeeper;
-use crate::volume::workers::{backend_gc, encryption, eviction, pack_maintenance, staging_repair};
-use crate::volume::{Volume, VolumeMode};
 
 /// Starts the workers, which end on the volume's shutdown signal.
 pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -> Result<()> {

@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use cairnfs_admin::files::names::NameEditor;
+use cairnfs_admin::sql::SqlRunner;
+use cairnfs_base::runtime::own_mount::MountProbe;
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::printable;
+use cairnfs_volume::Volume;
 use parking_lot::Mutex;
 
 use super::cluster::node::Node;
 use super::pin_requests::PinRequestQueue;
 use super::stop_signal::StopSignal;
-use crate::admin::files::names::NameEditor;
-use crate::admin::sql::SqlRunner;
 use crate::api::Auth;
-use crate::runtime::own_mount::MountProbe;
-use crate::types::error::{Result, busy, failed};
-use crate::types::printable;
-use crate::volume::Volume;
 
 const UNMOUNTING: &str = "the volume is being unmounted";
 /// The time that the mount may take to answer a request that needs no backend.

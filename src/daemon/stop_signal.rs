@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Shutdown;
 use parking_lot::Mutex;
-
-use crate::runtime::Shutdown;
 
 /// The time that a stopping mount waits for programs to close their files, after which those files
 /// fail with `ENOTCONN`. Well below systemd's stop timeout of 90 s.

@@ -7,8 +7,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Worker;
+
 use super::state::DaemonState;
-use crate::runtime::Worker;
 
 /// Minimum time between the starts of two updates, which bounds the requests to a backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);

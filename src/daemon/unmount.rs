@@ -12,17 +12,17 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::fuse;
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
-use crate::protocol::progress_label::{pace_suffix, waiting_label};
-use crate::replication::{BackendState, BackendStatus, cause_and_hint};
-use crate::runtime::{UseKind, uses_below};
-use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
-use crate::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
-use crate::volume::Volume;
-use crate::volume::lookup::withheld_backends;
-use crate::volume::mountpoint::present_path;
+use cairnfs_base::runtime::{UseKind, uses_below};
+use cairnfs_base::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
+use cairnfs_base::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
+use cairnfs_replication::{BackendState, BackendStatus, cause_and_hint};
+use cairnfs_vfs::fuse;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::withheld_backends;
+use cairnfs_volume::mountpoint::present_path;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::daemon::{Remount, Unmount, Unmounted};
+use cairnfs_volume::protocol::progress_label::{pace_suffix, waiting_label};
 
 /// After this long without progress, the progress report includes the cause.
 const STALL_REPORT_DELAY: Duration = Duration::from_secs(3);

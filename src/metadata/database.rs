@@ -16,6 +16,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::types::{BackendId, FileKind, Ino};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::catalog::coverage::{Coverage, TrustedSince};
@@ -30,7 +31,6 @@ use super::namespace::checks::Checks;
 use super::namespace::quota::ledger::{Charges, Quotas, detached_directory_error};
 use super::records::{ContentRecord, InodeRecord, Stored, decode, encode};
 use super::restore_points::records::Points;
-use crate::types::{BackendId, FileKind, Ino};
 
 /// Inode numbers are reserved in batches, so that a create writes no counter.
 const INO_BATCH: u64 = 4096;
@@ -122,7 +122,7 @@ fn ino_in(key: &[u8]) -> Option<u64> {
 type AddDerivedRows = fn(&mut Tx<'_>, &Points) -> Result<()>;
 
 /// The engine, and the state that must change together with each commit.
-pub(crate) struct Database {
+pub struct Database {
     engine: Arc<dyn Engine>,
     commit_state: Mutex<CommitState>,
     /// Tracks the changes for the journal, which stores them on the backends between checkpoints.
@@ -550,7 +550,7 @@ impl Database {
     }
 
     /// Returns the restore points as of the latest commit.
-    pub fn restore_points(&self) -> Arc<Points> {
+    pub(crate) fn restore_points(&self) -> Arc<Points> {
         Arc::clone(&self.points.read())
     }
 

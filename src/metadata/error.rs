@@ -1,8 +1,8 @@
 //! The error type of the metadata layer.
 
-use crate::types::Ino;
+use cairnfs_base::types::Ino;
 
-pub(crate) type Result<T, E = MetadataError> = std::result::Result<T, E>;
+pub type Result<T, E = MetadataError> = std::result::Result<T, E>;
 
 /// An error from a metadata operation. Each POSIX condition has its own variant, which `vfs::error`
 /// maps to an errno.

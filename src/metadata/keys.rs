@@ -53,7 +53,7 @@
 //! the first unconsumed number. A scan therefore never iterates over deleted rows
 //! (an LSM tree keeps tombstones until it compacts).
 
-use crate::types::{Cid, Ino};
+use cairnfs_base::types::{Cid, Ino};
 
 /// The length of the byte that selects the table, with which every key starts.
 pub(crate) const TABLE_LEN: usize = 1;
@@ -65,7 +65,7 @@ const CID_KEY_CAPACITY: usize = 40;
 const NUMBERED_PREFIX_LEN: usize = TABLE_LEN + NUMBER_LEN;
 
 // The first byte of each table's keys. The module documentation gives their layouts.
-pub(crate) const INODE: u8 = b'I';
+pub const INODE: u8 = b'I';
 pub(crate) const DENTRY: u8 = b'D';
 pub(crate) const ORDER: u8 = b'E';
 pub(crate) const PARENT: u8 = b'R';
@@ -86,9 +86,9 @@ pub(crate) const MOVE: u8 = b'J';
 pub(crate) const EVENT: u8 = b'V';
 pub(crate) const MARK: u8 = b'M';
 /// Block rows of the block index.
-pub(crate) const BLOCK: u8 = b'B';
+pub const BLOCK: u8 = b'B';
 /// Pack marks of the block index.
-pub(crate) const PACK: u8 = b'P';
+pub const PACK: u8 = b'P';
 
 // The complete keys of single rows, which the module documentation describes too.
 pub(crate) const FORMAT: &[u8] = b"Fformat";
@@ -108,7 +108,7 @@ pub(crate) const POLICIES: &[u8] = b"Fpolicies";
 pub(crate) const COVERED: &[u8] = b"Fcovered";
 
 /// Builds a key from a table byte and a number.
-pub(crate) fn number(table: u8, value: u64) -> Vec<u8> {
+pub fn number(table: u8, value: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(NUMBERED_PREFIX_LEN);
     key.push(table);
     key.extend_from_slice(&value.to_be_bytes());
@@ -126,10 +126,10 @@ pub(crate) fn under(table: u8, ino: Ino, rest: &[u8]) -> Vec<u8> {
 }
 
 /// Builds a key from a table byte and the binary form of a CID.
-pub(crate) fn of_cid(table: u8, cid: &Cid) -> Vec<u8> {
+pub fn of_cid(table: u8, cid: &Cid) -> Vec<u8> {
     let mut key = Vec::with_capacity(CID_KEY_CAPACITY);
     key.push(table);
-    crate::types::cid::append(cid, &mut key);
+    cairnfs_base::types::cid::append(cid, &mut key);
     key
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the number that follows the table byte.
-pub(crate) fn number_in(key: &[u8]) -> Option<u64> {
+pub fn number_in(key: &[u8]) -> Option<u64> {
     key.get(TABLE_LEN..NUMBERED_PREFIX_LEN)?.try_into().ok().map(u64::from_be_bytes)
 }
 

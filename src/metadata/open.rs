@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino, Timestamp};
+
 use super::catalog::backends::BackendRows;
 use super::catalog::clients::{ClientRows, add_pending_receipt};
 use super::catalog::contents::Catalog;
@@ -47,7 +49,6 @@ use super::restore_points::manage::RestorePoints;
 use super::restore_points::needed::NeededContents;
 use super::restore_points::sweep::Versions;
 use super::restore_points::whole::WholeRows;
-use crate::types::{FileKind, Ino, Timestamp};
 
 /// The format number of an engine that has no rows yet.
 const EMPTY_ENGINE: u32 = 0;
@@ -57,38 +58,38 @@ const EMPTY_ENGINE: u32 = 0;
 /// Beside the errors that a method names, any read can fail with `Storage` or `Damaged`, and any
 /// change also with `Contended`.
 pub struct Namespace {
-    pub(crate) db: Arc<Database>,
-    pub(crate) views: Arc<Views>,
-    pub(crate) tree: Arc<Tree>,
-    pub(crate) entries: Arc<Entries>,
-    pub(crate) renamer: Arc<Renamer>,
-    pub(crate) inodes: Arc<InodeEditor>,
-    pub(crate) xattrs: Arc<XattrEditor>,
-    pub(crate) notes: Arc<Notes>,
-    pub(crate) backends: Arc<BackendRows>,
-    pub(crate) policies: Arc<PolicyRows>,
-    pub(crate) staging: Arc<StagedRows>,
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) holdings: Arc<Holdings>,
-    pub(crate) pins: Arc<PinIndexes>,
-    pub(crate) chains: Arc<Chains>,
-    pub(crate) journal: Arc<RecordSource>,
-    pub(crate) events: Arc<EventRows>,
-    pub(crate) quota: Arc<QuotaManager>,
-    pub(crate) quota_meter: Arc<QuotaMeter>,
-    pub(crate) points: Arc<RestorePoints>,
-    pub(crate) deltas: Arc<DeltaRows>,
-    pub(crate) versions: Arc<Versions>,
-    pub(crate) whole: Arc<WholeRows>,
-    pub(crate) needed: Arc<NeededContents>,
-    pub(crate) census: Arc<PointCensus>,
-    pub(crate) fallbacks: Arc<Fallbacks>,
-    pub(crate) clients: Arc<ClientRows>,
-    pub(crate) facts: Arc<VolumeFacts>,
-    pub(crate) snapshots: Arc<SnapshotTrees>,
-    pub(crate) marks: Arc<DirtyMarks>,
+    pub db: Arc<Database>,
+    pub views: Arc<Views>,
+    pub tree: Arc<Tree>,
+    pub entries: Arc<Entries>,
+    pub renamer: Arc<Renamer>,
+    pub inodes: Arc<InodeEditor>,
+    pub xattrs: Arc<XattrEditor>,
+    pub notes: Arc<Notes>,
+    pub backends: Arc<BackendRows>,
+    pub policies: Arc<PolicyRows>,
+    pub staging: Arc<StagedRows>,
+    pub catalog: Arc<Catalog>,
+    pub holdings: Arc<Holdings>,
+    pub pins: Arc<PinIndexes>,
+    pub chains: Arc<Chains>,
+    pub journal: Arc<RecordSource>,
+    pub events: Arc<EventRows>,
+    pub quota: Arc<QuotaManager>,
+    pub quota_meter: Arc<QuotaMeter>,
+    pub points: Arc<RestorePoints>,
+    pub deltas: Arc<DeltaRows>,
+    pub versions: Arc<Versions>,
+    pub whole: Arc<WholeRows>,
+    pub needed: Arc<NeededContents>,
+    pub census: Arc<PointCensus>,
+    pub fallbacks: Arc<Fallbacks>,
+    pub clients: Arc<ClientRows>,
+    pub facts: Arc<VolumeFacts>,
+    pub snapshots: Arc<SnapshotTrees>,
+    pub marks: Arc<DirtyMarks>,
     pub(crate) loader: Arc<Loader>,
-    pub(crate) updater: Arc<TreeUpdater>,
+    pub updater: Arc<TreeUpdater>,
     pub(crate) fsck: Arc<Fsck>,
     #[cfg(test)]
     pub(crate) repairer: Arc<Repairer>,

@@ -3,11 +3,11 @@
 //! Each record is stored as a version byte followed by its postcard encoding. The golden files
 //! under `tests/fixtures/golden` fix every version permanently.
 
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::error::MetadataError;
-use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp};
 
 /// The stored attributes of an inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,7 +61,7 @@ pub struct InodeRecord {
     pub holes: u64,
     /// The most recent earlier content that a backend held: the file's own, or that of the file it
     /// replaced by rename. Recovery falls back on it if only the lost disk had the newest content.
-    /// Set to [`of_nothing`](crate::types::cid::of_nothing) if the file has since been acknowledged
+    /// Set to [`of_nothing`](cairnfs_base::types::cid::of_nothing) if the file has since been acknowledged
     /// as empty.
     pub former: Option<Cid>,
 }
@@ -71,7 +71,7 @@ impl InodeRecord {
     ///
     /// If the record already has that mtime, a call such as utimensat(2) has set it, possibly to a
     /// time in the future, and the ctime stays. Any other mtime is the time of a later write.
-    pub(crate) fn ctime_with(&self, mtime: Timestamp) -> Timestamp {
+    pub fn ctime_with(&self, mtime: Timestamp) -> Timestamp {
         if mtime == self.mtime { self.ctime } else { self.ctime.max(mtime) }
     }
 }
@@ -439,13 +439,13 @@ impl ContentRecord {
     }
 
     /// Returns whether every location has answered that it cannot supply the content.
-    pub(crate) fn is_lost(&self) -> bool {
+    pub fn is_lost(&self) -> bool {
         self.copies.iter().any(CopyRecord::is_loss_mark) && self.good_copies().next().is_none()
     }
 
     /// Returns whether the content is lost, and no present file has it. Snapshots and restore
     /// points keep their references, so that it returns to them if a backend turns up with it.
-    pub(crate) fn is_written_off(&self) -> bool {
+    pub fn is_written_off(&self) -> bool {
         let is_released =
             |copy: &CopyRecord| copy.is_loss_mark() && copy.state == CopyState::Released;
         self.copies.iter().any(is_released) && self.is_lost()
@@ -453,13 +453,13 @@ impl ContentRecord {
 
     /// Returns whether the content is replicated and counted: it is referenced, and not written
     /// off.
-    pub(crate) fn is_pin(&self) -> bool {
+    pub fn is_pin(&self) -> bool {
         self.refs > 0 && !self.is_written_off()
     }
 
     /// Records that no location can supply the content. The mark is the entry of the local store,
     /// so a recovery on another machine drops it, and asks the backends again.
-    pub(crate) fn mark_lost(&mut self, at: Timestamp) {
+    pub fn mark_lost(&mut self, at: Timestamp) {
         debug_assert!(self.good_copies().next().is_none(), "a lost content has a good replica");
         let is_corrupt =
             |copy: &CopyRecord| copy.backend.is_local() && copy.state == CopyState::Corrupt;
@@ -473,7 +473,7 @@ impl ContentRecord {
     }
 
     /// Writes off a lost content, or undoes that. Has no effect on other contents.
-    pub(crate) fn set_written_off(&mut self, is_written_off: bool) {
+    pub fn set_written_off(&mut self, is_written_off: bool) {
         for mark in self.copies.iter_mut().filter(|copy| copy.is_loss_mark()) {
             if is_written_off {
                 mark.state = CopyState::Released;
@@ -484,7 +484,7 @@ impl ContentRecord {
     }
 
     /// Undoes [`Self::mark_lost`].
-    pub(crate) fn forget_loss(&mut self) {
+    pub fn forget_loss(&mut self) {
         self.copies.retain(|copy| !copy.is_loss_mark());
     }
 }

@@ -3,7 +3,6 @@
 mod checks;
 mod crash;
 mod engines;
-pub(crate) mod failing;
 mod model;
 mod pins;
 mod policies;
@@ -21,8 +20,9 @@ mod tree;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Name, Timestamp};
+
 use super::{EmbeddedEngine, Engine, MemoryEngine, Namespace, NewNode};
-use crate::types::{FileKind, Name, Timestamp};
 
 pub(super) fn at(seconds: i64) -> Timestamp {
     Timestamp { seconds, nanoseconds: 7 }

@@ -8,15 +8,16 @@
 use std::cell::RefCell;
 use std::path::Path;
 
+use cairnfs_backends::{Backend, BackendError, ErrorKind, Presence, block_paths};
+use cairnfs_base::content::{ContentError, inline_block, parse_node, walk_post_order};
+use cairnfs_base::types::{BackendId, Block, Cid, cid};
+use cairnfs_metadata::{ContentRecord, CopyState, VerifyMethod};
+
 use super::backend::calls::BackendCalls;
 use super::dag_walk::{Child, VisitedBlocks, children, stopped};
 use super::error::{ReplicationError, Result};
 use super::machine::Outcome;
 use super::replicator::Replicator;
-use crate::backends::{Backend, BackendError, ErrorKind, Presence, block_paths};
-use crate::content::{ContentError, inline_block, parse_node, walk_post_order};
-use crate::metadata::{ContentRecord, CopyState, VerifyMethod};
-use crate::types::{BackendId, Block, Cid, cid};
 
 /// Number of pins per presence query.
 const PINS_PER_QUERY: usize = 256;
@@ -325,7 +326,7 @@ mod tests {
         std::fs::write(shard.join(name), data).unwrap();
         for folder in [repository.path(), &repository.path().join("blocks")] {
             assert_eq!(block_of_folder(folder, &id).unwrap().unwrap(), data[..]);
-            let other = crate::types::cid::of_raw(b"other");
+            let other = cairnfs_base::types::cid::of_raw(b"other");
             assert_eq!(block_of_folder(folder, &other).unwrap(), None);
         }
     }

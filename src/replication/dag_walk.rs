@@ -5,9 +5,10 @@
 
 use std::collections::HashSet;
 
+use cairnfs_base::content::{ContentError, Node, inline_block};
+use cairnfs_base::types::{Cid, cid};
+
 use super::error::ReplicationError;
-use crate::content::{ContentError, Node, inline_block};
-use crate::types::{Cid, cid};
 
 /// The number of blocks at which [`VisitedBlocks`] starts over.
 const MAX_VISITED_BLOCKS: usize = 65_536;

@@ -1,13 +1,14 @@
 //! The error type of the replication layer.
 
-use super::policy::book::TooManyPolicies;
-use crate::backends::BackendError;
-use crate::content::ContentError;
-use crate::metadata::MetadataError;
-use crate::store::StoreError;
-use crate::types::{BackendId, Cid};
+use cairnfs_backends::BackendError;
+use cairnfs_base::content::ContentError;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::MetadataError;
+use cairnfs_store::StoreError;
 
-pub(crate) type Result<T, E = ReplicationError> = std::result::Result<T, E>;
+use super::policy::book::TooManyPolicies;
+
+pub type Result<T, E = ReplicationError> = std::result::Result<T, E>;
 
 /// An error from the replication layer.
 #[derive(Debug, thiserror::Error)]

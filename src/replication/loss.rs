@@ -10,12 +10,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_backends::{Micros, Price};
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState};
+
 use super::backend::status::BackendState;
 use super::machine::{Candidate, Content, Job, Locations, Moment, Standing, forecast};
 use super::policy::Policy;
-use crate::backends::{Micros, Price};
-use crate::metadata::{ContentRecord, CopyRecord, CopyState};
-use crate::types::{BackendId, Cid, Timestamp};
 
 /// Limit on the affected CIDs listed. The most severe cases take precedence.
 const MAX_LISTED_CIDS: usize = 4096;
@@ -341,12 +342,12 @@ impl Loss {
 mod tests {
     use std::collections::BTreeSet;
 
+    use cairnfs_backends::{Micros, PlaceSettings};
+    use cairnfs_base::types::{Timestamp, cid};
+    use cairnfs_metadata::{PinState, VerifyMethod};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::backends::{Micros, PlaceSettings};
-    use crate::metadata::{PinState, VerifyMethod};
-    use crate::types::{Timestamp, cid};
 
     fn place(n: usize, domain: usize, down: bool) -> Candidate {
         let id = if n == 0 { BackendId::local() } else { format!("b{n}").parse().unwrap() };

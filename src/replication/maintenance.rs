@@ -6,15 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
+use cairnfs_base::runtime::in_parallel;
+use cairnfs_base::runtime::progress;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::BackendRecord;
+
 use super::backend::status::BackendState;
 use super::error::{ReplicationError, Result};
 use super::machine::{MAX_PROBES_TO_RECOVER, Pace, SurveyCounts, VerificationCounts};
 use super::replicator::Replicator;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, wrap};
-use crate::metadata::BackendRecord;
-use crate::runtime::in_parallel;
-use crate::runtime::progress;
-use crate::types::{BackendId, Cid};
 
 /// Timeout for opening a backend.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
@@ -127,7 +128,7 @@ impl Replicator {
     }
 
     /// Finds out now whether a directory's disk has been plugged in or unplugged.
-    pub(crate) fn probe_disk(&self, id: &BackendId) {
+    pub fn probe_disk(&self, id: &BackendId) {
         let registry = &self.shared.registry;
         // If the backend is in service, a request shows whether its disk is still there.
         if let Some(backend) = registry.get(id)
@@ -146,7 +147,7 @@ impl Replicator {
     }
 
     /// Runs [`Self::probe_disk`] for each removable backend. Returns whether there is one.
-    pub(crate) fn probe_removable_disks(&self) -> bool {
+    pub fn probe_removable_disks(&self) -> bool {
         let mut disks = self.shared.registry.specs();
         disks.retain(BackendSpec::is_removable);
         for disk in &disks {
@@ -157,7 +158,7 @@ impl Replicator {
 
     /// Returns whether replication is held up only by removable disks that are unplugged. Failures
     /// on other backends are looked for in the first [`QUEUE_SAMPLE`] rows of the queue only.
-    pub(crate) fn awaits_only_disks(&self) -> bool {
+    pub fn awaits_only_disks(&self) -> bool {
         let shared = &self.shared;
         if !shared.registry.awaits_only_disks() {
             return false;
@@ -169,7 +170,7 @@ impl Replicator {
     }
 
     /// Reopens and probes a backend until it is back in service or a probe fails.
-    pub(crate) fn probe_now(&self, id: &BackendId) {
+    pub fn probe_now(&self, id: &BackendId) {
         let Ok(spec) = self.spec(id) else { return };
         let registry = &self.shared.registry;
         // A backend that fails intermittently must pass up to `MAX_PROBES_TO_RECOVER` probes to

@@ -3,11 +3,12 @@
 //! The state machine runs the jobs. These methods make their start and end durable, and wake the
 //! scheduler. A job that replaces a backend also drains it.
 
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::{MoveKind, MoveRecord};
+
 use super::error::Result;
 use super::machine::MoveReport;
 use super::replicator::Replicator;
-use crate::metadata::{MoveKind, MoveRecord};
-use crate::types::BackendId;
 
 /// Returns the backend that a job replaces, or `None` for any other kind of job.
 fn replaced_backend(record: &MoveRecord) -> Option<&BackendId> {

@@ -4,10 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::Activity;
+use cairnfs_base::types::BackendId;
 use parking_lot::{Condvar, Mutex};
-
-use crate::runtime::Activity;
-use crate::types::BackendId;
 
 /// Wakes idle threads. A thread reads [`Notifier::generation`] before it checks for work, so that
 /// it does not miss a notification sent during the check.

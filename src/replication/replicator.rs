@@ -12,6 +12,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_backends::Leaves;
+use cairnfs_base::runtime::{Bridge, Cancel, Clock, Shutdown};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
+use cairnfs_store::LocalStore;
 
 use super::alerts::events::Events;
 use super::backend::calls::BackendCalls;
@@ -29,11 +34,6 @@ use super::scrub::verifier;
 use super::send::space::VoterSpace;
 use super::send::{acknowledge, scheduler, streaming};
 use super::shared::Shared;
-use crate::backends::Leaves;
-use crate::metadata::{CopyRecord, CopyState, Namespace, PinState, VerifyMethod};
-use crate::runtime::{Bridge, Cancel, Clock, Shutdown};
-use crate::store::LocalStore;
-use crate::types::{BackendId, Cid};
 
 /// The interval at which [`Replicator::drain`] checks the queue.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -83,7 +83,7 @@ impl Replicator {
     }
 
     /// Creates a replicator that does nothing until [`Replicator::start_threads`].
-    pub(crate) fn new(
+    pub fn new(
         namespace: Arc<Namespace>,
         store: Arc<LocalStore>,
         registry: Arc<Registry>,
@@ -123,7 +123,7 @@ impl Replicator {
 
     /// Starts the background work. Define the volume's policies first: until then, every pin is
     /// planned under the built-in default. Dropping the replicator stops the threads.
-    pub(crate) fn start_threads(&self, shutdown: Shutdown) -> Result<()> {
+    pub fn start_threads(&self, shutdown: Shutdown) -> Result<()> {
         if !self.shared.registry.is_passive() {
             scheduler::start(&self.shared)?;
             verifier::start(&self.shared)?;
@@ -144,7 +144,7 @@ impl Replicator {
 
     /// Returns what is known about the free space of a cluster's voting stores, which are the
     /// nodes' own disks.
-    pub(crate) fn voter_space(&self) -> &VoterSpace {
+    pub fn voter_space(&self) -> &VoterSpace {
         &self.shared.voter_space
     }
 
@@ -192,9 +192,9 @@ impl Replicator {
     }
 
     /// Notes that a file's content `new` was made by changing `old`.
-    pub(crate) fn note_edit(&self, old: Cid, new: Cid) {
+    pub fn note_edit(&self, old: Cid, new: Cid) {
         // Edits are tracked only for contents that can have several blocks; a raw one has one.
-        if new.codec() != crate::types::cid::RAW && old != new {
+        if new.codec() != cairnfs_base::types::cid::RAW && old != new {
             self.shared.evidence.note_edit(old, new);
         }
     }
@@ -249,7 +249,7 @@ impl Replicator {
 
     /// Like [`Replicator::level`], for a content that a program has just written or edited. It does
     /// not wait for the unchanged part of a recovered file to be downloaded.
-    pub(crate) fn level_of_write(
+    pub fn level_of_write(
         &self,
         root: &Cid,
         policy: &Policy,
@@ -259,7 +259,7 @@ impl Replicator {
     }
 
     /// Returns whether a new upload may have to wait for long at some backend.
-    pub(crate) fn is_backlogged(&self) -> bool {
+    pub fn is_backlogged(&self) -> bool {
         let paces = self.shared.machine.queues().lock().paces();
         paces.iter().any(|(id, pace)| !id.is_local() && pace.is_backlogged())
     }
@@ -339,7 +339,7 @@ impl Replicator {
 
     /// Starts the uploads that a backend's `gather=` setting holds back for long to form a batch. A
     /// caller that waits for the whole queue calls this repeatedly.
-    pub(crate) fn flush_batches(&self) {
+    pub fn flush_batches(&self) {
         let now = self.shared.clock.now();
         let has_delayed_batches = self.shared.machine.queues().lock().flush(now);
         if has_delayed_batches {
@@ -365,7 +365,7 @@ impl Replicator {
 
     /// Like [`Replicator::fetch`], for a block of the content at `root`. As after a read of the
     /// file, a replica that fails is then verified.
-    pub(crate) fn fetch_of(&self, root: &Cid, id: &Cid) -> Result<Bytes> {
+    pub fn fetch_of(&self, root: &Cid, id: &Cid) -> Result<Bytes> {
         let whereabouts = self.shared.replica_locations(root)?;
         self.shared.fetcher.wanted(&Wanted { whereabouts, ..Wanted::new(*id) })
     }
@@ -420,7 +420,7 @@ impl Replicator {
 
     /// Like [`Replicator::fetch_block`], but also ends when [`Replicator::downloaded`] has the
     /// block.
-    pub(crate) fn await_readable(
+    pub fn await_readable(
         &self,
         wanted: Wanted,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
@@ -430,7 +430,7 @@ impl Replicator {
     /// Returns a block that has been downloaded and verified, but is still being written to the
     /// local store. Call this before reading the store: in the other order, both lookups could miss
     /// a block that moves in between.
-    pub(crate) fn downloaded(&self, id: &Cid) -> Option<Bytes> {
+    pub fn downloaded(&self, id: &Cid) -> Option<Bytes> {
         self.shared.fetcher.downloaded(id)
     }
 
@@ -447,13 +447,13 @@ impl Replicator {
     }
 
     /// Returns whether any download is in flight.
-    pub(crate) fn is_downloading(&self) -> bool {
+    pub fn is_downloading(&self) -> bool {
         self.shared.fetcher.is_downloading()
     }
 
     /// Returns whether this node knows no leader and cannot reach a majority of its cluster's
     /// voting stores. See [`Fetcher::is_cut_off`].
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub fn is_cut_off(&self) -> bool {
         self.shared.fetcher.is_cut_off()
     }
 
@@ -475,7 +475,7 @@ impl Replicator {
     }
 
     /// Like [`Replicator::fetch_all`], but stops downloading when `cancel` fires.
-    pub(crate) fn fetch_until(&self, roots: &[Cid], cancel: &Cancel) -> Result<u64> {
+    pub fn fetch_until(&self, roots: &[Cid], cancel: &Cancel) -> Result<u64> {
         let mut count = 0;
         let mut first_error = None;
         let mut downloaded = Vec::new();

@@ -10,6 +10,10 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::MetadataError;
+use cairnfs_metadata::{CopyRecord, CopyState, Namespace, PinState};
 use parking_lot::Mutex;
 
 use super::backend::calls::BackendCalls;
@@ -28,10 +32,6 @@ use super::send::memory_budget::{MemoryBudget, Share};
 use super::send::space::VoterSpace;
 use super::send::streaming::StreamingUploads;
 use super::send::waiters::Waiters;
-use crate::metadata::MetadataError;
-use crate::metadata::{CopyRecord, CopyState, Namespace, PinState};
-use crate::runtime::Clock;
-use crate::types::{BackendId, Cid};
 
 /// State shared by the scheduler, workers, verifier and probes. The machine makes all decisions.
 ///

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, Ino};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
@@ -16,7 +17,6 @@ use super::file_pool::PooledDisk;
 use super::sim::SimDisk;
 use super::staging::backing_file::StagedSizes;
 use super::*;
-use crate::types::{Block, Cid, Ino};
 
 const ROOT: &str = "/volume/store";
 const LEAF: u64 = 8192;
@@ -391,7 +391,7 @@ fn run_with_power_cut(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: crate::runtime::test_size(16, 48), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cairnfs_base::runtime::test_size(16, 48), ..ProptestConfig::default() })]
     #[test]
     fn power_cut_loses_no_indexed_block(
         ops in proptest::collection::vec(op(), 1..14),

@@ -15,12 +15,12 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::runtime::{DiskSpace, Writeback};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, CWD, FallocateFlags, RenameFlags, SeekFrom, XattrFlags};
 use rustix::io::Errno;
 
 use super::staging::page_map::PAGE;
-use crate::runtime::{DiskSpace, Writeback};
 
 /// The extended attribute that holds [`DiskFile::tag`].
 const TAG_XATTR: &str = "user.cairn.tag";
@@ -29,7 +29,7 @@ const MAX_TAG_BYTES: usize = 64;
 
 /// The access with which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OpenMode {
+pub enum OpenMode {
     /// Opens an existing file read-only.
     Read,
     /// Opens an existing file for reading and writing.
@@ -40,14 +40,14 @@ pub(crate) enum OpenMode {
 
 /// The kind of region that a seek in a sparse file looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Region {
+pub enum Region {
     Data,
     Hole,
 }
 
 /// Size and link count of a file.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FileStat {
+pub struct FileStat {
     /// Logical length in bytes.
     pub len: u64,
     /// Allocated bytes: at least one page unless the file is entirely sparse.
@@ -57,7 +57,7 @@ pub(crate) struct FileStat {
 }
 
 /// Path and directory operations.
-pub(crate) trait Disk: Send + Sync + Debug + 'static {
+pub trait Disk: Send + Sync + Debug + 'static {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
     /// Renames without replacing. Fails with `AlreadyExists` if `to` exists.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -71,7 +71,7 @@ pub(crate) trait Disk: Send + Sync + Debug + 'static {
 }
 
 /// One open file. All offsets are absolute; there is no cursor.
-pub(crate) trait DiskFile: Send + Sync + Debug {
+pub trait DiskFile: Send + Sync + Debug {
     /// Fills `buf`, stopping at the end of the file. Returns the number of bytes read.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
     /// Writes all of `data`. On error, any part of it may have been written.

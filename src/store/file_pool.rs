@@ -18,10 +18,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 
+use cairnfs_base::runtime::{DiskSpace, descriptor_share};
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile, FileStat, OpenMode, RealDisk, Region};
-use crate::runtime::{DiskSpace, descriptor_share};
 
 /// Upper bound on pooled descriptors, however high the process limit is.
 const MAX_OPEN_FILES: usize = 4096;

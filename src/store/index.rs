@@ -3,14 +3,12 @@
 //! The index also stores a *mark* for each pack: the length up to which its blocks are indexed.
 //! After a crash, the pack is truncated to its mark.
 
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Bound;
+use std::collections::HashMap;
 
-use parking_lot::RwLock;
+use cairnfs_base::types::{Checksum, Cid, RangeChecksums, SegmentId};
 use serde::{Deserialize, Serialize};
 
 use super::error::Result;
-use crate::types::{Checksum, Cid, RangeChecksums, SegmentId};
 
 /// The position of a block in a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,57 +118,4 @@ pub trait BlockIndex: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Index`].
     fn marks(&self) -> Result<Vec<IndexMark>>;
-}
-
-/// An in-memory index, for tests.
-#[derive(Debug, Default)]
-pub struct MemoryIndex {
-    state: RwLock<State>,
-}
-
-#[derive(Debug, Default)]
-struct State {
-    /// Keyed by CID bytes, to match the order of [`BlockIndex::page`].
-    blocks: BTreeMap<Vec<u8>, (Cid, Location)>,
-    marks: BTreeMap<SegmentId, u64>,
-}
-
-impl BlockIndex for MemoryIndex {
-    fn get(&self, cid: &Cid) -> Result<Option<Location>> {
-        Ok(self.state.read().blocks.get(&cid.to_bytes()).map(|(_, location)| *location))
-    }
-
-    fn apply(&self, changes: &[IndexChange]) -> Result<()> {
-        let mut state = self.state.write();
-        for change in changes {
-            match change {
-                IndexChange::Put(cid, location) => {
-                    state.blocks.insert(cid.to_bytes(), (*cid, *location));
-                }
-                IndexChange::Remove(cid) => {
-                    state.blocks.remove(&cid.to_bytes());
-                }
-                IndexChange::Mark(segment, 0) => {
-                    state.marks.remove(segment);
-                }
-                IndexChange::Mark(segment, len) => {
-                    state.marks.insert(*segment, *len);
-                }
-            }
-        }
-
-        Ok(())
-    }
-
-    fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>> {
-        let state = self.state.read();
-        let start = after.map_or(Bound::Unbounded, |cid| Bound::Excluded(cid.to_bytes()));
-        let rows = state.blocks.range((start, Bound::Unbounded)).take(limit);
-        Ok(rows.map(|(_, entry)| *entry).collect())
-    }
-
-    fn marks(&self) -> Result<Vec<IndexMark>> {
-        let state = self.state.read();
-        Ok(state.marks.iter().map(|(&segment, &len)| IndexMark { segment, len }).collect())
-    }
 }

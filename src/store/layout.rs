@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::types::{Ino, SegmentId};
+use cairnfs_base::types::{Ino, SegmentId};
 
 /// The kind of a segment. It is encoded in the lowest bit of the id, so a location does not need to
 /// store it.
@@ -105,7 +105,7 @@ pub(crate) fn staging_name(ino: Ino, id: SegmentId) -> String {
 }
 
 /// Parses a name that [`staging_name`] has returned.
-pub(crate) fn parse_staging_name(name: &str) -> Option<(Ino, SegmentId)> {
+pub fn parse_staging_name(name: &str) -> Option<(Ino, SegmentId)> {
     let (ino, id) = name.split_once('-')?;
     Some((Ino(ino.parse().ok()?), parse_id(id)?))
 }

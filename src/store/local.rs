@@ -12,6 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use cairnfs_base::runtime::{SpaceReserve, buffers, descriptor_share};
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{Block, Checksum, Cid, Ino, SegmentId, cid};
 use parking_lot::{Mutex, RwLock};
 
 use super::cache::budget::Budget;
@@ -31,9 +34,6 @@ use super::staging::backing_file::StagedSizes;
 use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
 use super::used_bytes::UsedBytes;
-use crate::runtime::{SpaceReserve, buffers, descriptor_share};
-use crate::telemetry;
-use crate::types::{Block, Checksum, Cid, Ino, SegmentId, cid};
 
 /// A position in the stream of pack appends. Pass it to [`LocalStore::sync`] to make everything up
 /// to it durable.
@@ -118,7 +118,7 @@ pub struct LocalStore {
 /// The metadata store refuses additions below 64 MiB and removals below 16 MiB, so if file data
 /// could fill the disk, no file could be deleted. On top of the 64 MiB, 8 MiB cover pack
 /// preallocation and 8 MiB the overhead of a commit.
-pub(crate) const RESERVE_BYTES: u64 = 80 << 20;
+pub const RESERVE_BYTES: u64 = 80 << 20;
 /// The approximate size of the length and the CID before each block in a pack.
 const FRAMING_BYTES: u64 = 40;
 /// Maximum space credit granted per free-space query.
@@ -132,7 +132,7 @@ const MIN_OPEN_FILES: usize = 16;
 
 /// Describes the file that reserves disk space for deletions, for the store in the folder `root`.
 /// The file lies beside that folder.
-pub(crate) fn space_reserve(root: &Path) -> SpaceReserve {
+pub fn space_reserve(root: &Path) -> SpaceReserve {
     // Twice the free space that the metadata engine requires for a deletion.
     let bytes = 32 << 20;
     SpaceReserve {
@@ -156,7 +156,7 @@ impl LocalStore {
         Self::open_on(system_disk(), dir, index, &options)
     }
 
-    pub(crate) fn open_on(
+    pub fn open_on(
         disk: Arc<dyn Disk>,
         dir: &Path,
         index: Arc<dyn BlockIndex>,
@@ -418,7 +418,7 @@ impl LocalStore {
     }
 
     /// Like [`LocalStore::sync`], for everything appended so far.
-    pub(crate) fn sync_appended(&self) -> Result<()> {
+    pub fn sync_appended(&self) -> Result<()> {
         self.packs.sync(self.packs.latest_ticket())
     }
 
@@ -641,7 +641,7 @@ impl LocalStore {
     }
 
     /// Returns the checksum of a pending or indexed block. Small blocks have none.
-    pub(crate) fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>> {
+    pub fn checksum_of(&self, cid: &Cid) -> Result<Option<Checksum>> {
         match self.packs.pending_checksum(cid) {
             Some(checksum) => Ok(Some(checksum)),
             None => self.index.checksum(cid),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, Ino, cid};
 
 use super::*;
-use crate::types::{Block, Cid, Ino, cid};
 
 fn block(n: u32) -> Block {
     Block::raw(Bytes::from(n.to_le_bytes().repeat(100)))
@@ -207,7 +207,7 @@ fn pack_format_matches_golden_bytes() {
     store.sync(ticket).unwrap();
 
     let pack = std::fs::read_dir(dir.path().join("packs")).unwrap().next().unwrap().unwrap().path();
-    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/pack-1.car");
+    let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/golden/pack-1.car");
     let bytes = std::fs::read(pack).unwrap();
     if !std::path::Path::new(golden).exists() && std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() {
         std::fs::write(golden, &bytes).unwrap();

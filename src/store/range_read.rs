@@ -5,11 +5,12 @@
 
 use std::ops::Range;
 
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::{Checksum, Cid, RangeChecksums};
+
 use super::error::Result;
 use super::index::Location;
 use super::local::LocalStore;
-use crate::runtime::buffers;
-use crate::types::{Checksum, Cid, RangeChecksums};
 
 impl LocalStore {
     /// Fills `buf` from `offset` in a block. Returns false if the block has no range checksums or

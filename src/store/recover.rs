@@ -6,14 +6,15 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::SegmentId;
+
 use super::disk::{Disk, DiskFile, OpenMode};
 use super::error::StoreError;
 use super::index::{BlockIndex, IndexMark};
 use super::layout::{self, Layout, SegmentKind};
 use super::segments::pack::{PREFIX_LEN, PackWriter};
 use super::staging::tag::TAG_EXTENSION;
-use crate::runtime::failpoint;
-use crate::types::SegmentId;
 
 /// Creates the directories, truncates unindexed pack tails, and resumes the newest pack if it is
 /// not full.

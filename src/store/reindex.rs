@@ -8,21 +8,21 @@ use std::io::{BufReader, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::content::car::CarReader;
+use cairnfs_base::types::{SegmentId, cid};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
 use super::error::{Result, StoreError};
 use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::{self, Layout};
-use crate::content::car::CarReader;
-use crate::types::{SegmentId, cid};
 
 /// Index entries per transaction.
 const BATCH_ENTRIES: usize = 4096;
 
 /// Hashes every block in the store at `dir` and adds it to `index`. Flat segments hold raw
 /// leaves of `leaf_bytes`. Changes no file.
-pub(crate) fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Result<()> {
+pub fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Result<()> {
     let layout = Layout::new(dir);
     for shard in list_directory(&layout.segments())? {
         if !std::fs::metadata(&shard).map_err(|error| StoreError::io(&shard, error))?.is_dir() {
@@ -40,7 +40,7 @@ pub(crate) fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Re
 }
 
 /// Copies all entries of one index into another.
-pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<()> {
+pub fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<()> {
     let mut after = None;
     loop {
         let page = from.page(after.as_ref(), BATCH_ENTRIES)?;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::ThreadId;
 
+use cairnfs_base::runtime::DiskSpace;
 use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile, FileStat, OpenMode, Region};
-use crate::runtime::DiskSpace;
 
 /// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
@@ -90,7 +90,7 @@ struct State {
 
 /// A simulated disk. Clones share the same state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SimDisk {
+pub struct SimDisk {
     state: Arc<Mutex<State>>,
     /// Every write passes through this lock, so holding it stalls them.
     write_gate: Arc<Mutex<()>>,

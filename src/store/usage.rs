@@ -5,11 +5,12 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::SegmentId;
+
 use super::disk::OpenMode;
 use super::error::{Result, StoreError};
 use super::layout;
 use super::local::{LocalStore, RESERVE_BYTES, StoreUsage};
-use crate::types::SegmentId;
 
 impl LocalStore {
     /// Returns used and available space. The first call stats every segment file; later calls only

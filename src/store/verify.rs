@@ -4,10 +4,10 @@
 //! so they also find damage that has occurred since a block was last read.
 
 use bytes::Bytes;
+use cairnfs_base::types::Cid;
 
 use super::error::{Result, StoreError};
 use super::local::{LocalStore, VerifyProblem};
-use crate::types::Cid;
 
 /// Index entries checked between progress reports.
 const BATCH_BLOCKS: usize = 1024;

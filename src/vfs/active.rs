@@ -18,6 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::{Step, buffers};
+use cairnfs_base::types::{Acl, Ino, Name, Timestamp, acl};
+use cairnfs_metadata::{Checks, InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags};
 use parking_lot::{RwLock, RwLockReadGuard};
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
@@ -37,16 +40,13 @@ use super::ops::graft::HIDDEN;
 use super::ops::orphans::ReferencedInode;
 use super::ops::xattr::VIRTUAL_PREFIX;
 use super::read::fetched_blocks::FetchedBlocks;
-use crate::metadata::{Checks, InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags};
-use crate::runtime::{Step, buffers};
-use crate::types::{Acl, Ino, Name, Timestamp, acl};
 
 /// The cache time of a reply on a mount that no other machine changes. It can be long, because this
 /// daemon notifies the kernel of the changes that bypass it.
 const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
 /// The cache time of a reply on a mount that other machines share. After this machine has stopped
 /// writing, another one must wait this long before it changes the tree.
-pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
+pub const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
 pub(super) const CACHED_FILES: usize = 65_536;
 
@@ -64,7 +64,7 @@ impl From<&InodeRecord> for ChangeStamp {
 }
 
 /// Implements [`Operations`] on the current [`Vfs`], and decides what the kernel may cache.
-pub(crate) struct ActiveVfs {
+pub struct ActiveVfs {
     /// The filesystem. A request that waits in [`Self::retrying`] has a clone of the outer `Arc`,
     /// so that its next attempt runs on the replacement, if there is one by then.
     current: Arc<RwLock<Arc<Vfs>>>,
@@ -263,7 +263,7 @@ impl ActiveVfs {
 
     /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable,
     /// which the next lookup reports. `.` and `..` get no reference.
-    pub fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
+    pub(crate) fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
         let vfs = self.get();
         let version = vfs.cache_version();
         let ino = listed.ino;

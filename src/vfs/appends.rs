@@ -11,10 +11,9 @@
 
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{Ino, Timestamp};
+use cairnfs_metadata::InodeRecord;
 use quick_cache::sync::Cache;
-
-use crate::metadata::InodeRecord;
-use crate::types::{Ino, Timestamp};
 
 const TRACKED_FILES: usize = 16_384;
 const MIN_PAGE_BYTES: u64 = 4096;

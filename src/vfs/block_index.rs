@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use crate::metadata::{Engine, MetadataError, keys, transact};
-use crate::store::{BlockIndex, IndexChange, IndexMark, Location, StoreError};
-use crate::types::{Checksum, Cid, RangeChecksums, SegmentId};
+use cairnfs_base::types::{Checksum, Cid, RangeChecksums, SegmentId};
+use cairnfs_metadata::{Engine, MetadataError, keys, transact};
+use cairnfs_store::{BlockIndex, IndexChange, IndexMark, Location, StoreError};
 
 const MAX_CHANGES_PER_TRANSACTION: usize = 4096;
 

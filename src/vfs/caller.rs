@@ -6,9 +6,8 @@
 use std::cell::Cell;
 use std::fs::{read_dir, read_to_string};
 
+use cairnfs_base::types::Ino;
 use serde::{Deserialize, Serialize};
-
-use crate::types::Ino;
 
 const MAX_ANCESTORS: usize = 64;
 

@@ -1,15 +1,14 @@
 //! The error type of this layer, and the mapping of errors to errno values.
 
+use cairnfs_backends::ErrorKind;
+use cairnfs_base::content::ContentError;
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::MetadataError;
+use cairnfs_replication::ReplicationError;
+use cairnfs_store::StoreError;
 use rustix::io::Errno as Os;
 
-use crate::backends::ErrorKind;
-use crate::content::ContentError;
-use crate::metadata::MetadataError;
-use crate::replication::ReplicationError;
-use crate::store::StoreError;
-use crate::types::Ino;
-
-pub(crate) type Result<T, E = VfsError> = std::result::Result<T, E>;
+pub type Result<T, E = VfsError> = std::result::Result<T, E>;
 
 /// A Linux errno value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,6 +9,11 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::content::Link;
+use cairnfs_base::runtime::{Bridge, Step};
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::{ContentRecord, InodeRecord, Namespace};
+use cairnfs_replication::{Journal, Policy, WriteResult};
 use rustix::io::Errno;
 
 use super::base::Base;
@@ -33,11 +38,6 @@ use super::ops::xattr::{VIRTUAL_PREFIX, Xattrs};
 use super::options::VfsParts;
 use super::shared::Shared;
 use super::write::WritePath;
-use crate::content::Link;
-use crate::metadata::{ContentRecord, InodeRecord, Namespace};
-use crate::replication::{Journal, Policy, WriteResult};
-use crate::runtime::{Bridge, Step};
-use crate::types::Ino;
 
 /// The details of a file or directory that `cairn info` shows.
 #[derive(Debug, Clone)]
@@ -174,18 +174,21 @@ impl Vfs {
     }
 
     /// Stops the background threads of a filesystem that was replaced, without committing.
-    pub(crate) fn retire(&self) {
+    #[doc(hidden)]
+    pub fn retire(&self) {
         self.write.interval.stop();
         self.shared.commit_queue.stop();
         self.shared.journal.stop();
         self.base.policies.stop_walks();
     }
 
-    pub(crate) fn bursts(&self) -> &Bursts {
+    #[doc(hidden)]
+    pub fn bursts(&self) -> &Bursts {
         &self.shared.bursts
     }
 
-    pub(crate) fn journal(&self) -> &Arc<Journal> {
+    #[doc(hidden)]
+    pub fn journal(&self) -> &Arc<Journal> {
         &self.shared.journal
     }
 
@@ -289,8 +292,8 @@ impl Vfs {
     }
 
     /// Simulates a crash: stops the threads without committing.
-    #[cfg(test)]
-    pub(crate) fn abandon(&self) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn abandon(&self) {
         self.write.interval.stop();
         self.shared.commit_queue.abandon();
         self.shared.journal.stop();
@@ -345,12 +348,14 @@ impl Vfs {
     }
 
     /// Gives an inode the rule that it had in an earlier state, but lifts no exclusion of its own.
-    pub(crate) fn restore_rule(&self, ino: Ino, rule: &str) -> Result<()> {
+    #[doc(hidden)]
+    pub fn restore_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.base.policies.restore_rule(ino, rule)
     }
 
     /// Returns the files, up to a limit, that only their own rule keeps off a backend.
-    pub(crate) fn files_excluded_alone(&self) -> Result<Vec<Ino>> {
+    #[doc(hidden)]
+    pub fn files_excluded_alone(&self) -> Result<Vec<Ino>> {
         Ok(self.base.file_exclusions.list()?.into_iter().collect())
     }
 
@@ -427,10 +432,8 @@ impl Vfs {
     }
 
     /// Runs the steps to completion, blocking the current thread.
-    pub(crate) fn finish<T>(
-        &self,
-        mut step: impl FnMut() -> Result<Step<T, VfsError>>,
-    ) -> Result<T> {
+    #[doc(hidden)]
+    pub fn finish<T>(&self, mut step: impl FnMut() -> Result<Step<T, VfsError>>) -> Result<T> {
         loop {
             match step()? {
                 Step::Done(value) => return Ok(value),

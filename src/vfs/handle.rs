@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use cairnfs_base::types::Ino;
+use cairnfs_store::RetainedBlocks;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +17,6 @@ use super::cache::pending_reads::ReadThrottle;
 use super::error::Result;
 use super::node::Node;
 use super::read::readahead::Readahead;
-use crate::store::RetainedBlocks;
-use crate::types::Ino;
 
 /// Identifies an open file handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct OpenOptions {
 }
 
 /// One open of a file, from `open` until its last descriptor is closed.
-pub(crate) struct Handle {
+pub struct Handle {
     pub node: Arc<Node>,
     pub options: OpenOptions,
     /// The handle was open for writing when this machine stopped being a cluster's leader. Its
@@ -83,7 +83,7 @@ impl Handle {
     }
 
     /// Records a write for the next close to flush, and clears the interrupted flag.
-    pub fn note_write(&self) {
+    pub(crate) fn note_write(&self) {
         self.note_change();
         self.interrupted.store(false, Ordering::Release);
     }
@@ -95,13 +95,13 @@ impl Handle {
 
     /// Returns the change count to pass to [`Handle::mark_flushed`] after a flush, or `None` if
     /// there is nothing to flush.
-    pub fn unflushed(&self) -> Option<u64> {
+    pub(crate) fn unflushed(&self) -> Option<u64> {
         let changes = self.changes.load(Ordering::Acquire);
         (changes > self.flushed_changes.load(Ordering::Acquire)).then_some(changes)
     }
 
     /// Records that a flush has covered the first `changes` of this handle.
-    pub fn mark_flushed(&self, changes: u64) {
+    pub(crate) fn mark_flushed(&self, changes: u64) {
         debug_assert!(
             changes <= self.changes.load(Ordering::Acquire),
             "more changes are flushed than were made"
@@ -111,7 +111,7 @@ impl Handle {
 
     /// Fails with `EROFS` if the handle is revoked, or with the error of an earlier commit that has
     /// not been reported to this handle yet.
-    pub fn check_failures(&self) -> Result<()> {
+    pub(crate) fn check_failures(&self) -> Result<()> {
         if self.is_revoked {
             return Err(rustix::io::Errno::ROFS.into());
         }
@@ -119,7 +119,7 @@ impl Handle {
     }
 
     /// Marks all failures so far as reported to this handle.
-    pub fn mark_reported(&self) {
+    pub(crate) fn mark_reported(&self) {
         self.node.failures.lock().mark_reported(&self.failures_seen);
     }
 }
@@ -130,7 +130,7 @@ const HANDLE_GAP: u64 = 1 << 32;
 
 /// The open handles. A number is never used twice.
 #[derive(Default)]
-pub(crate) struct HandleTable {
+pub struct HandleTable {
     open: RwLock<HashMap<HandleId, Arc<Handle>>>,
     last_id: AtomicU64,
 }
@@ -155,7 +155,7 @@ impl HandleTable {
     }
 
     /// Returns whether any inode that `matches` has an open handle.
-    pub fn is_any_open(&self, matches: impl Fn(&Ino) -> bool) -> bool {
+    pub(crate) fn is_any_open(&self, matches: impl Fn(&Ino) -> bool) -> bool {
         self.open.read().values().any(|handle| matches(&handle.node.ino))
     }
 

@@ -9,6 +9,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::Step;
+use cairnfs_base::types::{Ino, InvalidName, Name};
+use cairnfs_metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use futures_util::future::BoxFuture;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -17,17 +20,14 @@ use super::caller::Caller;
 use super::error::{Result, VfsError};
 use super::handle::{HandleId, OpenOptions};
 use super::ops::attr::{SetAttr, StatFs};
-use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
-use crate::runtime::Step;
-use crate::types::{Ino, InvalidName, Name};
 
-pub(crate) type StepResult<T> = Result<Step<T, VfsError>>;
+pub type StepResult<T> = Result<Step<T, VfsError>>;
 /// The remaining work of a request, which is called once for each step. A step blocks only on local
 /// resources, and no lock is held between steps.
-pub(crate) type Steps<T> = Box<dyn FnMut() -> StepResult<T> + Send>;
+pub type Steps<T> = Box<dyn FnMut() -> StepResult<T> + Send>;
 
 /// The result of a request, or the work that is left before it has one.
-pub(crate) enum Response<T> {
+pub enum Response<T> {
     Ready(Result<T>),
     /// The request waits for the future, and then continues with the steps.
     Waiting(BoxFuture<'static, Result<()>>, Steps<T>),

@@ -1,6 +1,6 @@
 //! The order in which this layer takes its locks. Debug builds assert it.
 
-use crate::runtime::lock_order::Rank;
+use cairnfs_base::runtime::lock_order::Rank;
 
 /// Held while a directory's names change. Directories share a fixed set of locks, called stripes. A
 /// rename takes two, the one with the lower index first.

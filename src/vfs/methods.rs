@@ -5,12 +5,6 @@
 //!
 //! # Terms
 //!
-//! - A file is *dirty* until a *commit* has hashed its changes and stored them on the local disk.
-//!   The error of a failed commit is *latched*: it is stored in the file for its handles to report.
-//! - A *policy* says how many copies to keep, and where. A *rule* is a text on an inode that
-//!   overrides parts of the policy that the inode inherits.
-//! - A *pin* is a file's content, together with the copies that it must have. After a rule has
-//!   changed, a *walk* of the tree updates the pins.
 //! - A *virtual attribute* is an extended attribute that Cairn interprets, such as
 //!   `user.cairn.policy`.
 //!
@@ -24,6 +18,15 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::Step;
+use cairnfs_base::types::macros::forward;
+use cairnfs_base::types::{AccessTimes, FileKind, Ino, Name};
+use cairnfs_metadata::{
+    Checks, Created, EntryName, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode,
+    SetAttributes, SnapshotNote, XattrFlags,
+};
+use cairnfs_replication::Policy;
+
 use super::cache::kernel::KernelCache;
 use super::error::VfsError;
 use super::filesystem::Vfs;
@@ -34,14 +37,6 @@ use super::ops::graft::Making;
 use super::ops::snapshots::Progress;
 use super::ops::sync::SyncStep;
 use super::read::fetched_blocks::FetchedBlocks;
-use crate::metadata::{
-    Checks, Created, EntryName, InodeRecord, NewNode, QuotaLimits, QuotaUsage, RenameMode,
-    SetAttributes, SnapshotNote, XattrFlags,
-};
-use crate::replication::Policy;
-use crate::runtime::Step;
-use crate::types::macros::forward;
-use crate::types::{AccessTimes, FileKind, Ino, Name};
 
 forward! {
     Vfs => base.kernel;

@@ -11,21 +11,21 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use cairnfs_base::runtime::lock_order::{OrderedReadGuard, OrderedRwLock};
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::InodeRecord;
 use parking_lot::Mutex;
 
 use super::error::{Errno, Result, VfsError};
 use super::lock_order::FILE_STATE;
 use super::node_state::NodeState;
 use super::write::pending::Pending;
-use crate::metadata::InodeRecord;
-use crate::runtime::lock_order::{OrderedReadGuard, OrderedRwLock};
-use crate::types::Ino;
 
 /// Number of shards in the node table.
 const SHARDS: usize = 64;
 
 /// An inode that is open or dirty.
-pub(crate) struct Node {
+pub struct Node {
     pub ino: Ino,
     pub state: OrderedRwLock<NodeState>,
     /// Number of open handles.
@@ -50,7 +50,7 @@ pub(crate) struct Node {
 impl Node {
     /// Publishes a snapshot of the record before a commit or sync. Neither changes what readers
     /// see, so readers use the snapshot instead of waiting for the state lock.
-    pub fn mark_busy(&self, state: &NodeState) {
+    pub(crate) fn mark_busy(&self, state: &NodeState) {
         let mut record = state.record().clone();
         if let Some(staging) = state.staging()
             && let Ok(data_bytes) = staging.data_bytes(record.holes)
@@ -63,7 +63,7 @@ impl Node {
     }
 
     /// Drops the snapshot. Must be called before the state is unlocked.
-    pub fn clear_busy(&self) {
+    pub(crate) fn clear_busy(&self) {
         let snapshot = self.snapshot.lock().take();
         debug_assert!(snapshot.is_some(), "the file was not marked busy");
     }
@@ -75,7 +75,7 @@ impl Node {
 
     /// Locks the state for reading, or returns the record snapshot as `Err` if a commit or sync
     /// holds the lock.
-    pub fn read_or_snapshot(&self) -> Result<OrderedReadGuard<'_, NodeState>, InodeRecord> {
+    pub(crate) fn read_or_snapshot(&self) -> Result<OrderedReadGuard<'_, NodeState>, InodeRecord> {
         if let Some(state) = self.state.try_read() {
             return Ok(state);
         }
@@ -112,7 +112,7 @@ impl Node {
 
 /// The error of a failed commit, in a form that can be reported more than once.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct CommitFailure {
+pub struct CommitFailure {
     errno: Errno,
     message: String,
 }
@@ -132,7 +132,7 @@ impl From<CommitFailure> for VfsError {
 /// A file's commit failures, reported like Linux's `errseq_t`: each handle that was open at the
 /// time of a failure sees it once. If no handle has seen it, the next one to be opened does.
 #[derive(Default)]
-pub(crate) struct Failures {
+pub struct Failures {
     /// The number of failures so far. Each handle remembers the number that it has seen.
     count: u64,
     last: Option<CommitFailure>,
@@ -149,7 +149,7 @@ impl Failures {
     }
 
     /// Returns the failure count that a new handle starts with.
-    pub fn seen_at_open(&self) -> u64 {
+    pub(crate) fn seen_at_open(&self) -> u64 {
         // Starting one behind makes the new handle report a failure that nobody has seen.
         if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
@@ -171,7 +171,7 @@ impl Failures {
     }
 
     /// Records that the handle received the failure by another route.
-    pub fn mark_reported(&mut self, seen_count: &AtomicU64) {
+    pub(crate) fn mark_reported(&mut self, seen_count: &AtomicU64) {
         seen_count.store(self.count, Ordering::Release);
         self.reported = true;
     }
@@ -181,13 +181,13 @@ impl Failures {
         self.last = None;
     }
 
-    pub fn is_unreported(&self) -> bool {
+    pub(crate) fn is_unreported(&self) -> bool {
         self.last.is_some() && !self.reported
     }
 }
 
 /// The inodes that are open or dirty.
-pub(crate) struct NodeTable {
+pub struct NodeTable {
     shards: Vec<Mutex<HashMap<Ino, Arc<Node>>>>,
 }
 
@@ -207,7 +207,7 @@ impl NodeTable {
     }
 
     /// Returns the node of an inode, and creates it from the result of `load` if there is none.
-    pub fn get_or_load(
+    pub(crate) fn get_or_load(
         &self,
         ino: Ino,
         load: impl FnOnce() -> Result<InodeRecord>,
@@ -270,7 +270,7 @@ impl NodeTable {
     }
 
     /// Returns the number of dirty files, including those that are locked for writing.
-    pub fn dirty_count(&self) -> u64 {
+    pub(crate) fn dirty_count(&self) -> u64 {
         self.all().iter().filter(|node| node.may_be_dirty()).count() as u64
     }
 }

@@ -8,15 +8,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use cairnfs_base::content::LeafSpan;
+use cairnfs_base::types::{Cid, Timestamp};
+use cairnfs_metadata::{Chain, ContentCommit, InodeFlags, InodeRecord};
+use cairnfs_store::Staging;
+
 use super::journal::dirty_ranges::DirtyRanges;
 use super::write::leaf_hashes::LeafHashes;
-use crate::content::LeafSpan;
-use crate::metadata::{Chain, ContentCommit, InodeFlags, InodeRecord};
-use crate::store::Staging;
-use crate::types::{Cid, Timestamp};
 
 /// The mutable state of an open or dirty inode.
-pub(crate) struct NodeState {
+pub struct NodeState {
     /// The record as readers see it, including the size and times of staged writes.
     record: InodeRecord,
     /// The size in the stored record. Quotas count the difference from `record.size` as staged.
@@ -72,42 +73,42 @@ impl NodeState {
         &self.record
     }
 
-    pub fn is_dirty(&self) -> bool {
+    pub(crate) fn is_dirty(&self) -> bool {
         self.dirty
     }
 
     /// Returns whether the metadata has a staged record of the file, through which its staged data
     /// survives a crash.
-    pub fn is_recorded(&self) -> bool {
+    pub(crate) fn is_recorded(&self) -> bool {
         self.has_staged_record
     }
 
-    pub fn staging(&self) -> Option<&Staging> {
+    pub(crate) fn staging(&self) -> Option<&Staging> {
         self.staging.as_ref()
     }
 
     /// Returns the staged data. A caller that changes its bytes reports that with
     /// [`Self::mark_dirty`].
-    pub fn staging_mut(&mut self) -> Option<&mut Staging> {
+    pub(crate) fn staging_mut(&mut self) -> Option<&mut Staging> {
         self.staging.as_mut()
     }
 
     /// Returns the staged data, and calls `create` for it if there is none yet.
-    pub fn staging_or_create(&mut self, create: impl FnOnce() -> Staging) -> &mut Staging {
+    pub(crate) fn staging_or_create(&mut self, create: impl FnOnce() -> Staging) -> &mut Staging {
         self.staging.get_or_insert_with(create)
     }
 
     /// Takes the staging out of the state. This is for one that has been committed, has no changes,
     /// or belongs to a deleted file.
-    pub fn take_staging(&mut self) -> Option<Staging> {
+    pub(crate) fn take_staging(&mut self) -> Option<Staging> {
         self.staging.take()
     }
 
-    pub fn hashes(&self) -> &LeafHashes {
+    pub(crate) fn hashes(&self) -> &LeafHashes {
         &self.hashes
     }
 
-    pub fn hashes_mut(&mut self) -> &mut LeafHashes {
+    pub(crate) fn hashes_mut(&mut self) -> &mut LeafHashes {
         &mut self.hashes
     }
 
@@ -115,32 +116,32 @@ impl NodeState {
         self.chain.as_ref()
     }
 
-    pub fn unjournaled(&self) -> &DirtyRanges {
+    pub(crate) fn unjournaled(&self) -> &DirtyRanges {
         &self.unjournaled
     }
 
-    pub fn unjournaled_mut(&mut self) -> &mut DirtyRanges {
+    pub(crate) fn unjournaled_mut(&mut self) -> &mut DirtyRanges {
         &mut self.unjournaled
     }
 
     /// Sets the file's chain, and forgets the unjournaled changes. They must all be in `chain`, or
     /// have been committed.
-    pub fn set_chain(&mut self, chain: Option<Chain>) {
+    pub(crate) fn set_chain(&mut self, chain: Option<Chain>) {
         self.chain = chain;
         self.unjournaled = DirtyRanges::default();
     }
 
     /// Returns the bytes that quotas count as staged if the file is `len` bytes long.
-    pub fn growth_at(&self, len: u64) -> i64 {
+    pub(crate) fn growth_at(&self, len: u64) -> i64 {
         len.cast_signed() - self.stored_size.cast_signed()
     }
 
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.memory_share
     }
 
     /// Updates this file's shares of the volume's dirty memory and owed disk space.
-    pub fn account(&mut self, memory_total: &AtomicU64, owed_total: &AtomicU64) {
+    pub(crate) fn account(&mut self, memory_total: &AtomicU64, owed_total: &AtomicU64) {
         let memory_share = self.staging().map_or(0, Staging::memory_bytes);
         let disk_share = self.staging().map_or(0, Staging::owed_bytes);
 
@@ -160,7 +161,7 @@ impl NodeState {
     }
 
     /// Returns the file's flags, and calls `load` for them if they are not cached yet.
-    pub fn flags_or<E>(
+    pub(crate) fn flags_or<E>(
         &mut self,
         load: impl FnOnce() -> Result<InodeFlags, E>,
     ) -> Result<InodeFlags, E> {
@@ -172,7 +173,7 @@ impl NodeState {
     }
 
     /// Makes the file dirty, with the size of its staged data. `time` becomes its mtime and ctime.
-    pub fn mark_dirty(&mut self, time: Option<Timestamp>) {
+    pub(crate) fn mark_dirty(&mut self, time: Option<Timestamp>) {
         self.record.size = self.staging().map_or(self.record.size, Staging::len);
         if let Some(time) = time {
             self.record.mtime = time;
@@ -192,12 +193,12 @@ impl NodeState {
     }
 
     /// Notes that the metadata has a staged record of the file; see [`Self::is_recorded`].
-    pub fn note_recorded(&mut self) {
+    pub(crate) fn note_recorded(&mut self) {
         self.has_staged_record = true;
     }
 
     /// Notes a sync, and returns whether the file was synced before.
-    pub fn note_sync(&mut self) -> bool {
+    pub(crate) fn note_sync(&mut self) -> bool {
         let was_synced = self.has_been_synced;
         self.has_been_synced = true;
         was_synced
@@ -205,7 +206,7 @@ impl NodeState {
 
     /// Marks the file as clean, after [`Self::take_staging`]. `commit` is the commit that has
     /// replaced the content, if any.
-    pub fn mark_clean(&mut self, commit: Option<&ContentCommit>) {
+    pub(crate) fn mark_clean(&mut self, commit: Option<&ContentCommit>) {
         debug_assert!(self.staging.is_none(), "a file with staged data is marked clean");
 
         self.forget_leaves();
@@ -218,23 +219,23 @@ impl NodeState {
         }
     }
 
-    pub fn set_mtime(&mut self, mtime: Timestamp) {
+    pub(crate) fn set_mtime(&mut self, mtime: Timestamp) {
         self.record.mtime = mtime;
     }
 
     /// Changes the atime to `to`, if it is still `from`.
-    pub fn advance_atime(&mut self, from: Timestamp, to: Timestamp) {
+    pub(crate) fn advance_atime(&mut self, from: Timestamp, to: Timestamp) {
         if self.record.atime == from {
             self.record.atime = to;
         }
     }
 
-    pub fn leaves(&self) -> Option<&[LeafSpan]> {
+    pub(crate) fn leaves(&self) -> Option<&[LeafSpan]> {
         self.leaves.as_deref().map(Vec::as_slice)
     }
 
     /// Keeps the leaf list of `content`, unless the file has other content by now.
-    pub fn set_leaves(&mut self, content: Option<Cid>, leaves: Option<Arc<Vec<LeafSpan>>>) {
+    pub(crate) fn set_leaves(&mut self, content: Option<Cid>, leaves: Option<Arc<Vec<LeafSpan>>>) {
         if self.record.content == content {
             self.leaves = leaves;
         }
@@ -247,7 +248,7 @@ impl NodeState {
 
     /// Returns whether this read should try to build the leaf list. Attempts back off exponentially
     /// while DAG nodes of a large file are not available locally.
-    pub fn should_list_leaves(&self) -> bool {
+    pub(crate) fn should_list_leaves(&self) -> bool {
         if self.staging.is_some() || self.leaves.is_some() {
             return false;
         }
@@ -256,7 +257,7 @@ impl NodeState {
     }
 
     /// Applies a changed stored record, preserving the size and times of staged writes.
-    pub fn apply_stored_record(&mut self, stored: InodeRecord) {
+    pub(crate) fn apply_stored_record(&mut self, stored: InodeRecord) {
         if stored.content != self.record.content {
             self.forget_leaves();
         }

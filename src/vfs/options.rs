@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::content::Profile;
-use crate::metadata::Namespace;
-use crate::replication::{Checkpointer, Policy, Replicator};
-use crate::runtime::Clock;
-use crate::store::LocalStore;
-use crate::types::AccessTimes;
+use cairnfs_base::content::Profile;
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::AccessTimes;
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::{Checkpointer, Policy, Replicator};
+use cairnfs_store::LocalStore;
 
 /// Limits and settings of one mount.
 #[derive(Debug, Clone)]

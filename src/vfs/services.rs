@@ -6,6 +6,15 @@
 use std::collections::HashSet;
 use std::io;
 
+use cairnfs_base::content::Link;
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::{Cid, Ino, Name, Timestamp, WideCid};
+use cairnfs_metadata::{
+    Chain, Checks, EntryName, InodeFlags, InodeRecord, PointKind, RenameMode, RestorePoint,
+    Sources, TreeNode, TreeView,
+};
+use cairnfs_replication::{Policy, SavedPatches, TreeReader, WriteResult};
+
 use super::cut::Cut;
 use super::error::Result;
 use super::filesystem::Vfs;
@@ -13,79 +22,71 @@ use super::journal::sealer::ReleaseCause;
 use super::write::commit_interval::Uncommitted;
 use super::write::commit_timer::CommitIntervals;
 use super::write::crash_recovery::Rollback;
-use crate::content::Link;
-use crate::metadata::{
-    Chain, Checks, EntryName, InodeFlags, InodeRecord, PointKind, RenameMode, RestorePoint,
-    Sources, TreeNode, TreeView,
-};
-use crate::replication::{Policy, SavedPatches, TreeReader, WriteResult};
-use crate::runtime::Shutdown;
-use crate::types::{Cid, Ino, Name, Timestamp, WideCid};
 
 /// Inodes and names, as restores and imports change them.
 impl Vfs {
     /// Returns an inode's flags, such as immutable and append-only.
-    pub(crate) fn inode_flags(&self, ino: Ino) -> Result<InodeFlags> {
+    #[doc(hidden)]
+    pub fn inode_flags(&self, ino: Ino) -> Result<InodeFlags> {
         self.base.inodes.flags(ino)
     }
 
     /// Replaces an inode's flags. The caller has checked the privilege.
-    pub(crate) fn set_inode_flags(&self, ino: Ino, flags: InodeFlags) -> Result<()> {
+    #[doc(hidden)]
+    pub fn set_inode_flags(&self, ino: Ino, flags: InodeFlags) -> Result<()> {
         self.attributes.set_flags(ino, flags)
     }
 
     /// Drops the cached attributes of an inode whose record was changed directly.
-    pub(crate) fn invalidate_attributes(&self, ino: Ino) -> Result<()> {
+    #[doc(hidden)]
+    pub fn invalidate_attributes(&self, ino: Ino) -> Result<()> {
         self.base.inodes.invalidate_attributes(ino)
     }
 
     /// Removes the permissions of a directory that its earlier state `old` does not grant, so that
     /// nobody gains access during a restore. Returns whether the mode has changed.
-    pub(crate) fn restrict_directory_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
+    #[doc(hidden)]
+    pub fn restrict_directory_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
         self.attributes.restrict_to(ino, old)
     }
 
     /// Gives a directory the attributes of `old`, except for its flags.
-    pub(crate) fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
+    #[doc(hidden)]
+    pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
         self.attributes.restore_attributes(ino, old)
     }
 
     /// Removes a file or an empty directory without a request from the kernel.
-    pub(crate) fn remove_unannounced(
-        &self,
-        parent: Ino,
-        name: &Name,
-        checks: Checks,
-    ) -> Result<()> {
+    #[doc(hidden)]
+    pub fn remove_unannounced(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
         self.directories.remove_unannounced(parent, name, checks)
     }
 
     /// Like [`Self::link`], but ignores the immutable and append-only flags.
-    pub(crate) fn link_ignoring_flags(
-        &self,
-        ino: Ino,
-        parent: Ino,
-        name: &Name,
-    ) -> Result<InodeRecord> {
+    #[doc(hidden)]
+    pub fn link_ignoring_flags(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
         self.directories.link(ino, parent, name, Checks::IgnoreFlags)
     }
 
     /// Renames `from` to `to`, which must not exist, and ignores the immutable and append-only
     /// flags. Both names are in `parent`.
-    pub(crate) fn rename_ignoring_flags(&self, parent: Ino, from: &Name, to: &Name) -> Result<()> {
+    #[doc(hidden)]
+    pub fn rename_ignoring_flags(&self, parent: Ino, from: &Name, to: &Name) -> Result<()> {
         let from = EntryName { parent, name: from };
         let to = EntryName { parent, name: to };
         self.directories.rename(from, to, RenameMode::NoReplace, Checks::IgnoreFlags)
     }
 
     /// Returns the policy that the rules in `view` give an inode.
-    pub(crate) fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy> {
+    #[doc(hidden)]
+    pub fn policy_in(&self, view: &TreeView<'_>, ino: Ino) -> Result<Policy> {
         self.base.policies.policy_in(view, ino)
     }
 
     /// Returns the rule that preserves the `saved` policy of an inode that is put into `directory`.
     /// Returns `None` if the inode's `own` rule already has that effect.
-    pub(crate) fn rule_to_keep(
+    #[doc(hidden)]
+    pub fn rule_to_keep(
         &self,
         saved: &Policy,
         directory: Ino,
@@ -96,17 +97,20 @@ impl Vfs {
 
     /// Fails if `bytes` do not fit on the local disk, allowing for its reserve and for the space
     /// that the commits of earlier writes will need.
-    pub(crate) fn admit_to_disk(&self, bytes: u64) -> Result<()> {
+    #[doc(hidden)]
+    pub fn admit_to_disk(&self, bytes: u64) -> Result<()> {
         self.write.backpressure.admit(bytes)
     }
 
     /// Returns whether the local disk lacks space for `bytes` more.
-    pub(crate) fn is_short_of_disk(&self, bytes: u64) -> Result<bool> {
+    #[doc(hidden)]
+    pub fn is_short_of_disk(&self, bytes: u64) -> Result<bool> {
         self.write.backpressure.is_short_of_disk(bytes)
     }
 
     /// Returns whether a write of `bytes` should wait for the cache to evict data.
-    pub(crate) fn awaits_eviction(&self, bytes: u64) -> Result<bool> {
+    #[doc(hidden)]
+    pub fn awaits_eviction(&self, bytes: u64) -> Result<bool> {
         self.write.backpressure.awaits_eviction(bytes)
     }
 }
@@ -114,22 +118,26 @@ impl Vfs {
 /// Cuts, their CIDs, and restore points.
 impl Vfs {
     /// Takes a cut of the tree at `top`. It includes every change that ended before the call.
-    pub(crate) fn cut(&self, top: Ino) -> Result<Cut<'_>> {
+    #[doc(hidden)]
+    pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
         self.cuts.cut(top)
     }
 
     /// Like [`Self::cut`], but fails if it would hold an outdated version of a file.
-    pub(crate) fn cut_to_save(&self, top: Ino) -> Result<Cut<'_>> {
+    #[doc(hidden)]
+    pub fn cut_to_save(&self, top: Ino) -> Result<Cut<'_>> {
         self.cuts.cut_to_save(top)
     }
 
     /// Returns the CID of `ino` at a cut, and stores the DAG nodes that lead to its files.
-    pub(crate) fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
+    #[doc(hidden)]
+    pub fn cid_at(&self, cut: &Cut<'_>, ino: Ino) -> Result<WideCid> {
         self.cids.cid_at(cut, ino)
     }
 
     /// Like [`Self::cid_at`], but leaves out the files among `unreadable`.
-    pub(crate) fn cid_without(
+    #[doc(hidden)]
+    pub fn cid_without(
         &self,
         cut: &Cut<'_>,
         ino: Ino,
@@ -139,7 +147,8 @@ impl Vfs {
     }
 
     /// Like [`Self::cid_at`], but leaves out `entries`, each given as its directory and its name.
-    pub(crate) fn cid_without_entries(
+    #[doc(hidden)]
+    pub fn cid_without_entries(
         &self,
         cut: &Cut<'_>,
         ino: Ino,
@@ -149,12 +158,14 @@ impl Vfs {
     }
 
     /// Returns the CID to show for an inode's current `link`.
-    pub(crate) fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
+    #[doc(hidden)]
+    pub fn public_cid(&self, ino: Ino, link: &Link) -> Result<WideCid> {
         self.cids.public_cid(ino, link)
     }
 
     /// Returns the CID to show for a file or symlink in a view, and stores nothing.
-    pub(crate) fn leaf_cid(
+    #[doc(hidden)]
+    pub fn leaf_cid(
         &self,
         view: &TreeView<'_>,
         ino: Ino,
@@ -164,7 +175,8 @@ impl Vfs {
     }
 
     /// Takes a snapshot of `top`, which is a copy of the directory `path` at the time `created`.
-    pub(crate) fn import_snapshot(
+    #[doc(hidden)]
+    pub fn import_snapshot(
         &self,
         name: &Name,
         top: Ino,
@@ -175,32 +187,38 @@ impl Vfs {
     }
 
     /// Creates a restore point of the present state, and makes it durable locally.
-    pub(crate) fn create_restore_point(&self, kind: PointKind<'_>) -> Result<RestorePoint> {
+    #[doc(hidden)]
+    pub fn create_restore_point(&self, kind: PointKind<'_>) -> Result<RestorePoint> {
         self.restore_points.create(kind)
     }
 
     /// Completes the restore point that a request has begun, if any.
-    pub(crate) fn finish_restore_point(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn finish_restore_point(&self) -> Result<()> {
         self.restore_points.finish()
     }
 
     /// Creates an unlisted restore point, unless the newest one has the present state.
-    pub(crate) fn ensure_current_restore_point(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn ensure_current_restore_point(&self) -> Result<()> {
         self.restore_points.ensure_current()
     }
 
     /// Returns the [`RestorePoint::state`] of the newest point, if nothing has changed since.
-    pub(crate) fn unchanged_point_state(&self) -> Result<Option<u64>> {
+    #[doc(hidden)]
+    pub fn unchanged_point_state(&self) -> Result<Option<u64>> {
         self.restore_points.unchanged_state()
     }
 
     /// Invalidates the cached listings of the directories of restore points.
-    pub(crate) fn invalidate_point_listings(&self) {
+    #[doc(hidden)]
+    pub fn invalidate_point_listings(&self) {
         self.restore_points.invalidate_listings();
     }
 
     /// Rebuilds the contents of the versions below `top` that are stored as deltas.
-    pub(crate) fn rebuild_deltas_for_restore(
+    #[doc(hidden)]
+    pub fn rebuild_deltas_for_restore(
         &self,
         view: &TreeView<'_>,
         top: Ino,
@@ -214,37 +232,44 @@ impl Vfs {
 /// The background work that makes writes durable.
 impl Vfs {
     /// Starts the thread that commits the files which no program syncs.
-    pub(crate) fn start_commit_timer(&self, intervals: CommitIntervals) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn start_commit_timer(&self, intervals: CommitIntervals) -> io::Result<()> {
         self.write.interval.start(intervals)
     }
 
     /// Stops the commit timer without a last commit.
-    pub(crate) fn stop_commit_timer(&self) {
+    #[doc(hidden)]
+    pub fn stop_commit_timer(&self) {
         self.write.interval.stop();
     }
 
     /// Returns how much written data has not been committed yet.
-    pub(crate) fn uncommitted(&self) -> Uncommitted {
+    #[doc(hidden)]
+    pub fn uncommitted(&self) -> Uncommitted {
         self.write.interval.uncommitted()
     }
 
     /// Ends the commit threads, which would otherwise keep the volume's files open.
-    pub(crate) fn stop_committer(&self) {
+    #[doc(hidden)]
+    pub fn stop_committer(&self) {
         self.write.committer.stop();
     }
 
     /// Starts the thread that turns journalled changes into blocks. It ends on `shutdown`.
-    pub(crate) fn start_sealer(&self, shutdown: Shutdown) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn start_sealer(&self, shutdown: Shutdown) -> io::Result<()> {
         self.write.sealer.start(shutdown)
     }
 
     /// Seals the closed files in the journal, and waits briefly until their blocks are replicated.
-    pub(crate) fn seal_closed_files(&self) {
+    #[doc(hidden)]
+    pub fn seal_closed_files(&self) {
         self.write.sealer.seal_closed_files();
     }
 
     /// Releases those of the journal's `chains` that a recovery no longer needs.
-    pub(crate) fn release_chains(
+    #[doc(hidden)]
+    pub fn release_chains(
         &self,
         chains: impl IntoIterator<Item = (Ino, Chain)>,
         cause: ReleaseCause,
@@ -253,7 +278,8 @@ impl Vfs {
     }
 
     /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.
-    pub(crate) fn sync_with(
+    #[doc(hidden)]
+    pub fn sync_with(
         &self,
         ino: Ino,
         before_metadata: &dyn Fn(),
@@ -266,33 +292,39 @@ impl Vfs {
 /// The files that a crash or a recovery has left incomplete.
 impl Vfs {
     /// Returns the component that lists and repairs files with damaged uncommitted data.
-    pub(crate) fn staging_repair(&self) -> &super::journal::repair::StagingRepair {
+    #[doc(hidden)]
+    pub fn staging_repair(&self) -> &super::journal::repair::StagingRepair {
         &self.write.repair
     }
 
     /// Returns the *held* files, which cannot be opened until a backend's journal repairs them.
-    pub(crate) fn held_files(&self) -> Vec<Ino> {
+    #[doc(hidden)]
+    pub fn held_files(&self) -> Vec<Ino> {
         self.write.recovery.held_files()
     }
 
     /// Repairs the held files from `patches`. `is_final` says that no backend has further patches.
-    pub(crate) fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
+    #[doc(hidden)]
+    pub fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
         self.write.recovery.repair_held_files(patches, is_final)
     }
 
     /// Returns the files that cannot be opened until their latest patches are found or known to be
     /// lost.
-    pub(crate) fn files_awaiting_patches(&self) -> Vec<Ino> {
+    #[doc(hidden)]
+    pub fn files_awaiting_patches(&self) -> Vec<Ino> {
         self.write.recovery.awaiting_files()
     }
 
     /// Returns whether `ino` is among the [`Self::files_awaiting_patches`].
-    pub(crate) fn awaits_patches(&self, ino: Ino) -> bool {
+    #[doc(hidden)]
+    pub fn awaits_patches(&self, ino: Ino) -> bool {
         self.write.recovery.awaits_patches(ino)
     }
 
     /// Applies `patches` to the files that await them. Returns the files that were rolled back.
-    pub(crate) fn replay_awaited_patches(
+    #[doc(hidden)]
+    pub fn replay_awaited_patches(
         &self,
         patches: &SavedPatches,
         is_final: bool,
@@ -301,18 +333,15 @@ impl Vfs {
     }
 
     /// Returns whether a crash has left synced, uncommitted data that this mount cannot use.
-    pub(crate) fn has_stranded_bytes(&self) -> Result<bool> {
+    #[doc(hidden)]
+    pub fn has_stranded_bytes(&self) -> Result<bool> {
         self.write.recovery.has_stranded_bytes()
     }
 
     /// Replaces an inode's lost content, whose root CID is `lost`. The content is rebuilt from its
     /// patches if possible. Otherwise the inode gets its previous content back.
-    pub(crate) fn roll_back(
-        &self,
-        ino: Ino,
-        lost: &Cid,
-        patches: &SavedPatches,
-    ) -> Result<Rollback> {
+    #[doc(hidden)]
+    pub fn roll_back(&self, ino: Ino, lost: &Cid, patches: &SavedPatches) -> Result<Rollback> {
         self.write.recovery.roll_back(ino, lost, patches)
     }
 }
@@ -320,47 +349,56 @@ impl Vfs {
 /// The role of this mount in a cluster.
 impl Vfs {
     /// Returns whether changes are refused for now, as during a change of leader.
-    pub(crate) fn is_frozen(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_frozen(&self) -> bool {
         self.base.access.is_frozen()
     }
 
     /// Refuses changes, or accepts them again.
-    pub(crate) fn set_frozen(&self, frozen: bool) {
+    #[doc(hidden)]
+    pub fn set_frozen(&self, frozen: bool) {
         self.base.access.set_frozen(frozen);
     }
 
     /// Returns whether this new leader may still lack the unsynced writes of the cluster's mounts.
-    pub(crate) fn awaits_replay(&self) -> bool {
+    #[doc(hidden)]
+    pub fn awaits_replay(&self) -> bool {
         self.base.access.awaits_replay()
     }
 
     /// Sets [`Self::awaits_replay`]. The end of the leader's grace period clears it.
-    pub(crate) fn set_awaits_replay(&self, awaits: bool) {
+    #[doc(hidden)]
+    pub fn set_awaits_replay(&self, awaits: bool) {
         self.base.access.set_awaits_replay(awaits);
     }
 
     /// Returns whether the tree shows the writes of another machine.
-    pub(crate) fn is_following(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_following(&self) -> bool {
         self.base.following.is_following()
     }
 
     /// Returns whether a follower's tree was read since the last call, or has an open file.
-    pub(crate) fn take_follower_use(&self) -> bool {
+    #[doc(hidden)]
+    pub fn take_follower_use(&self) -> bool {
         self.base.following.take_use()
     }
 
     /// Returns the reader that a follower notifies of each update of the tree.
-    pub(crate) fn tree_reader(&self) -> &dyn TreeReader {
+    #[doc(hidden)]
+    pub fn tree_reader(&self) -> &dyn TreeReader {
         self.base.following.as_ref()
     }
 
     /// Wakes the requests that wait for a commit or for patches, so that they check again.
-    pub(crate) fn wake_readers(&self) {
+    #[doc(hidden)]
+    pub fn wake_readers(&self) {
         self.base.locks.wake_readers();
     }
 
     /// Deletes what was kept for the mounts of other nodes, which then cannot resume their calls.
-    pub(crate) fn forget_clients(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn forget_clients(&self) -> Result<()> {
         self.orphans.forget_clients()
     }
 }

@@ -3,6 +3,12 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::content::Zeros;
+use cairnfs_base::runtime::Clock;
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::{Checkpointer, Journal, Replicator};
+use cairnfs_store::LocalStore;
+
 use super::cache::directory_cids::DirectoryCidCache;
 use super::cache::inodes::InodeCache;
 use super::cut::bursts::Bursts;
@@ -14,15 +20,10 @@ use super::write::awaited::AwaitedChains;
 use super::write::commit_queue::CommitQueue;
 use super::write::hash_queue::HashQueue;
 use super::write::stranded::StrandedFiles;
-use crate::content::Zeros;
-use crate::metadata::Namespace;
-use crate::replication::{Checkpointer, Journal, Replicator};
-use crate::runtime::Clock;
-use crate::store::LocalStore;
 
 /// The parts from which components are built. Each component takes the fields that it needs when it
 /// is built, and cannot reach the others.
-pub(crate) struct Shared {
+pub struct Shared {
     /// The metadata: inodes, directories and the records of contents.
     pub namespace: Arc<Namespace>,
     /// The blocks on the local disk.

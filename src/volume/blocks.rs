@@ -4,10 +4,10 @@
 //! or codec. A client may request any of them, so each form is tried, the likeliest first.
 
 use bytes::Bytes;
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_replication::{ReplicationError, Wanted};
 
 use super::handle::Volume;
-use crate::replication::{ReplicationError, Wanted};
-use crate::types::{Cid, cid};
 
 /// Returns the position of the form to fetch first: one that is in the local store, or else one
 /// that is the content of a file, or else the first.
@@ -27,7 +27,7 @@ fn likeliest_form(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationEr
 }
 
 /// Returns the verified block, from the local store or a backend.
-pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError> {
+pub fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError> {
     // The empty block need not be stored anywhere.
     if cid::verify(id, b"") == cid::Verdict::Match {
         return Ok(Bytes::new());
@@ -51,7 +51,7 @@ pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError
 
 /// Starts fetching a block that will be read soon. `len` is its size in bytes, if that is known.
 /// Errors are left to the read.
-pub(crate) fn prefetch(volume: &Volume, id: &Cid, len: Option<u64>) {
+pub fn prefetch(volume: &Volume, id: &Cid, len: Option<u64>) {
     let forms = cid::stored_forms(id);
     let Ok(position) = likeliest_form(volume, &forms) else { return };
     let form = forms[position];

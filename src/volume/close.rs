@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Shutdown, failpoint};
+use cairnfs_base::types::error::{Failure, Result, failed};
+use cairnfs_replication::Progress;
+
 use super::backend::spending::{self, Spending};
 use super::handle::Volume;
 use super::workers::metrics_history;
-use crate::replication::Progress;
-use crate::runtime::{Shutdown, failpoint};
-use crate::types::error::{Failure, Result, failed};
 
 /// The time that `close` waits for the final checkpoint to reach the backends. The next open
 /// resumes an unfinished upload.
@@ -46,7 +47,8 @@ impl Volume {
     /// records the change.
     ///
     /// After a failure, those backends keep their earlier whole points.
-    pub(crate) fn advance_whole_points(&self) {
+    #[doc(hidden)]
+    pub fn advance_whole_points(&self) {
         if let Err(error) = self.try_advance_whole_points() {
             tracing::warn!(%error, "cannot advance the last whole state of the backends");
         }
@@ -101,7 +103,8 @@ impl Volume {
     }
 
     /// Stops the background threads and closes the files without committing.
-    pub(crate) fn stop(self) {
+    #[doc(hidden)]
+    pub fn stop(self) {
         self.vfs.stop_commit_timer();
         self.vfs.journal().stop();
         self.shutdown.trigger();

@@ -5,13 +5,13 @@
 use std::fs;
 use std::path::Path;
 
-use crate::metadata::checkpoint::Manifest;
-use crate::replication::{Conflict, PATCH_FILE};
-use crate::types::error::{Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::error::{Result, damaged, failed, not_found, usage};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_replication::{Conflict, PATCH_FILE};
 
 /// Returns the conflict with this `id`. Without an id, returns the only conflict. Leftovers of a
 /// former leader count only if there is nothing else.
-pub(crate) fn find(conflicts: &[Conflict], id: Option<&String>) -> Result<Conflict> {
+pub fn find(conflicts: &[Conflict], id: Option<&String>) -> Result<Conflict> {
     let ids =
         || conflicts.iter().map(|conflict| conflict.id.as_str()).collect::<Vec<_>>().join(", ");
     let real: Vec<&Conflict> = conflicts.iter().filter(|conflict| !conflict.is_leftover).collect();
@@ -33,7 +33,7 @@ pub(crate) fn find(conflicts: &[Conflict], id: Option<&String>) -> Result<Confli
 }
 
 /// Copies the other side's checkpoint files into a checkpoint folder.
-pub(crate) fn copy_checkpoint(conflict: &Conflict, destination: &Path) -> Result<()> {
+pub fn copy_checkpoint(conflict: &Conflict, destination: &Path) -> Result<()> {
     if !conflict.is_complete() {
         return Err(damaged(format!(
             "the checkpoint of conflict {} is damaged on the backends, so it can only be discarded \

@@ -8,6 +8,12 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_backends::{Backend, BackendSpec, check_new_backend};
+use cairnfs_base::runtime::{Bridge, Clock, SystemClock, failpoint};
+use cairnfs_base::types::VolumeId;
+use cairnfs_base::types::error::{Failure, Result, failed, usage};
+use cairnfs_replication::Policy;
+
 use super::backend::aliases;
 use super::backend::connect::{PACK_INDEX_DIR, open_backend, parse_backends, refuse_nesting};
 use super::folder_check::{SCRATCH_PREFIX, check_folder, unsupported};
@@ -15,12 +21,7 @@ use super::handle::Volume;
 use super::identity::Identity;
 use super::options::{CreateOptions, check_local};
 use super::owner::own_new_volume;
-use crate::backends::{Backend, BackendSpec, check_new_backend};
 use crate::config::{Config, LocalRole, TEMPLATE};
-use crate::replication::Policy;
-use crate::runtime::{Bridge, Clock, SystemClock, failpoint};
-use crate::types::VolumeId;
-use crate::types::error::{Failure, Result, failed, usage};
 
 /// The entries that an interrupted creation may have left.
 const LEFTOVERS: [&str; 10] = [
@@ -97,7 +98,7 @@ fn initialize_backends(dir: &Path, specs: Vec<BackendSpec>) -> Result<Vec<Backen
 }
 
 /// Creates the folder of a new volume, or checks that it is empty.
-pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
+pub fn prepare_folder(dir: &Path) -> Result<()> {
     if Identity::exists(dir) {
         return Err(usage(format!("{} is already a cairn volume", dir.display())));
     }
@@ -154,7 +155,7 @@ fn may_chmod(dir: &Path) -> bool {
 
 /// Writes a new `cairn.toml` from the template, with these backends, the default `policy` and the
 /// named policies in `definitions`.
-pub(crate) fn write_settings(
+pub fn write_settings(
     dir: &Path,
     specs: &[BackendSpec],
     policy: &Policy,

@@ -5,9 +5,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use crate::metadata::{EventRecord, PathFinder};
-use crate::replication::{Alarm, AlarmKind};
-use crate::types::{Cid, printable};
+use cairnfs_base::types::{Cid, printable};
+use cairnfs_metadata::{EventRecord, PathFinder};
+use cairnfs_replication::{Alarm, AlarmKind};
 
 /// The length of a version 0 CID (`Qm…`). Shorter words are not parsed, although a CID with inline
 /// data can be shorter.
@@ -21,19 +21,19 @@ const EXAMPLE_PATHS_PREFIX: &str = "(most at risk";
 
 /// Escapes text for a terminal, but leaves its backslashes alone. The paths in it are escaped
 /// already, and must not be escaped a second time.
-pub(crate) fn printable_once(text: &str) -> String {
+pub fn printable_once(text: &str) -> String {
     text.split('\\').map(printable).collect::<Vec<_>>().join("\\")
 }
 
 /// Returns the example paths, in their parentheses, that [`name_in_alarms`] has added to an alarm's
 /// detail. They are kept in the text because the public `Alarm` type has no field for them.
-pub(crate) fn paths_at_risk(detail: &str) -> Option<&str> {
+pub fn paths_at_risk(detail: &str) -> Option<&str> {
     detail.find(EXAMPLE_PATHS_PREFIX).map(|start| &detail[start..])
 }
 
 /// Returns the CIDs that `text` mentions. Stored events and alarms name contents only in their
 /// text.
-pub(crate) fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
+pub fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric());
     words.filter(|word| word.len() >= MIN_CID_CHARS).filter_map(|word| word.parse().ok())
 }
@@ -62,7 +62,7 @@ fn with_paths(text: &str, paths: &HashMap<Cid, String>) -> String {
 }
 
 /// Rewrites each event's detail to name the files that it is about.
-pub(crate) fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord]) {
+pub fn name_in_events(finder: &PathFinder, events: &mut [&mut EventRecord]) {
     let mentioned = events.iter().flat_map(|e| cids_in(&e.subject).chain(cids_in(&e.detail)));
     let paths = find_paths(finder, mentioned);
     for event in events {
@@ -98,7 +98,7 @@ fn roots_to_name(finder: &PathFinder, alarm: &Alarm) -> Vec<Cid> {
 }
 
 /// Rewrites each alarm's detail to name files. Returns the paths for each alarm.
-pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<Vec<String>> {
+pub fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<Vec<String>> {
     let roots: Vec<Vec<Cid>> = alarms.iter().map(|alarm| roots_to_name(finder, alarm)).collect();
     let paths = find_paths(finder, roots.iter().flatten().copied());
 
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn repeated_cid_is_named_once() {
-        let cid = crate::types::Block::raw("data".into()).cid;
+        let cid = cairnfs_base::types::Block::raw("data".into()).cid;
         let named = with_paths(&format!("{cid}: b has no {cid}"), &[(cid, "/a".into())].into());
         assert_eq!(named, format!("/a ({cid}): b has no {cid}"));
     }

@@ -3,12 +3,12 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 
+use cairnfs_base::types::{Cid, FileKind, Ino, InvalidName, Name};
+use cairnfs_metadata::MetadataError;
+use cairnfs_vfs::{HandleId, OpenOptions, VfsError};
 use rustix::io::Errno;
 
 use super::handle::Volume;
-use crate::metadata::MetadataError;
-use crate::types::{Cid, FileKind, Ino, InvalidName, Name};
-use crate::vfs::{HandleId, OpenOptions, VfsError};
 
 /// Bytes per read or write call, which is also the largest request of a mount.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -122,9 +122,10 @@ fn split_path(path: &Path) -> Result<Vec<Name>, Errno> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid::of_raw;
+
     use super::*;
-    use crate::types::cid::of_raw;
-    use crate::volume::{CreateOptions, VolumeMode};
+    use crate::{CreateOptions, VolumeMode};
 
     #[test]
     fn files_round_trip_by_path() {

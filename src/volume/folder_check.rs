@@ -7,10 +7,9 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
+use cairnfs_base::runtime::Directory;
+use cairnfs_base::types::error::{Error, Result, failed};
 use rustix::fs::FlockOperation;
-
-use crate::runtime::Directory;
-use crate::types::error::{Error, Result, failed};
 
 /// The prefix of the temporary directory's name. A power cut can leave that directory behind.
 pub(super) const SCRATCH_PREFIX: &str = ".cairn-check-";
@@ -31,7 +30,7 @@ pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Di
 ///
 /// A full or unwritable disk passes: it does not indicate a missing feature, and the caller reports
 /// it more precisely.
-pub(crate) fn check_folder(volume: &Path) -> Result<()> {
+pub fn check_folder(volume: &Path) -> Result<()> {
     let existing = volume.ancestors().find(|path| path.is_dir()).unwrap_or(volume);
 
     // Another user may own `existing`, and must not be able to redirect the calls by renaming
@@ -85,7 +84,7 @@ fn probe_features(scratch: &Path) -> Result<(), FailedFeature> {
 const MIN_FREE_INODES: u64 = 32;
 
 /// Describes the shortage, if the disk of a volume has run out of inodes.
-pub(crate) fn inode_shortage(dir: &Path) -> Option<String> {
-    let free = crate::runtime::free_inodes(dir).filter(|free| *free < MIN_FREE_INODES)?;
+pub fn inode_shortage(dir: &Path) -> Option<String> {
+    let free = cairnfs_base::runtime::free_inodes(dir).filter(|free| *free < MIN_FREE_INODES)?;
     Some(format!("the volume's disk has too few free inodes ({free}), so writes can fail"))
 }

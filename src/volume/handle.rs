@@ -8,77 +8,104 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown};
+use cairnfs_base::types::error::{Result, busy};
+use cairnfs_metadata::{EventKind, EventLog, History, Namespace, PathFinder};
+use cairnfs_replication::{
+    BackendCollector, Checkpointer, Events, Evictor, Follower, Policy, Registry, Replicator,
+    WholePoints,
+};
+use cairnfs_store::LocalStore;
+use cairnfs_vfs::Vfs;
 use parking_lot::RwLock;
 
 use super::identity::{Identity, Lock};
 use super::schedule_log::ScheduleLog;
 use super::settings::active_hooks::ActiveHooks;
 use crate::config::{Config, MemoryPlan, RestorePointsConfig, RuntimeSettings};
-use crate::metadata::{EventKind, EventLog, History, Namespace, PathFinder};
-use crate::replication::{
-    BackendCollector, Checkpointer, Events, Evictor, Follower, Policy, Registry, Replicator,
-    WholePoints,
-};
-use crate::runtime::{Bridge, Clock, Shutdown};
-use crate::store::LocalStore;
-use crate::types::error::{Result, busy};
-use crate::vfs::Vfs;
 
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An open volume.
 pub struct Volume {
     /// The volume folder.
-    pub(crate) dir: PathBuf,
-    pub(crate) identity: Identity,
+    #[doc(hidden)]
+    pub dir: PathBuf,
+    #[doc(hidden)]
+    pub identity: Identity,
     /// The configuration at the time the volume was opened.
-    pub(crate) config: Config,
+    #[doc(hidden)]
+    pub config: Config,
     /// Current values of the settings that can change without a remount.
-    pub(crate) runtime_settings: Arc<RwLock<RuntimeSettings>>,
+    #[doc(hidden)]
+    pub runtime_settings: Arc<RwLock<RuntimeSettings>>,
     /// The destinations of alarms.
-    pub(crate) hooks: Arc<ActiveHooks>,
-    pub(crate) restore_points: RestorePointsConfig,
-    pub(crate) schedule_log: Arc<ScheduleLog>,
+    #[doc(hidden)]
+    pub hooks: Arc<ActiveHooks>,
+    #[doc(hidden)]
+    pub restore_points: RestorePointsConfig,
+    #[doc(hidden)]
+    pub schedule_log: Arc<ScheduleLog>,
     /// The memory budget of each component.
-    pub(crate) memory: MemoryPlan,
+    #[doc(hidden)]
+    pub memory: MemoryPlan,
     /// Runs asynchronous backend calls for synchronous code.
-    pub(crate) bridge: Bridge,
-    pub(crate) clock: Arc<dyn Clock>,
+    #[doc(hidden)]
+    pub bridge: Bridge,
+    #[doc(hidden)]
+    pub clock: Arc<dyn Clock>,
     /// The metadata: the directory tree, and the records of contents and their replicas.
-    pub(crate) namespace: Arc<Namespace>,
+    #[doc(hidden)]
+    pub namespace: Arc<Namespace>,
     /// The blocks on the local disk.
-    pub(crate) store: Arc<LocalStore>,
+    #[doc(hidden)]
+    pub store: Arc<LocalStore>,
     /// The backends and their state.
-    pub(crate) registry: Arc<Registry>,
+    #[doc(hidden)]
+    pub registry: Arc<Registry>,
     /// Copies blocks to the backends, and reads them back.
-    pub(crate) replicator: Arc<Replicator>,
+    #[doc(hidden)]
+    pub replicator: Arc<Replicator>,
     /// Writes checkpoints of the metadata, and publishes them on the backends.
-    pub(crate) checkpointer: Arc<Checkpointer>,
+    #[doc(hidden)]
+    pub checkpointer: Arc<Checkpointer>,
     /// Garbage collector for the backends.
-    pub(crate) collector: Arc<BackendCollector>,
+    #[doc(hidden)]
+    pub collector: Arc<BackendCollector>,
     /// Tracks, for each backend, the newest restore point of which it has all data.
-    pub(crate) whole_points: Arc<WholePoints>,
+    #[doc(hidden)]
+    pub whole_points: Arc<WholePoints>,
     /// Evicts blocks when the local store is a cache.
-    pub(crate) evictor: Arc<Evictor>,
-    pub(crate) vfs: Arc<Vfs>,
+    #[doc(hidden)]
+    pub evictor: Arc<Evictor>,
+    #[doc(hidden)]
+    pub vfs: Arc<Vfs>,
     /// Finds the paths of files.
-    pub(crate) paths: Arc<PathFinder>,
+    #[doc(hidden)]
+    pub paths: Arc<PathFinder>,
     /// Event emitter.
-    pub(crate) events: Events,
+    #[doc(hidden)]
+    pub events: Events,
     /// Log of past events.
-    pub(crate) log: Arc<EventLog>,
+    #[doc(hidden)]
+    pub log: Arc<EventLog>,
     /// Metrics history.
-    pub(crate) history: Arc<History>,
+    #[doc(hidden)]
+    pub history: Arc<History>,
     /// The current policy in `cairn.toml`.
-    pub(crate) policy: RwLock<Policy>,
+    #[doc(hidden)]
+    pub policy: RwLock<Policy>,
     /// Policy options that override `policy` until the volume is closed.
-    pub(crate) policy_override: String,
+    #[doc(hidden)]
+    pub policy_override: String,
     /// Stops the background work. Triggered after the final writes.
-    pub(crate) shutdown: Shutdown,
+    #[doc(hidden)]
+    pub shutdown: Shutdown,
     /// Whether a daemon opened the volume. Its workers then complete the work that commands start.
     pub(super) is_served: bool,
     /// Present if the tree follows another machine's.
-    pub(crate) follower: Option<Arc<Follower>>,
+    #[doc(hidden)]
+    pub follower: Option<Arc<Follower>>,
     /// Locked for reading while the follower updates the tree. A session that ends locks it for
     /// writing, to wait for such an update.
     pub(super) updating: RwLock<()>,
@@ -104,9 +131,10 @@ impl Volume {
 
     /// Returns the policy that files inherit: the volume's, changed by a rule on the root
     /// directory.
-    pub(crate) fn policy_in_effect(&self) -> Policy {
+    #[doc(hidden)]
+    pub fn policy_in_effect(&self) -> Policy {
         let policy = self.policy.read().clone();
-        match self.namespace.inode(crate::types::Ino::ROOT) {
+        match self.namespace.inode(cairnfs_base::types::Ino::ROOT) {
             Ok(root) if root.policy.is_empty() => policy,
             Ok(root) => self.replicator.policies().resolve(&policy, &[root.policy]).policy,
             Err(error) => {
@@ -117,13 +145,15 @@ impl Volume {
     }
 
     /// Returns whether a daemon's background workers are running.
-    pub(crate) fn is_served(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_served(&self) -> bool {
         self.is_served
     }
 
     /// On a cluster's new leader, waits until the mounts have sent their unsynced writes again.
     /// Fails with `Busy` if this session ends first.
-    pub(crate) fn await_replay(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn await_replay(&self) -> Result<()> {
         while self.vfs.awaits_replay() {
             if self.shutdown.wait(REPLAY_POLL_INTERVAL) {
                 return Err(busy("the cluster's leader is changing; try again"));
@@ -134,7 +164,8 @@ impl Volume {
 
     /// Marks the lock as closing after an unmount, so that other processes wait for it instead of
     /// failing.
-    pub(crate) fn mark_closing(&self) {
+    #[doc(hidden)]
+    pub fn mark_closing(&self) {
         if let Err(error) = self.lock.announce_shutdown() {
             tracing::warn!(%error, "cannot mark the volume as closing; an immediate remount will be refused");
         }
@@ -154,7 +185,7 @@ impl Volume {
 }
 
 /// Records a user action as an event, and flushes it to the metadata before returning.
-pub(crate) fn record_event(volume: &Volume, kind: EventKind, subject: &str, detail: &str) {
+pub fn record_event(volume: &Volume, kind: EventKind, subject: &str, detail: &str) {
     volume.events.emit(kind, subject, detail);
     volume.events.flush();
 }

@@ -12,14 +12,14 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Shutdown, base_directory, is_replaceable, replace_file};
+use cairnfs_base::types::error::{Error, ErrorCode, Failure, busy, not_found};
+use cairnfs_base::types::{Suggestion, Timestamp, VolumeId, WriterId};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder_check::unsupported;
-use crate::runtime::{Shutdown, base_directory, is_replaceable, replace_file};
-use crate::types::error::{Error, ErrorCode, Failure, busy, not_found};
-use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 
 /// The name of the file that marks the folder of a recovery that has not finished.
 pub(super) const RECOVERY_MARKER: &str = "recovering";

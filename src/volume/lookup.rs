@@ -1,14 +1,14 @@
 //! Resolves the paths and backend ids that a request names, and finds withheld backends.
 
+use cairnfs_backends::{ErrorKind, Withheld};
+use cairnfs_base::types::error::{Error, ErrorCode, PathError, Result, usage};
+use cairnfs_base::types::{BackendId, Ino, Name, printable, printable_path};
+use cairnfs_metadata::{InodeFlags, MetadataError};
+use cairnfs_replication::ReplicationError;
+use cairnfs_vfs::VfsError;
 use rustix::io::Errno;
 
 use super::handle::Volume;
-use crate::backends::{ErrorKind, Withheld};
-use crate::metadata::{InodeFlags, MetadataError};
-use crate::replication::ReplicationError;
-use crate::types::error::{Error, ErrorCode, PathError, Result, usage};
-use crate::types::{BackendId, Ino, Name, printable, printable_path};
-use crate::vfs::VfsError;
 
 /// Returns the kind of a filesystem error that has a standard message about a path.
 fn path_error(error: &VfsError) -> Option<PathError> {
@@ -29,7 +29,7 @@ fn path_error(error: &VfsError) -> Option<PathError> {
 }
 
 /// Converts a filesystem error into an error for the user. `context` is usually the path.
-pub(crate) fn vfs_failure(error: VfsError, context: &str) -> Error {
+pub fn vfs_failure(error: VfsError, context: &str) -> Error {
     if let Some(error) = path_error(&error) {
         return error.at(context);
     }
@@ -49,7 +49,7 @@ pub(crate) fn vfs_failure(error: VfsError, context: &str) -> Error {
 }
 
 /// Returns the components of `path` and a printable form for messages.
-pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
+pub fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
     let shown = printable_path(path);
     let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
     let names: Result<Vec<Name>, _> = parts.map(Name::new).collect();
@@ -58,14 +58,14 @@ pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
 }
 
 /// Returns the inode at `path` in the volume, and a printable form of the path for messages.
-pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
+pub fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
     let (names, shown) = split_path(path)?;
     let ino = volume.vfs.resolve(&names).map_err(|error| vfs_failure(error, &shown))?;
     Ok((ino, shown))
 }
 
 /// Parses `id` and checks that the volume has such a backend.
-pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId> {
+pub fn known_backend(volume: &Volume, id: &str) -> Result<BackendId> {
     let specs = volume.registry.specs();
     let known = specs.iter().find(|spec| spec.id.as_str() == id).map(|spec| spec.id.clone());
     known.ok_or_else(|| unknown_backend(id, specs.iter().map(|spec| spec.id.as_str())))
@@ -73,7 +73,7 @@ pub(crate) fn known_backend(volume: &Volume, id: &str) -> Result<BackendId> {
 
 /// Returns the backends that get no writes only because they are withheld. One that the owner has
 /// also made read-only is left out, because nothing is meant to go there.
-pub(crate) fn withheld_backends(volume: &Volume) -> Vec<Withheld> {
+pub fn withheld_backends(volume: &Volume) -> Vec<Withheld> {
     let mut withheld: Vec<_> = volume.registry.specs().iter().filter_map(Withheld::of).collect();
     for status in volume.registry.statuses().iter().filter(|status| status.read_only) {
         withheld.retain(|backend| backend.id != status.id);
@@ -82,7 +82,7 @@ pub(crate) fn withheld_backends(volume: &Volume) -> Vec<Withheld> {
 }
 
 /// Returns the failure for an id that is not among the `known` ones.
-pub(crate) fn unknown_backend<'k>(id: &str, known: impl Iterator<Item = &'k str>) -> Error {
+pub fn unknown_backend<'k>(id: &str, known: impl Iterator<Item = &'k str>) -> Error {
     let known = known.collect::<Vec<_>>().join(", ");
     let known = if known.is_empty() { " none".into() } else { format!(": {known}") };
 

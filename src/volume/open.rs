@@ -16,6 +16,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::journal::vote::Term;
+use cairnfs_base::content::Profile;
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown, SystemClock};
+use cairnfs_base::types::error::{Error, ErrorCode, Failure, Result, busy, failed, usage};
+use cairnfs_base::types::{VolumeId, WriterId};
+use cairnfs_metadata::{EmbeddedEngine, EventLog, History, PathFinder};
+use cairnfs_replication::{Events, Registry};
+use cairnfs_store::space_reserve;
 use parking_lot::RwLock;
 
 use self::role::Role;
@@ -30,26 +38,18 @@ use super::settings::active_hooks::ActiveHooks;
 use super::startup::{StartOptions, Started, Startup, metadata_failure};
 use super::workers::recovery::RecoveryWorker;
 use super::{rebuild, settings};
-use crate::backends::journal::vote::Term;
 use crate::config::{Config, MemoryPlan, Settings};
-use crate::content::Profile;
-use crate::metadata::{EmbeddedEngine, EventLog, History, PathFinder};
-use crate::replication::{Events, Registry};
-use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
-use crate::store::space_reserve;
-use crate::types::error::{Error, ErrorCode, Failure, Result, busy, failed, usage};
-use crate::types::{VolumeId, WriterId};
 
 /// The threads of the async runtime that runs the volume's backend calls.
 const RUNTIME_THREADS: usize = 2;
 
 /// The time that opening a volume waits to take ownership of its backends, and to compare their
 /// checkpoints with its own.
-pub(crate) const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
+pub const RECONCILE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Changes the code of a general failure to `Damaged`, if the metadata of the volume in `dir` is
 /// known to be damaged.
-pub(crate) fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
+pub fn blame_damaged_metadata(dir: &Path, mut failure: Error) -> Error {
     if failure.code == ErrorCode::Failed && EmbeddedEngine::has_detected_damage(&dir.join("meta")) {
         failure.code = ErrorCode::Damaged;
     }
@@ -85,7 +85,8 @@ impl Volume {
     }
 
     /// Like [`Volume::open`], with a choice of how to treat other owners.
-    pub(crate) fn start(dir: &Path, mode: &VolumeMode, start: &StartOptions) -> Result<Self> {
+    #[doc(hidden)]
+    pub fn start(dir: &Path, mode: &VolumeMode, start: &StartOptions) -> Result<Self> {
         let dir = &own_volume(dir)?;
         let shutdown = Shutdown::default();
         Self::build(dir, mode, start, shutdown.clone()).map_err(|failure| {

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{AccessTimes, VolumeId};
+use cairnfs_replication::Policy;
+
 use crate::config::{LocalChange, LocalRole};
-use crate::content::Profile;
-use crate::replication::Policy;
-use crate::types::error::{Result, usage};
-use crate::types::{AccessTimes, VolumeId};
 
 /// Options for opening a volume.
 #[derive(Debug, Clone, Default)]
@@ -70,11 +71,7 @@ impl RecoverOptions {
 ///
 /// # Errors
 /// `Usage`, with a suggested fix.
-pub(crate) fn check_local(
-    change: &LocalChange,
-    current_role: LocalRole,
-    backends: usize,
-) -> Result<()> {
+pub fn check_local(change: &LocalChange, current_role: LocalRole, backends: usize) -> Result<()> {
     let role = change.check(current_role).map_err(usage)?;
     if role == LocalRole::Cache && change.role.is_some() && backends == 0 {
         return Err(usage(

@@ -12,13 +12,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{Directory, Mount, is_replaceable};
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::{DirectoryId, Suggestion, named_path, pin_directory, printable};
 use rustix::process::geteuid;
 
 use super::identity::{Identity, not_a_volume};
 use super::mountpoint::beside::is_beside_folder;
-use crate::runtime::{Directory, Mount, is_replaceable};
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{DirectoryId, Suggestion, named_path, pin_directory, printable};
 
 const ROOT_UID: u32 = 0;
 /// The write permission of a file's group and of other users.
@@ -29,7 +29,7 @@ const PRIVATE_MODE: u32 = 0o700;
 const OWNER_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
 
 /// Whose volume a directory is, as [`ownership`] decides.
-pub(crate) enum Ownership {
+pub enum Ownership {
     /// This process may use the volume, by this path.
     Own(PathBuf),
     /// The volume belongs to the user with this id.
@@ -37,7 +37,7 @@ pub(crate) enum Ownership {
 }
 
 /// Returns a user's name, or else `user ID`.
-pub(crate) fn user_name(uid: u32) -> String {
+pub fn user_name(uid: u32) -> String {
     match nix::unistd::User::from_uid(uid.into()) {
         Ok(Some(user)) => format!("user {} ({uid})", printable(&user.name)),
         _ => format!("user {uid}"),
@@ -100,7 +100,7 @@ fn root_volume_in_user_directory(dir: &Path, owner: u32) -> Error {
 ///
 /// # Errors
 /// `NotFound` if it is missing; `Usage` if two users control it.
-pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
+pub fn ownership(dir: &Path) -> Result<Ownership> {
     let directory = Directory::open(dir).map_err(|error| cannot_open(dir, error))?;
     let stat = rustix::fs::fstat(&directory).map_err(|errno| cannot_open(dir, errno.into()))?;
     let caller = geteuid().as_raw();
@@ -157,7 +157,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
 }
 
 /// Returns the error for a volume of another user.
-pub(crate) fn foreign_volume(dir: &Path, owner: u32) -> Error {
+pub fn foreign_volume(dir: &Path, owner: u32) -> Error {
     let problem = format!("{} belongs to {}", display_path(dir), user_name(owner));
     if !geteuid().is_root() {
         return failed(problem).with_hint("run this command as that user");
@@ -170,7 +170,7 @@ pub(crate) fn foreign_volume(dir: &Path, owner: u32) -> Error {
 
 /// Returns the path by which this process may use the volume in `dir`, and fails for another
 /// user's.
-pub(crate) fn own_volume(dir: &Path) -> Result<PathBuf> {
+pub fn own_volume(dir: &Path) -> Result<PathBuf> {
     match ownership(dir)? {
         Ownership::Own(path) => Ok(path),
         Ownership::Other(owner) => Err(foreign_volume(dir, owner)),
@@ -179,7 +179,7 @@ pub(crate) fn own_volume(dir: &Path) -> Result<PathBuf> {
 
 /// Like [`own_volume`], for a directory that may be missing. If another user could take its name
 /// first, root creates it now.
-pub(crate) fn own_new_volume(dir: &Path) -> Result<PathBuf> {
+pub fn own_new_volume(dir: &Path) -> Result<PathBuf> {
     if geteuid().is_root() && is_replaceable(dir) {
         Directory::create_all(dir, PRIVATE_MODE)
             .map_err(|error| failed(format!("{}: {error}", display_path(dir))))?;
@@ -190,7 +190,7 @@ pub(crate) fn own_new_volume(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the status's warning about a volume of root in a directory that another user controls.
-pub(crate) fn replaceable_warning(dir: &Path) -> Option<String> {
+pub fn replaceable_warning(dir: &Path) -> Option<String> {
     // The paths differ if `dir` leads through a descriptor, as `ownership` arranges.
     let named = named_path(dir);
     (named != dir).then(|| {

@@ -6,7 +6,7 @@
 //!
 //! The new metadata is called the *stage* until it has been moved into place.
 
-pub(crate) mod repair;
+pub mod repair;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,26 +14,26 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use uuid::Uuid;
-
-use super::recovery::whole;
-use crate::backends::BackendSpec;
-use crate::config::{Config, Settings};
-use crate::content::is_self_contained;
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::runtime::{Clock, SystemClock, failpoint, if_exists, replace_file};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{
     ContentRecord, EmbeddedEngine, Engine, EventKind, EventRecord, MetadataError, Namespace, Note,
 };
-use crate::replication::{
+use cairnfs_replication::{
     BackendNote, BlockCheck, Conflict, Head, KeptPaths, LocalHistory, Recovered, ReplicationError,
     Survey, Unsent, Version, is_damage, load_head, newest_local_head, recover_events,
     remove_unsent,
 };
-use crate::runtime::{Clock, SystemClock, failpoint, if_exists, replace_file};
-use crate::store::{BlockIndex, copy_index};
-use crate::types::error::{Result, failed};
-use crate::types::{BackendId, Cid};
-use crate::vfs::EngineIndex;
+use cairnfs_store::{BlockIndex, copy_index};
+use cairnfs_vfs::EngineIndex;
+use uuid::Uuid;
+
+use super::recovery::whole;
+use crate::config::{Config, Settings};
 
 /// The subdirectory in which the new metadata is built.
 const STAGE_DIR: &str = "rebuild";
@@ -370,7 +370,7 @@ pub(crate) fn fast_forward(
 
     let dropped = stage.count_dropped_contents(old.namespace).map_err(failed)?;
     if dropped > 0 {
-        let files = crate::types::counted(dropped, "file", "files");
+        let files = cairnfs_base::types::counted(dropped, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");
         return stage.discard().map(|()| Outcome::Refused(reason));
     }
@@ -400,7 +400,7 @@ pub(crate) fn switch(
 }
 
 /// Opens an empty namespace in `dir/meta`.
-pub(crate) fn new_namespace(dir: &Path) -> Result<Namespace> {
+pub fn new_namespace(dir: &Path) -> Result<Namespace> {
     let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE_BYTES).map_err(failed)?;
     Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
 }

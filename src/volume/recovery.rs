@@ -6,12 +6,12 @@
 //! like a volume.
 
 mod fit;
-pub(crate) mod held_folders;
+pub mod held_folders;
 mod known_backends;
-pub(crate) mod totals;
+pub mod totals;
 pub(super) mod unfinished;
-pub(crate) mod whole;
-pub(crate) mod wrong_source;
+pub mod whole;
+pub mod wrong_source;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -19,6 +19,24 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+
+use cairnfs_backends::encryption::credential::Credential;
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::state::StateFile;
+use cairnfs_backends::{
+    Backend, BackendSpec, Topic, archived_error, has_encountered_archived, pinned_disk,
+};
+use cairnfs_base::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
+use cairnfs_base::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
+use cairnfs_base::types::{BackendId, FileKind, Ino, counted};
+use cairnfs_metadata::{EventKind, EventRecord, MetadataError, Namespace};
+use cairnfs_replication::{
+    BlockCheck, Loss, LossList, NamedFiles, PendingRollback, RecoverSource, Recovered,
+    ReplicationError, SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary,
+    choose_volume, is_damage, load_newest, recover_events, remove_unsent, unreadable,
+    volumes_on_backend,
+};
+use cairnfs_vfs::fuse::FileOwner;
 
 use self::known_backends::{KnownBackends, MarkerMatch};
 use self::totals::Totals;
@@ -32,26 +50,10 @@ use super::options::{RecoverOptions, VolumeMode, check_local};
 use super::rebuild::{new_namespace, note_backends};
 use super::settings::saved::{RestoredSettings, SavedSettings};
 use super::startup::{Intent, StartOptions};
-use crate::backends::encryption::credential::Credential;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::state::StateFile;
-use crate::backends::{
-    Backend, BackendSpec, Topic, archived_error, has_encountered_archived, pinned_disk,
-};
-use crate::config::{Config, FileOwner, LocalChange, LocalRole};
-use crate::metadata::{EventKind, EventRecord, MetadataError, Namespace};
-use crate::replication::{
-    BlockCheck, Loss, LossList, NamedFiles, PendingRollback, RecoverSource, Recovered,
-    ReplicationError, SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary,
-    choose_volume, is_damage, load_newest, recover_events, remove_unsent, unreadable,
-    volumes_on_backend,
-};
-use crate::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
-use crate::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
-use crate::types::{BackendId, FileKind, Ino, counted};
+use crate::config::{Config, LocalChange, LocalRole};
 
 /// Timeout for listing the checkpoints of each backend other than the one the user named.
-pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
+pub const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 /// Limit on discovery rounds: a newer head may list more backends, which may have a still newer
 /// head.
 const DISCOVERY_ROUNDS: usize = 8;
@@ -61,7 +63,7 @@ const BLOCK_CHECK_TIME: Duration = Duration::from_secs(10);
 const BLOCK_CHECK_FILES: u64 = 10_000;
 
 /// The result of a recovery.
-pub(crate) struct Recovery {
+pub struct Recovery {
     /// The checkpoint that was loaded, and the files that were rolled back.
     pub recovered: Recovered,
     /// The files that the reachable backends cannot supply.
@@ -144,7 +146,7 @@ impl Recovery {
 }
 
 /// Opens backends read-only, skipping unreachable ones.
-pub(crate) fn open_readers(
+pub fn open_readers(
     specs: &[BackendSpec],
     dir: &Path,
     keys: &KeyStore,
@@ -167,7 +169,7 @@ pub(crate) fn open_readers(
 ///
 /// # Errors
 /// `Usage` for an invalid URL.
-pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>> {
+pub fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>> {
     let scratch = tempfile::tempdir().map_err(failed)?;
     let bridge = Bridge::start(1).map_err(failed)?;
     let specs = super::backend::connect::parse_backends(urls, &[])?;
@@ -194,7 +196,7 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no complete checkpoint.
-pub(crate) fn recover(
+pub fn recover(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
@@ -233,14 +235,14 @@ pub(crate) fn recover(
 }
 
 /// The result of [`complete_folder`]. The fields are those of [`Recovery`].
-pub(crate) struct CompletedFolder {
+pub struct CompletedFolder {
     conflicts: usize,
     incomplete_snapshots: Vec<String>,
 }
 
 /// Turns a folder with loaded metadata into a volume, by writing its identity. Then opens it once,
 /// to plan its replicas and write a first local checkpoint.
-pub(crate) fn complete_folder(
+pub fn complete_folder(
     dir: &Path,
     lock: Lock,
     recovered: &Recovered,

@@ -9,15 +9,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask, Timing};
+use cairnfs_base::runtime::replace_file;
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::input::time::rfc3339;
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask, Timing};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun};
-use crate::runtime::replace_file;
-use crate::types::Timestamp;
-use crate::types::input::time::rfc3339;
 
 const FORMAT: u32 = 1;
 /// Number of runs that are kept per schedule.
@@ -34,14 +34,14 @@ const FILE_MODE: u32 = 0o600;
 const MIN_LATENESS: Duration = Duration::from_mins(1);
 
 /// The subject of a schedule's alarms is this prefix, followed by the schedule's name.
-pub(crate) const ALARM_PREFIX: &str = "schedule:";
+pub const ALARM_PREFIX: &str = "schedule:";
 /// Separates the schedule's name from the node's in the subject of an alarm about another node's
 /// schedule. Neither name can contain it.
-pub(crate) const NODE_SEPARATOR: char = '@';
+pub const NODE_SEPARATOR: char = '@';
 
 /// The deadline that a node publishes for a schedule that only it can run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Deadline {
+pub struct Deadline {
     pub name: String,
     pub task: ScheduleTask,
     /// When the next successful run is due.
@@ -51,12 +51,12 @@ pub(crate) struct Deadline {
 }
 
 /// The deadlines of the other nodes' schedules, by the name of the node.
-pub(crate) type RemoteDeadlines = BTreeMap<String, Vec<Deadline>>;
+pub type RemoteDeadlines = BTreeMap<String, Vec<Deadline>>;
 
 /// The stored state of one schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ScheduleRecord {
+pub struct ScheduleRecord {
     /// The schedule's task, directory and target. The record starts over when they change.
     subject: String,
     /// When the schedule was first seen.
@@ -230,13 +230,13 @@ struct ScheduleFile {
 }
 
 /// A run in progress, and the target that it uses.
-pub(crate) struct ActiveRun {
+pub struct ActiveRun {
     pub target: Option<String>,
     pub progress: RunProgress,
 }
 
 /// The state of a volume's schedules. A cluster's node keeps it when its role changes.
-pub(crate) struct ScheduleLog {
+pub struct ScheduleLog {
     path: PathBuf,
     records: Mutex<BTreeMap<String, ScheduleRecord>>,
     /// The deadlines of the other nodes' schedules. Locked after `records`.

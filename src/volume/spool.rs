@@ -8,16 +8,16 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{Checks, MetadataError};
+use cairnfs_vfs::VfsError;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::handle::Volume;
 use super::lookup::vfs_failure;
-use crate::metadata::{Checks, MetadataError};
-use crate::runtime::if_exists;
-use crate::types::error::{Result, failed};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::VfsError;
 
 /// The newest format of `place.json`.
 const FORMAT: u32 = 1;
@@ -46,7 +46,7 @@ struct PendingRemoval {
 }
 
 /// A spool directory, removed on drop.
-pub(crate) struct Spool(TempDir);
+pub struct Spool(TempDir);
 
 /// Returns the folder that contains all spool directories of a volume.
 fn spool_root(volume: &Path) -> PathBuf {
@@ -119,7 +119,8 @@ impl Volume {
 
     /// Durably removes the tree of a failed import, so that no part of it reappears after a power
     /// failure.
-    pub(crate) fn remove_import(&self, parent: Ino, name: &Name) -> Result<()> {
+    #[doc(hidden)]
+    pub fn remove_import(&self, parent: Ino, name: &Name) -> Result<()> {
         self.remove_tree(parent, name, Checks::IgnoreFlags)?;
         // The removal has bypassed the kernel, so its cached listing of `parent` is stale.
         self.vfs.invalidate_listing(parent);
@@ -127,7 +128,8 @@ impl Volume {
     }
 
     /// Recursively removes a file or directory that the kernel has never looked up.
-    pub(crate) fn remove_tree(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
+    #[doc(hidden)]
+    pub fn remove_tree(&self, parent: Ino, name: &Name, checks: Checks) -> Result<()> {
         let fs_error = |error| vfs_failure(error, "clean-up of an import");
         let (top, record) = match self.vfs.lookup(parent, name) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(()),

@@ -16,6 +16,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::journal::vote::InSyncSet;
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_backends::{
+    Backend, BackendError, BackendSpec, Condition, ErrorKind, copy_indexes, wrap,
+};
+use cairnfs_base::runtime::{Bridge, Clock, SystemClock, in_parallel};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, damaged, failed, usage};
+use cairnfs_base::types::{BackendId, counted, printable};
+use cairnfs_metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
+use cairnfs_replication::voting::Election;
+use cairnfs_replication::{
+    BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
+    Ownership, PATCH_FILE, Poll, Reading, Registry, Relation, ReplicationError, SavedPatches,
+    Scope, Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error,
+    relation_to_backends,
+};
+use cairnfs_store::{LocalStore, Staging};
+use cairnfs_vfs::Vfs;
+
 use self::alias_search::{MarkerCheck, PossibleAlias, Unmerged, find_alias};
 use super::backend::aliases;
 use super::backend::connect::{OPEN_DEADLINE, PACK_INDEX_DIR, open_backend_within};
@@ -27,26 +47,7 @@ use super::options::VolumeMode;
 use super::rebuild::{self, OldTree, Outcome};
 use super::schedule_log::ScheduleLog;
 use super::settings::saved::SavedSettings;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::journal::vote::InSyncSet;
-use crate::backends::peer::members::node_of;
-use crate::backends::{
-    Backend, BackendError, BackendSpec, Condition, ErrorKind, copy_indexes, wrap,
-};
 use crate::config::{Config, MemoryPlan, Settings};
-use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
-use crate::replication::voting::Election;
-use crate::replication::{
-    BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
-    Ownership, PATCH_FILE, Poll, Reading, Registry, Relation, ReplicationError, SavedPatches,
-    Scope, Session, Survey, Takeover, TreeReader, Unsent, Version, alias_error,
-    relation_to_backends,
-};
-use crate::runtime::{Bridge, Clock, SystemClock, in_parallel};
-use crate::store::{LocalStore, Staging};
-use crate::types::error::{Error, ErrorCode, Result, busy, damaged, failed, usage};
-use crate::types::{BackendId, counted, printable};
-use crate::vfs::Vfs;
 
 /// Timeout of the startup survey. Slower backends are compared in the background.
 pub(super) const SURVEY_DEADLINE: Duration = Duration::from_secs(10);
@@ -56,7 +57,7 @@ const TAKEOVER_GAP: u64 = 1000;
 
 /// The kind of access that a session requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Intent {
+pub enum Intent {
     /// Own the volume, unless another owner is running.
     Own,
     /// Own the volume, and fence a running owner.
@@ -75,7 +76,7 @@ impl Intent {
 
 /// The open parts of a volume folder, which a cluster's node passes to its next session.
 #[derive(Clone)]
-pub(crate) struct Handover {
+pub struct Handover {
     pub namespace: Arc<Namespace>,
     pub store: Arc<LocalStore>,
     pub lock: Arc<Lock>,
@@ -90,7 +91,7 @@ pub(crate) struct Handover {
 
 /// The follower of a session that is being replaced.
 #[derive(Clone)]
-pub(crate) struct RunningFollower {
+pub struct RunningFollower {
     pub follower: Arc<Follower>,
     /// The filesystem that serves the follower's tree until the next session does.
     pub vfs: Arc<Vfs>,
@@ -99,7 +100,7 @@ pub(crate) struct RunningFollower {
 /// Options for a session of a cluster's node. One that does not write either follows, or is a
 /// standby: it shows the tree that it wrote as the leader, and accepts no changes.
 #[derive(Clone, Default)]
-pub(crate) struct NodeOptions {
+pub struct NodeOptions {
     /// The epoch in which the node was elected.
     pub epoch: Option<u64>,
     /// Lead even if some backends cannot be fenced.
@@ -113,7 +114,7 @@ pub(crate) struct NodeOptions {
 
 /// Options for starting a session.
 #[derive(Clone)]
-pub(crate) struct StartOptions {
+pub struct StartOptions {
     pub intent: Intent,
     /// Replace the local tree with the other side of this conflict.
     pub switch_to: Option<String>,
@@ -132,7 +133,7 @@ impl StartOptions {
     }
 
     /// Returns whether the new session uses the spare folder. See [`Handover::uses_spare_indexes`].
-    pub fn uses_spare_indexes(&self) -> bool {
+    pub(crate) fn uses_spare_indexes(&self) -> bool {
         self.handover().is_some_and(|old| !old.uses_spare_indexes)
     }
 
@@ -434,7 +435,7 @@ impl Startup<'_> {
     fn new_session(&self, config: &Config, namespace: &Namespace) -> Result<Session> {
         let description = Description {
             host: Host::current(),
-            folder: crate::types::named_path(self.dir).display().to_string(),
+            folder: cairnfs_base::types::named_path(self.dir).display().to_string(),
             settings: SavedSettings::reader(self.dir.to_owned(), Arc::downgrade(self.registry)),
         };
 

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairnfs::content::{DirectoryEntry, Link, Profile, build_directory, import_file};
-use cairnfs::metadata::checkpoint::{DeltaWriter, read_delta};
-use cairnfs::metadata::{
+use cairnfs_base::content::{DirectoryEntry, Link, Profile, build_directory, import_file};
+use cairnfs_base::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, cid};
+use cairnfs_metadata::checkpoint::{DeltaWriter, read_delta};
+use cairnfs_metadata::{
     Change, ContentRecord, CopyRecord, CopyState, EmbeddedEngine, Engine, MemoryEngine, Namespace,
     NewNode, PinState, VerifyMethod,
 };
-use cairnfs::replication::Policy;
-use cairnfs::replication::machine::{BackendTable, Content, Facts, Moment, plan};
-use cairnfs::store::{LocalStore, MemoryIndex, StoreOptions};
-use cairnfs::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, cid};
+use cairnfs_replication::Policy;
+use cairnfs_replication::machine::{BackendTable, Content, Facts, Moment, plan};
+use cairnfs_store::{LocalStore, MemoryIndex, StoreOptions};
 use tempfile::TempDir;
 
 const NOW: Timestamp = Timestamp { seconds: 1_700_000_000, nanoseconds: 0 };

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
-use cairnfs::metadata::{
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::{BackendId, FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, EmbeddedEngine, Namespace, NewNode,
     PinState, VerifyMethod,
 };
-use cairnfs::runtime::{Clock, SystemClock};
-use cairnfs::types::{BackendId, FileKind, Ino, Name, Timestamp};
 
 const FILES_PER_DIRECTORY: usize = 1000;
 const ENGINE_CACHE_BYTES: u64 = 256 << 20;

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use cairnfs::backends::{Micros, PlaceSettings, Price, Scrub, Usage};
-use cairnfs::metadata::{BackendRecord, CopyRecord, CopyState, MoveKind, MoveRecord, VerifyMethod};
-use cairnfs::replication::machine::{BackendTable, Job, Outcome, Standing, Task};
-use cairnfs::runtime::Clock;
-use cairnfs::types::{BackendId, Cid, Timestamp};
+use cairnfs_backends::{Micros, PlaceSettings, Price, Scrub, Usage};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{BackendRecord, CopyRecord, CopyState, MoveKind, MoveRecord, VerifyMethod};
+use cairnfs_replication::machine::{BackendTable, Job, Outcome, Standing, Task};
 
 use crate::location::{BlockState, Location, leaves};
 use crate::world::{World, facts, short};

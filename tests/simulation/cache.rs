@@ -1,7 +1,7 @@
 //! Simulated eviction in cache mode, where the local store may drop only data that backends hold.
 
-use cairnfs::replication::machine::Content;
-use cairnfs::types::Cid;
+use cairnfs_base::types::Cid;
+use cairnfs_replication::machine::Content;
 
 use crate::invariants::is_proof;
 use crate::world::{World, short};

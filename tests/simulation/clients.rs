@@ -1,14 +1,14 @@
 //! Simulated clients, which write files, wait for replicas, change policies and remove files.
 
-use cairnfs::metadata::{
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name, cid};
+use cairnfs_metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, NewNode, PinState, VerifyMethod,
 };
-use cairnfs::replication::machine::{
+use cairnfs_replication::machine::{
     Decision, DomainSet, LevelProgress, Locations, Requirement, Waiter, is_aged,
 };
-use cairnfs::replication::{Level, OnDegraded, Policy};
-use cairnfs::runtime::Clock;
-use cairnfs::types::{BackendId, Cid, FileKind, Ino, Name, cid};
+use cairnfs_replication::{Level, OnDegraded, Policy};
 
 use crate::location::{BlockState, Location, blocks};
 use crate::policies;

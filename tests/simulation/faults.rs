@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use cairnfs::runtime::Clock;
-use cairnfs::types::{Cid, Timestamp};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{Cid, Timestamp};
 
 use crate::location::{Block, BlockState, LEAVES, Location, blocks};
 use crate::world::{World, short};

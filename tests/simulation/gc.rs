@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use cairnfs::metadata::ContentRecord;
-use cairnfs::replication::machine::{Content, DeletionCheck};
-use cairnfs::runtime::Clock;
-use cairnfs::types::{BackendId, Cid};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::ContentRecord;
+use cairnfs_replication::machine::{Content, DeletionCheck};
 
 use crate::location::{Block, LEAVES, blocks};
 use crate::world::{HOUR, World, short};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cairnfs::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
-use cairnfs::replication::machine::{CopyCounts, Plan, Standing, judge};
-use cairnfs::replication::{BackendState, Domain, Policy, TierClock, TierRule};
-use cairnfs::runtime::Clock;
-use cairnfs::types::{BackendId, Cid};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
+use cairnfs_replication::machine::{CopyCounts, Plan, Standing, judge};
+use cairnfs_replication::{BackendState, Domain, Policy, TierClock, TierRule};
 
 use crate::location::Location;
 use crate::world::{GRACE, HOUR, World, short};
@@ -114,7 +114,7 @@ impl World {
     pub fn check_release(&self, place: usize, root: &Cid, deleted: bool) {
         let Some(known) = self.contents.get(root) else { return };
         let record = self.content(root).unwrap();
-        let verified = |id: &cairnfs::types::BackendId| {
+        let verified = |id: &cairnfs_base::types::BackendId| {
             record.copies.iter().any(|copy| copy.backend == *id && is_proof(copy))
         };
         let domains: BTreeSet<&String> = self

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairnfs::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
 
 /// Number of distinct leaf blocks. It is small so that many pins share leaves.
 pub const LEAVES: usize = 12;

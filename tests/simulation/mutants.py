@@ -75,7 +75,7 @@ WORLDS = {"a cache lets go of what nobody else has": "a_cache"}
 # Which one is on: a number from 1, by the environment.
 SWITCH = """
 /// Whether the planted fault of this number is on.
-pub(crate) fn planted(number: usize) -> bool {
+pub fn planted(number: usize) -> bool {
     static ON: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
     let chosen = || std::env::var("CAIRN_MUTANT").ok().and_then(|n| n.parse().ok()).unwrap_or(0);
     *ON.get_or_init(chosen) == number
@@ -90,9 +90,9 @@ def plant(work):
         text = path.read_text()
         if text.count(old) != 1:
             sys.exit(f"{name}: its text is {text.count(old)} times in {file}")
-        new = re.sub(r"\bON\b", f"crate::planted({number})", new)
+        new = re.sub(r"\bON\b", f"cairnfs_base::planted({number})", new)
         path.write_text(text.replace(old, new))
-    with open(work / "src/lib.rs", "a") as root:
+    with open(work / "src/base/lib.rs", "a") as root:
         root.write(SWITCH)
 
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use cairnfs::replication::{Policy, PolicyBook};
+use cairnfs_replication::{Policy, PolicyBook};
 
 /// Tiers assigned to backends. Half of the choices are no tier.
 pub const TIERS: [Option<&str>; 4] = [None, None, Some("fast"), Some("slow")];

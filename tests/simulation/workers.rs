@@ -1,10 +1,10 @@
 //! Simulated replication workers, which run tasks against a location and report the outcomes.
 
-use cairnfs::backends::ErrorKind;
-use cairnfs::metadata::{CopyState, VerifyMethod};
-use cairnfs::replication::machine::{Content, Job, Outcome, Task};
-use cairnfs::runtime::Clock;
-use cairnfs::types::{BackendId, Cid};
+use cairnfs_backends::ErrorKind;
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{CopyState, VerifyMethod};
+use cairnfs_replication::machine::{Content, Job, Outcome, Task};
 
 use crate::location::{BlockState, blocks};
 use crate::world::{World, error};

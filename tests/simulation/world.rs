@@ -10,16 +10,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairnfs::backends::{BackendError, ErrorKind, Micros};
-use cairnfs::metadata::{
+use cairnfs_backends::{BackendError, ErrorKind, Micros};
+use cairnfs_base::runtime::{Clock, ManualClock};
+use cairnfs_base::types::{BackendId, Cid, Ino, Name, Timestamp};
+use cairnfs_metadata::{
     BackendRecord, ContentRecord, CopyState, Engine, MemoryEngine, MemoryState, Namespace,
 };
-use cairnfs::replication::Policy;
-use cairnfs::replication::machine::{
+use cairnfs_replication::Policy;
+use cairnfs_replication::machine::{
     BackendTable, Facts, Job, Locations, Machine, MachineOptions, Outcome, Taken, Task, since,
 };
-use cairnfs::runtime::{Clock, ManualClock};
-use cairnfs::types::{BackendId, Cid, Ino, Name, Timestamp};
 use parking_lot::RwLock;
 
 use crate::administrator::{join, settings};

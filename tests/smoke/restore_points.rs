@@ -83,7 +83,7 @@ fn new_volumes_keep_restore_points_and_old_ones_do_not() {
     let world = World::new();
     let volume = world.volume(&[], "min=1,target=1");
     assert_eq!(json(&volume, &["versions"])["interval_s"], 300);
-    fs::write(volume.dir.join("cairn.toml"), cairnfs::config::TEMPLATE).unwrap();
+    fs::write(volume.dir.join("cairn.toml"), cairnfs_volume::config::TEMPLATE).unwrap();
     assert_eq!(json(&volume, &["versions"])["interval_s"], 0);
     volume
         .cairn(&["restore", "/", "--at", "1h"])

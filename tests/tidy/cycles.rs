@@ -1,8 +1,8 @@
-//! Finds import cycles among the production files of each layer.
+//! Finds import cycles among the production files of each crate.
 //!
 //! Every `use`, re-export and path is an edge to the deepest file module that it names. Module
 //! declarations, visibilities and test code are not edges. A cycle is a strongly connected
-//! component of that graph. Imports between layers are left to the layering rule.
+//! component of that graph. Cargo rules out cycles between crates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,9 +61,12 @@ fn import_graph(tree: &Tree) -> Graph<'_> {
     let mut graph = Graph::new();
     for (file, code) in production(tree) {
         let Some(module) = module_of(file) else { continue };
-        let imports = named_paths(&module, &code)
+        // The root crate's modules lie directly in `src`, and the others in their crate's folder.
+        let is_member = tree.contains_key(&format!("src/{}/lib.rs", module[0]));
+        let (crate_folder, module) = module.split_at(usize::from(is_member));
+        let imports = named_paths(module, &code)
             .into_iter()
-            .filter(|path| path.first() == module.first())
+            .map(|path| [crate_folder, &path].concat())
             .filter_map(|path| deepest_file(&files, &path))
             .filter(|target| *target != file);
         graph.insert(file, imports.collect());
@@ -72,14 +75,15 @@ fn import_graph(tree: &Tree) -> Graph<'_> {
     graph
 }
 
-/// The module that a file defines: `src/a/b.rs` and `src/a/b/mod.rs` both give `a::b`. Crate roots
-/// and files outside `src/` give `None`.
+/// The module that a file defines: `src/a/b.rs` and `src/a/b/mod.rs` both give `a::b`, and
+/// `src/a/lib.rs` gives `a`. The root crate's roots and files outside `src/` give `None`.
 fn module_of(path: &str) -> Option<Segments<'_>> {
     if !is_rust(path) || matches!(path, "src/lib.rs" | "src/main.rs") {
         return None;
     }
     let name = path.strip_prefix("src/")?.strip_suffix(".rs")?;
-    Some(name.strip_suffix("/mod").unwrap_or(name).split('/').collect())
+    let folder = name.strip_suffix("/mod").or(name.strip_suffix("/lib"));
+    Some(folder.unwrap_or(name).split('/').collect())
 }
 
 fn deepest_file<'a>(files: &BTreeMap<Segments<'_>, &'a str>, path: &[&str]) -> Option<&'a str> {

@@ -4,11 +4,17 @@ use std::collections::BTreeSet;
 
 use crate::{Tree, is_rust};
 
+/// Marks code that only tests use, also those of other crates. It counts as test code.
+const TEST_DOUBLE: &str = r#"#[cfg(any(test, feature = "testing"))]"#;
+
 /// Returns the Rust files under `src/`, with comments and the contents of literals blanked.
 pub fn sources(tree: &Tree) -> impl Iterator<Item = (&str, String)> {
-    tree.iter()
-        .filter(|(path, _)| path.starts_with("src/") && is_rust(path))
-        .map(|(path, bytes)| (path.as_str(), code(&String::from_utf8_lossy(bytes))))
+    tree.iter().filter(|(path, _)| path.starts_with("src/") && is_rust(path)).map(
+        |(path, bytes)| {
+            let text = String::from_utf8_lossy(bytes).replace(TEST_DOUBLE, "#[cfg(test)]");
+            (path.as_str(), code(&text))
+        },
+    )
 }
 
 /// Replaces comments and the contents of string and character literals with spaces, preserving line

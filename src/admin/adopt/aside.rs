@@ -13,19 +13,19 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use cairnfs_base::runtime::{Directory, UseKind, has_writer, rename_new, uses_below};
+use cairnfs_base::types::{FileKind, Ino};
+use cairnfs_vfs::Vfs;
 use parking_lot::Mutex;
 
 use super::attributes::{Attributes, set_flags};
 use super::contents::VolumeFile;
 use super::folder::{Folder, if_present, open_for_reading};
 use super::ledger::Link;
-use crate::runtime::{Directory, UseKind, has_writer, rename_new, uses_below};
-use crate::types::{FileKind, Ino};
-use crate::vfs::Vfs;
 
 /// Held while originals are set aside. The signal handler waits for it before it ends the process,
 /// so that no files are left under their private names. A second signal ends the process at once.
-pub(crate) static SET_ASIDE: Mutex<()> = Mutex::new(());
+pub static SET_ASIDE: Mutex<()> = Mutex::new(());
 
 /// The path of an original that is set aside. It is valid while this value exists.
 pub(super) struct AsidePath {

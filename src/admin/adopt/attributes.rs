@@ -12,15 +12,15 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::runtime::SavedAttributes;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, acl};
+use cairnfs_metadata::InodeFlags;
+use cairnfs_vfs::{SetAttr, Vfs, VfsError};
 use rustix::fs::{AtFlags, CWD, FileType, IFlags, StatxFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::folder::open_for_reading;
-use crate::metadata::InodeFlags;
-use crate::runtime::SavedAttributes;
-use crate::types::{FileKind, Ino, Name, Timestamp, acl};
-use crate::vfs::{SetAttr, Vfs, VfsError};
 
 /// The immutable (`chattr +i`) and append-only (`chattr +a`) flags. They are the only inode flags
 /// that this module handles. `statx` reports them in the same bits as `FS_IOC_GETFLAGS`.

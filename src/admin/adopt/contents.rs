@@ -7,12 +7,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use cairnfs_base::runtime::{Writeback, in_parallel};
+use cairnfs_base::types::Ino;
+use cairnfs_vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
-
-use crate::runtime::{Writeback, in_parallel};
-use crate::types::Ino;
-use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 
 /// The unit of a copy, which is also the smallest hole that a volume records.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -9,18 +9,17 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{Directory, DiskSpace, rename_new};
+use cairnfs_base::types::{Name, Suggestion};
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::io::Errno;
 
-use crate::runtime::{Directory, DiskSpace, rename_new};
-use crate::types::{Name, Suggestion};
-
 /// The free space that moving a folder needs in addition to its largest file, for metadata and for
 /// the reserves of the volume's block store.
-pub(crate) const RESERVE_BYTES: u64 = 96 << 20;
+pub const RESERVE_BYTES: u64 = 96 << 20;
 /// The directory at the top of the folder that holds files while they are checked. It is visible on
 /// purpose, so that a user who finds the folder incomplete sees why.
-pub(crate) const WORK_DIRECTORY: &str = "CAIRN-MOVE-IN-PROGRESS";
+pub const WORK_DIRECTORY: &str = "CAIRN-MOVE-IN-PROGRESS";
 /// The file in the work directory that explains it to the user.
 const NOTICE: &str = "README.txt";
 
@@ -29,7 +28,7 @@ const NOTICE: &str = "README.txt";
 /// A file is copied before its source is deleted, so for a while it takes its space twice. These
 /// duplicates may fill half of the free space above [`RESERVE_BYTES`]. The other half is left to
 /// other programs.
-pub(crate) fn spare_bytes(path: &Path) -> io::Result<u64> {
+pub fn spare_bytes(path: &Path) -> io::Result<u64> {
     Ok(DiskSpace::at(path)?.available.saturating_sub(RESERVE_BYTES) / 2)
 }
 

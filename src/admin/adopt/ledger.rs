@@ -14,14 +14,14 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_volume::mountpoint::transition::LEDGER_FILE;
 use rusqlite::{Connection, Params, Row, params};
 
 use super::attributes::Attributes;
 use super::folder::if_present;
 use super::report::{Moved, cannot};
-use crate::types::Ino;
-use crate::types::error::{Error, Result, failed};
-use crate::volume::mountpoint::transition::LEDGER_FILE;
 
 const SCHEMA: &str = "
     PRAGMA synchronous = EXTRA;

@@ -8,18 +8,18 @@
 //! [`move_in`] implements `cairn adopt`, and [`move_out`] implements `cairn leave`. The other
 //! modules are their steps and helpers.
 
-pub(crate) mod aside;
+pub mod aside;
 mod attributes;
 mod contents;
-pub(crate) mod folder;
+pub mod folder;
 mod ledger;
-pub(crate) mod move_in;
-pub(crate) mod move_out;
+pub mod move_in;
+pub mod move_out;
 mod originals;
 mod plain_files;
 mod protection;
-pub(crate) mod readoption;
-pub(crate) mod renew;
-pub(crate) mod report;
+pub mod readoption;
+pub mod renew;
+pub mod report;
 mod staging;
-pub(crate) mod survey;
+pub mod survey;

@@ -16,6 +16,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{FileKind, Ino, counted};
+use cairnfs_metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
+use cairnfs_volume::Volume;
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::handler::Progress;
+
 use super::attributes::{Attributes, set_inode_flags};
 use super::contents::VolumeFile;
 use super::folder::{
@@ -27,14 +36,6 @@ use super::protection::{wait_for_checkpoint, wait_for_verified_contents};
 use super::readoption::{clear_superseded_files, end_replacement, take_snapshot};
 use super::report::{Findings, Moved, ProgressMeter, cannot};
 use super::survey::Survey;
-use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
-use crate::protocol::handler::Progress;
-use crate::runtime::failpoint;
-use crate::types::error::{Result, busy, failed};
-use crate::types::{FileKind, Ino, counted};
-use crate::volume::Volume;
-use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::transition::Transition;
 
 /// The number of passes after which a folder that other programs keep changing is reported as busy.
 const MAX_PASSES: u32 = 8;
@@ -51,7 +52,7 @@ const ALL_PARTS: u64 = UPLOAD_PARTS + 3;
 
 /// Moves everything in `folder`, a canonical path, into the root of the volume. An interrupted
 /// adoption is resumed.
-pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
+pub fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
     // A marker in the volume directory names the folder of an unfinished adoption. Without one,
     // this is a new adoption, and any ledger is left over from an earlier move.

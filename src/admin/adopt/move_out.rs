@@ -17,6 +17,19 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::runtime::{
+    Directory, DiskSpace, Refusal, Reopened, SavedAttributes, failpoint, free_inodes, has_writer,
+    open_entry, rename_new,
+};
+use cairnfs_base::types::error::{Result, damaged, failed};
+use cairnfs_base::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
+use cairnfs_metadata::DentryRecord;
+use cairnfs_vfs::fuse::OwnerMap;
+use cairnfs_volume::Volume;
+use cairnfs_volume::config::{Config, LocalChange, LocalRole, Settings};
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+
 use super::attributes::{Attributes, flags_of, make_writable, set_flags, set_flags_of_file};
 use super::contents::map_in_parallel;
 use super::folder::{
@@ -29,18 +42,7 @@ use super::protection::{wait_for_checkpoint, wait_for_verified_contents};
 use super::readoption::record_departure;
 use super::report::{Findings, Moved, ProgressMeter, cannot};
 use super::staging::Staging;
-use crate::admin::ticking::with_ticks;
-use crate::config::{Config, LocalChange, LocalRole, OwnerMap, Settings};
-use crate::metadata::DentryRecord;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::runtime::{
-    Directory, DiskSpace, Refusal, Reopened, SavedAttributes, failpoint, free_inodes, has_writer,
-    open_entry, rename_new,
-};
-use crate::types::error::{Result, damaged, failed};
-use crate::types::{ByteSize, Cid, FileKind, Ino, Suggestion};
-use crate::volume::Volume;
-use crate::volume::mountpoint::transition::Transition;
+use crate::ticking::with_ticks;
 
 const PAGE_ENTRIES: usize = 1024;
 /// The least space that a directory takes, and the unit in which a file takes it.
@@ -53,18 +55,13 @@ const MIN_BATCH_DIVISOR: u64 = 8;
 const CONTENTS_PER_DROP: usize = 65_536;
 
 /// Returns whether a volume that has left its folder still has files to write.
-pub(crate) fn is_unfinished(volume: &Path) -> bool {
+pub fn is_unfinished(volume: &Path) -> bool {
     Ledger::exists(volume)
 }
 
 /// Lists the files, checks that they fit, waits for the backends unless `force` is set, and makes
 /// the volume read-only. After a failure the volume can be mounted as before.
-pub(crate) fn prepare(
-    volume: &Volume,
-    folder: &Path,
-    force: bool,
-    progress: Progress<'_>,
-) -> Result<()> {
+pub fn prepare(volume: &Volume, folder: &Path, force: bool, progress: Progress<'_>) -> Result<()> {
     // The mode of an unmounted mountpoint may keep even its owner out. This guard lifts that.
     let _reopened = Reopened::at(folder).map_err(cannot("open", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;
@@ -118,7 +115,7 @@ fn wait_for_replication(volume: &Volume, progress: Progress<'_>) -> Result<()> {
 
 /// Turns the local store into a cache, so that the next session can drop local blocks without
 /// downloading them again. Does nothing for a volume without backends.
-pub(crate) fn become_cache(volume: &Path) -> Result<()> {
+pub fn become_cache(volume: &Path) -> Result<()> {
     let config = Settings::load(volume).map_err(failed)?;
     if config.backends.is_empty() || config.store.role == LocalRole::Cache {
         return Ok(());
@@ -246,7 +243,7 @@ fn content_roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
 }
 
 /// Writes the files that [`prepare`] has listed. An interrupted run is resumed.
-pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
+pub fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<Moved> {
     let ledger = Ledger::open(&volume.dir)?;
     let reopened = Reopened::at(folder).map_err(cannot("open", folder))?;
     let opened = Folder::open(folder).map_err(cannot("open", folder))?;

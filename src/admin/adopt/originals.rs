@@ -14,6 +14,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use cairnfs_base::runtime::{Directory, failpoint};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Ino, Name, Suggestion};
+use cairnfs_metadata::{DentryRecord, MetadataError};
+use cairnfs_volume::Volume;
+
 use super::aside::{AsideArea, SET_ASIDE};
 use super::attributes::{Attributes, inode_flags, make_writable, set_flags, set_inode_flags};
 use super::contents::map_in_parallel;
@@ -21,11 +27,6 @@ use super::folder::{Folder, if_present, move_without_replacing};
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::report::cannot;
 use super::survey::is_exempt_from_move;
-use crate::metadata::{DentryRecord, MetadataError};
-use crate::runtime::{Directory, failpoint};
-use crate::types::error::{Result, failed};
-use crate::types::{Ino, Name, Suggestion};
-use crate::volume::Volume;
 
 /// Converts a name from the folder to the volume's type for names. Fails if it is not valid there.
 pub(super) fn volume_name(name: &OsStr) -> io::Result<Name> {

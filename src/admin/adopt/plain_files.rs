@@ -7,16 +7,16 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_archive::create_empty;
+use cairnfs_base::runtime::Directory;
+use cairnfs_base::types::{FileKind, Ino};
+use cairnfs_vfs::Vfs;
 use rustix::fs::Advice;
 
 use super::attributes::Attributes;
 use super::contents::VolumeFile;
 use super::folder::{Folder, open_for_reading};
 use super::ledger::Item;
-use crate::archive::create_empty;
-use crate::runtime::Directory;
-use crate::types::{FileKind, Ino};
-use crate::vfs::Vfs;
 
 /// The source and the destination of the files that `cairn leave` writes.
 #[derive(Clone, Copy)]

@@ -7,15 +7,16 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use crate::admin::status::summary::Diagnosis;
-use crate::content::inline_block;
-use crate::metadata::CopyRecord;
-use crate::replication::machine::{Job, Locations, Standing};
-use crate::replication::{Level, Policy};
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{BackendId, Cid, Timestamp};
-use crate::volume::Volume;
-use crate::volume::safety::{Assessor, same_disk_backends};
+use cairnfs_base::content::inline_block;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::CopyRecord;
+use cairnfs_replication::machine::{Job, Locations, Standing};
+use cairnfs_replication::{Level, Policy};
+use cairnfs_volume::Volume;
+use cairnfs_volume::safety::{Assessor, same_disk_backends};
+
+use crate::status::summary::Diagnosis;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A pause lasts at least this many times as long as the scan before it, which bounds the CPU use.

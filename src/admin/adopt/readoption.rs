@@ -12,18 +12,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{failpoint, if_exists, replace_file};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, printable};
+use cairnfs_metadata::{Checks, Departure};
+use cairnfs_volume::Volume;
+use cairnfs_volume::mountpoint::transition::Transition;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::folder::{Folder, if_present};
 use super::ledger::Ledger;
 use super::originals::volume_name;
 use super::report::{Findings, cannot};
-use crate::metadata::{Checks, Departure};
-use crate::runtime::{failpoint, if_exists, replace_file};
-use crate::types::error::{Result, failed};
-use crate::types::{FileKind, Ino, Name, Timestamp, printable};
-use crate::volume::Volume;
-use crate::volume::mountpoint::transition::Transition;
 
 /// A file in the volume directory that marks a replacement in progress. It exists from the snapshot
 /// until the folder's directories are listed.
@@ -145,7 +145,7 @@ fn for_each_difference(
 
 /// The differences between a folder and the volume that is about to adopt it.
 #[derive(Default)]
-pub(crate) struct Overlap {
+pub struct Overlap {
     /// Whether the folder replaces the volume's files. Otherwise the two are merged.
     pub folder_wins: bool,
     /// Names that only the volume has.

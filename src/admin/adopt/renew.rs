@@ -5,14 +5,14 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use cairnfs_base::runtime::{Directory, has_fscrypt};
 use rustix::io::Errno;
 
 use super::attributes::Attributes;
-use crate::runtime::{Directory, has_fscrypt};
 
 /// Replaces the emptied folder with a new directory that has the same attributes. A process that is
 /// still inside the old one then gets an error, instead of writing files that the mount hides.
-pub(crate) fn renew(folder: &Path) -> io::Result<()> {
+pub fn renew(folder: &Path) -> io::Result<()> {
     let parent = folder.parent().ok_or(Errno::BUSY)?;
     let name = folder.file_name().ok_or(Errno::BUSY)?;
     let parent = Directory::open(parent)?;

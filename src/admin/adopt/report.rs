@@ -3,18 +3,17 @@
 use std::fmt::{self, Display};
 use std::path::Path;
 
+use cairnfs_base::types::error::{Error, failed};
+use cairnfs_base::types::{grouped, printable};
+use cairnfs_volume::protocol::handler::ProgressReport;
 use serde::{Deserialize, Serialize};
-
-use crate::protocol::handler::ProgressReport;
-use crate::types::error::{Error, failed};
-use crate::types::{grouped, printable};
 
 /// The number of messages that [`Findings`] keeps.
 const MAX_LISTED: usize = 10;
 
 /// Counts messages about individual files, and keeps the first few to show them.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Findings {
+pub struct Findings {
     pub count: u64,
     /// The first [`MAX_LISTED`] messages.
     first: Vec<String>,
@@ -29,7 +28,7 @@ impl Findings {
     }
 
     /// Adds a message about `path`, with its unprintable characters escaped.
-    pub fn add_at(&mut self, path: &Path, finding: impl Display) {
+    pub(crate) fn add_at(&mut self, path: &Path, finding: impl Display) {
         self.add(printable(&format!("{}: {finding}", path.display())));
     }
 
@@ -51,7 +50,7 @@ impl Display for Findings {
 
 /// The report of a finished move, which is shown to the user.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Moved {
+pub struct Moved {
     /// Entries that got a conflict name, because their name existed on both sides.
     pub renamed: Findings,
     /// Attributes that the destination refused.

@@ -14,8 +14,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use cairnfs_base::runtime::Directory;
+
 use super::folder::{Folder, if_present};
-use crate::runtime::Directory;
 
 /// The name of the staged tree in the work directory.
 const TREE_NAME: &str = "files";

@@ -10,6 +10,12 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{
+    Directory, FileUse, Mount, UseKind, has_fscrypt, has_writer, uses_below,
+};
+use cairnfs_base::types::Name;
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
 use rustix::fs::Access;
 
 use super::attributes::{flags_of, is_storable_xattr, xattr_names};
@@ -17,10 +23,6 @@ use super::contents::stored_bytes;
 use super::folder::{Folder, WORK_DIRECTORY, if_present, open_for_reading};
 use super::ledger::{DirectoryRow, Ledger};
 use super::report::{Findings, cannot};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::runtime::{Directory, FileUse, Mount, UseKind, has_fscrypt, has_writer, uses_below};
-use crate::types::Name;
-use crate::types::error::{Result, busy, failed};
 
 const STICKY_BIT: u32 = 0o1000;
 /// The unit of `st_blocks`.
@@ -28,7 +30,7 @@ const STAT_BLOCK_BYTES: u64 = 512;
 
 /// The size of a plain folder, and the problems that its adoption would meet.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub struct Survey {
     /// Number of entries other than directories.
     pub files: u64,
     /// The space that the files take in a volume.

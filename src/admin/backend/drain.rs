@@ -8,22 +8,23 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::ticking::with_ticks;
-use crate::metadata::{ContentRecord, EventKind};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backend::migration::{
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed};
+use cairnfs_base::types::{BackendId, ByteSize, Cid, counted};
+use cairnfs_metadata::{ContentRecord, EventKind};
+use cairnfs_replication::machine::{Content, Job, Locations, Plan, forecast, pause_after_count};
+use cairnfs_replication::{Evacuation, VersionTally};
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::backend::migration::{
     DrainBackend, DrainPreview, DrainReport, PreviewDrain,
 };
-use crate::protocol::operations::pins::BackendTotals;
-use crate::protocol::progress_label::{pace_suffix, waiting_label};
-use crate::replication::machine::{Content, Job, Locations, Plan, forecast, pause_after_count};
-use crate::replication::{Evacuation, VersionTally};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed};
-use crate::types::{BackendId, ByteSize, Cid, counted};
-use crate::volume::lookup::known_backend;
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::protocol::operations::pins::BackendTotals;
+use cairnfs_volume::protocol::progress_label::{pace_suffix, waiting_label};
+use cairnfs_volume::{Volume, record_event};
+
+use crate::backup::interruption::Interruption;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::ticking::with_ticks;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<DrainBackend>(), register::<PreviewDrain>()];
@@ -186,7 +187,7 @@ impl Operation for DrainBackend {
 }
 
 /// Starts or stops draining a backend, and optionally waits until it is empty.
-pub(crate) fn set_draining(
+pub fn set_draining(
     volume: &Volume,
     request: &DrainBackend,
     client_pid: i32,

@@ -6,19 +6,20 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::operation::{Context, Operation};
-use crate::backends::BackendSpec;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
-use crate::protocol::progress_label::{pace_suffix, waiting_label};
-use crate::replication::{CatchUp, Ejection};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::{BackendId, Suggestion, counted, printable};
-use crate::vfs::ReleaseCause;
-use crate::volume::Volume;
-use crate::volume::lookup::unknown_backend;
-use crate::volume::safety::Assessor;
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_base::types::{BackendId, Suggestion, counted, printable};
+use cairnfs_replication::{CatchUp, Ejection};
+use cairnfs_vfs::ReleaseCause;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::unknown_backend;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
+use cairnfs_volume::protocol::progress_label::{pace_suffix, waiting_label};
+use cairnfs_volume::safety::Assessor;
+
+use crate::backup::interruption::Interruption;
+use crate::operation::{Context, Operation};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A wait fails after this long without progress.

@@ -8,22 +8,23 @@ use std::path::Path;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::state::StateFile;
-use crate::backends::{Backend, BackendSpec};
-use crate::metadata::EventKind;
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::backend::keys::{
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::state::StateFile;
+use cairnfs_backends::{Backend, BackendSpec};
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::backend::keys;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::backend::keys::{
     EditKeys, EditedKeys, EncryptedBackend, ListEncrypted, SyncKeys,
 };
-use crate::types::BackendId;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::backend::keys;
-use crate::volume::workers::encryption::{needs_pass, pass};
-use crate::volume::workers::recovery_check::RecoveryCheck;
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::workers::encryption::{needs_pass, pass};
+use cairnfs_volume::workers::recovery_check::RecoveryCheck;
+use cairnfs_volume::{Volume, record_event};
+
+use crate::backup::interruption::Interruption;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<EditKeys>(), register::<ListEncrypted>(), register::<SyncKeys>()];
@@ -86,7 +87,7 @@ pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> 
 
 /// Returns the last known state of each encrypted backend among `specs`, as recorded in the volume
 /// folder `dir`.
-pub(crate) fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<EncryptedBackend> {
+pub fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<EncryptedBackend> {
     let state = |spec: &BackendSpec| {
         let (encryption, has_keys) = StateFile::new(KeyStore::of_volume(dir), &spec.url).progress();
         EncryptedBackend { id: spec.id.to_string(), encryption, has_keys, error: None }

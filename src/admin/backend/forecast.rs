@@ -5,10 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backends::{BackendSpec, Micros, Price};
-use crate::replication::{Level, WaitOn};
-use crate::types::{ByteSize, grouped};
-use crate::volume::Volume;
+use cairnfs_backends::{BackendSpec, Micros, Price};
+use cairnfs_base::types::{ByteSize, grouped};
+use cairnfs_replication::{Level, WaitOn};
+use cairnfs_volume::Volume;
 
 /// A round trip of this length or more is slow: if each `close` waits for one, at most 100 files
 /// can be copied per second.

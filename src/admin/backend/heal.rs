@@ -10,26 +10,27 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::files::tree::each_file;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::abbreviated_list;
-use crate::backends::{BackendSpec, Withheld};
-use crate::metadata::{ContentRecord, EventKind, PinState};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
-use crate::protocol::operations::backend::membership::{
+use cairnfs_backends::{BackendSpec, Withheld};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_base::types::{BackendId, ByteSize, Cid, Ino, Suggestion, counted, grouped};
+use cairnfs_metadata::{ContentRecord, EventKind, PinState};
+use cairnfs_replication::BackendState;
+use cairnfs_replication::machine::{SurveyCounts, VerificationCounts};
+use cairnfs_volume::lookup::{known_backend, resolve, withheld_backends};
+use cairnfs_volume::open::RECONCILE_DEADLINE;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
+use cairnfs_volume::protocol::operations::backend::membership::{
     ReadOnlyState, RecoverBackend, RecoveredBackend, SetReadOnly,
 };
-use crate::protocol::progress_label::pace_suffix;
-use crate::replication::BackendState;
-use crate::replication::machine::{SurveyCounts, VerificationCounts};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::types::{BackendId, ByteSize, Cid, Ino, Suggestion, counted, grouped};
-use crate::volume::lookup::{known_backend, resolve, withheld_backends};
-use crate::volume::open::RECONCILE_DEADLINE;
-use crate::volume::workers::recovery_check::RecoveryCheck;
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::protocol::progress_label::pace_suffix;
+use cairnfs_volume::workers::recovery_check::RecoveryCheck;
+use cairnfs_volume::{Volume, record_event};
+
+use crate::backup::interruption::Interruption;
+use crate::files::tree::each_file;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::batch::abbreviated_list;
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<Heal>(),
@@ -226,7 +227,7 @@ impl Operation for Trim {
 /// automatic maintenance off, also presumes backends lost that are unreachable beyond the grace
 /// period.
 fn refresh_backends(volume: &Volume) {
-    crate::backends::forget_rejected_passwords();
+    cairnfs_backends::forget_rejected_passwords();
     volume.replicator.refresh_space_usage();
     volume.replicator.probe_unreachable();
     volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
@@ -497,7 +498,7 @@ fn wait_until_verified(
 
 /// Returns a backend to service, and has its copies verified. Fails if it is still unreachable.
 fn reconnect(volume: &Volume, id: &BackendId) -> Result<()> {
-    crate::backends::forget_rejected_passwords();
+    cairnfs_backends::forget_rejected_passwords();
     volume.replicator.recover_backend(id).map_err(|error| {
         let text = format!(
             "backend `{id}` is unreachable: {error}; reconnect it and try again, or rebuild \

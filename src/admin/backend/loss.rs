@@ -8,21 +8,22 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::admin::files::tree::each_file_of_all;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::backends::Micros;
-use crate::metadata::ContentRecord;
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::backend::heal::{
+use cairnfs_backends::Micros;
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{BackendId, Cid, Ino};
+use cairnfs_metadata::ContentRecord;
+use cairnfs_replication::loss::{Harm, Healed, Loss, Pace, Tally};
+use cairnfs_replication::{Evacuation, Policy};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::backend::heal::{
     AffectedPath, BackendHealEstimate, HealCost, HealEstimate, LossReport, LossTally,
     PlacementRejection, SimulateLoss,
 };
-use crate::replication::loss::{Harm, Healed, Loss, Pace, Tally};
-use crate::replication::{Evacuation, Policy};
-use crate::types::error::{Result, busy, failed};
-use crate::types::{BackendId, Cid, Ino};
-use crate::volume::Volume;
-use crate::volume::lookup::known_backend;
+
+use crate::files::tree::each_file_of_all;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<SimulateLoss>()];
 

@@ -17,36 +17,37 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::shares::{self, PartialBackends};
-use super::succession;
-use crate::admin::files::names::NameEditor;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::abbreviated_list;
-use crate::archive::CarFolder;
-use crate::backends::peer::members::node_of;
-use crate::backends::{
+use cairnfs_archive::CarFolder;
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_backends::{
     Backend, BackendError, BackendSpec, Withheld, check_changed_backend, check_new_backend,
     object_lock, wrap,
 };
-use crate::config::Config;
-use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventQuery};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backend::membership::{
+use cairnfs_base::types::error::{Error, Result, busy, damaged, failed, not_found, usage};
+use cairnfs_base::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
+use cairnfs_metadata::{BackendRecord, CopyRecord, EventKind, EventQuery};
+use cairnfs_replication::loss::Harm;
+use cairnfs_replication::machine::{Member, Standing};
+use cairnfs_replication::{BackendNote, BlockSource, Evacuation, block_of_folder};
+use cairnfs_volume::backend::membership::{Membership, clear_backend_records};
+use cairnfs_volume::backend::{aliases, connect};
+use cairnfs_volume::config::Config;
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::open::RECONCILE_DEADLINE;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, ChangedBackend, EjectBackend, ImportBackend,
     RemoveBackend, RemovedBackend, SetBackend,
 };
-use crate::replication::loss::Harm;
-use crate::replication::machine::{Member, Standing};
-use crate::replication::{BackendNote, BlockSource, Evacuation, block_of_folder};
-use crate::types::error::{Error, Result, busy, damaged, failed, not_found, usage};
-use crate::types::{BackendId, ByteSize, Cid, Suggestion, counted, printable, readable_url};
-use crate::volume::backend::membership::{Membership, clear_backend_records};
-use crate::volume::backend::{aliases, connect};
-use crate::volume::lookup::known_backend;
-use crate::volume::open::RECONCILE_DEADLINE;
-use crate::volume::startup::StartOptions;
-use crate::volume::workers::recovery::RecoveryWorker;
-use crate::volume::{Volume, VolumeMode, record_event};
+use cairnfs_volume::startup::StartOptions;
+use cairnfs_volume::workers::recovery::RecoveryWorker;
+use cairnfs_volume::{Volume, VolumeMode, record_event};
+
+use super::shares::{self, PartialBackends};
+use super::succession;
+use crate::files::names::NameEditor;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::batch::abbreviated_list;
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<AddBackend>(),
@@ -76,7 +77,7 @@ impl Operation for AddBackend {
 }
 
 /// Adds the backend at `url`. Fails if the volume already has it.
-pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<AddedBackend> {
+pub fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<AddedBackend> {
     let new_disk = super::rotation::prepare_new_disk(volume, url, None)?;
     let earlier = PartialBackends::current(volume);
     match try_add(volume, new_disk.as_ref().map_or(url, |disk| &disk.url), None, mountpoint)? {
@@ -109,7 +110,7 @@ fn shared_path_note(earlier: &BackendSpec) -> String {
 }
 
 /// Adds the backends of a mount command that the volume does not have yet.
-pub(crate) fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOptions) -> Result<()> {
+pub fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOptions) -> Result<()> {
     let volume = Volume::start(dir, &VolumeMode::default(), start)?;
     let earlier = PartialBackends::current(&volume);
     let added = urls.iter().try_for_each(|url| {
@@ -182,7 +183,7 @@ fn try_add(
     replaced: Option<&BackendId>,
     mountpoint: Option<&Path>,
 ) -> Result<Addition> {
-    crate::backends::forget_rejected_passwords();
+    cairnfs_backends::forget_rejected_passwords();
     let existing = volume.registry.specs();
     let requested = BackendSpec::parse(url, &[]).map_err(usage)?;
     // If several disks are used in rotation at this path, prefer the one that is plugged in.

@@ -8,25 +8,26 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::membership;
-use super::succession::{Handover, take_place_in_rules};
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backend::migration::{
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
+use cairnfs_base::types::{BackendId, ByteSize, Ino, Suggestion, counted};
+use cairnfs_metadata::{EventKind, MoveKind, MoveRecord};
+use cairnfs_replication::Evacuation;
+use cairnfs_replication::machine::{MoveReport, plain_reason};
+use cairnfs_volume::lookup::{known_backend, resolve};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::backend::migration::{
     Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend,
 };
-use crate::protocol::operations::status::report::Move;
-use crate::protocol::progress_label::pace_suffix;
-use crate::replication::Evacuation;
-use crate::replication::machine::{MoveReport, plain_reason};
-use crate::runtime::failpoint;
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
-use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted};
-use crate::volume::lookup::{known_backend, resolve};
-use crate::volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::protocol::operations::status::report::Move;
+use cairnfs_volume::protocol::progress_label::pace_suffix;
+use cairnfs_volume::workers::migration::{MigrationWorker, STEP_INTERVAL, job_name};
+use cairnfs_volume::{Volume, record_event};
+
+use super::membership;
+use super::succession::{Handover, take_place_in_rules};
+use crate::backup::interruption::Interruption;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<Migrate>(), register::<Rebalance>(), register::<ReplaceBackend>()];

@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairnfs_backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_of};
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, failed, not_found, usage};
+use cairnfs_volume::Volume;
+use cairnfs_volume::backend::connect::open_backend;
+
 use super::membership::wrap_backend;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_of};
-use crate::types::BackendId;
-use crate::types::error::{Result, failed, not_found, usage};
-use crate::volume::Volume;
-use crate::volume::backend::connect::open_backend;
 
 /// The kinds of backend whose keys can lack the right to delete. IPFS nodes are not among them:
 /// there, the purpose of `collect=0` is to protect the blocks of other programs.

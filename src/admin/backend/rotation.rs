@@ -6,16 +6,15 @@
 
 use std::path::Path;
 
-use url::Url;
-
-use crate::backends::open::open_plain;
-use crate::backends::{
+use cairnfs_backends::open::open_plain;
+use cairnfs_backends::{
     BackendSpec, Condition, check_new_backend, disk_id, marker_at, mount_point_of, pinned_disk,
 };
-use crate::config::Config;
-use crate::types::error::{Result, failed, usage};
-use crate::types::{BackendId, printable};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{BackendId, printable};
+use cairnfs_volume::Volume;
+use cairnfs_volume::config::Config;
+use url::Url;
 
 /// A disk that has been initialized, and can now be added as a backend.
 pub(super) struct NewDisk {

@@ -11,23 +11,22 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use url::Url;
-
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::open::open_with_keys;
-use crate::backends::{
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::open::open_with_keys;
+use cairnfs_backends::{
     Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, Trial, object_lock,
     open, pinned_disk,
 };
-use crate::protocol::operations::backend::membership::{
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use cairnfs_base::types::{Block, Cid, cid, path_in_url};
+use cairnfs_volume::backend::connect::refuse_nesting;
+use cairnfs_volume::protocol::operations::backend::membership::{
     BackendTestReport, BackendTestStep, TestBackend,
 };
-use crate::protocol::request::encode;
-use crate::runtime::Bridge;
-use crate::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
-use crate::types::{Block, Cid, cid, path_in_url};
-use crate::volume::backend::connect::refuse_nesting;
+use url::Url;
+
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<TestBackend>()];
 
@@ -82,19 +81,10 @@ impl Steps {
     }
 }
 
-/// Writes, reads, lists and deletes at `url`, timing each step. With `make`, initializes a missing
-/// backend as adding it would, except that a local directory is left as it was. Blocks the calling thread.
-///
-/// # Errors
-/// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
-pub fn test_backend(url: &str, make: bool) -> Result<serde_json::Value, Failure> {
-    Ok(encode(&self_test(url, make)?)?)
-}
-
 impl Operation for TestBackend {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<BackendTestReport> {
         let spec = BackendSpec::parse(&self.url, &[]).map_err(usage)?;
-        crate::backends::forget_rejected_passwords();
+        cairnfs_backends::forget_rejected_passwords();
         let Some(configured) = volume
             .registry
             .specs()
@@ -124,8 +114,14 @@ impl Operation for TestBackend {
     }
 }
 
-/// Like [`test_backend`], with a typed result. Needs no volume.
-pub(crate) fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
+/// Writes, reads, lists and deletes at `url`, timing each step. Needs no volume, and blocks.
+///
+/// With `make`, initializes a missing backend as adding it would, except that a local directory is
+/// left as it was.
+///
+/// # Errors
+/// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
+pub fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
     let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
     let may_create = make && !spec.is_read_only() && pinned_disk(&spec.url).is_none();
     let is_directory = spec.url.contains(":///");

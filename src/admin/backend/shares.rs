@@ -8,12 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::backends::BackendSpec;
-use crate::backends::peer::members::node_of;
-use crate::replication::Policy;
-use crate::types::error::{Result, failed, usage};
-use crate::types::{BackendId, Suggestion};
-use crate::volume::Volume;
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{BackendId, Suggestion};
+use cairnfs_replication::Policy;
+use cairnfs_volume::Volume;
 
 /// The set of backends that receive only some of the files, as of the time it was computed.
 pub(crate) struct PartialBackends {

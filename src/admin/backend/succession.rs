@@ -7,15 +7,15 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_metadata::Succession;
+use cairnfs_replication::Policy;
+use cairnfs_volume::Volume;
 use url::Url;
 
-use crate::admin::policy::rules::set_volume;
-use crate::backends::BackendSpec;
-use crate::metadata::Succession;
-use crate::replication::Policy;
-use crate::types::BackendId;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::Volume;
+use crate::policy::rules::set_volume;
 
 /// The settings that a successor inherits, unless its URL has them.
 const ROLE_KEYS: [&str; 3] = ["tier", "priority", "bandwidth"];

@@ -14,26 +14,27 @@ use std::io::Seek;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_archive::{
+    self as archive, Allowance, Archive, ArchiveError, ImportContent, ImportNode, Interruptible,
+    Rereadable, Roots, Scanner, Step, Tolerance, Tree,
+};
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::input::cid::parse_cid;
+use cairnfs_base::types::{Block, Cid, FileKind, Ino, Name, WideCid, acl, printable};
+use cairnfs_metadata::{NewNode, SetAttributes};
+use cairnfs_vfs::fuse::FileOwner;
+use cairnfs_vfs::{GraftContent, Making, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::archive::{Import, ImportedTree};
+use cairnfs_volume::spool::Spool;
+
 use super::intake::{Intake, Role, await_copies};
 use super::interruption::Interruption;
 use super::transfer::{archive_error, client_path, create_atomically, resolve_new_entry};
-use crate::admin::operation::{Context, Operation};
-use crate::archive::backup::manifest::Problems;
-use crate::archive::{
-    self, Allowance, Archive, ArchiveError, ImportContent, ImportNode, Interruptible, Rereadable,
-    Roots, Scanner, Step, Tolerance, Tree,
-};
-use crate::config::FileOwner;
-use crate::metadata::{NewNode, SetAttributes};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::archive::{Import, ImportedTree};
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::input::cid::parse_cid;
-use crate::types::{Block, Cid, FileKind, Ino, Name, WideCid, acl, printable};
-use crate::vfs::{GraftContent, Making, VfsError};
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
-use crate::volume::spool::Spool;
+use crate::operation::{Context, Operation};
 
 /// Number of directory entries between progress reports.
 const PROGRESS_EVERY: u64 = 256;
@@ -42,7 +43,7 @@ const NO_INODE: u64 = 0;
 
 /// The form in which the DAGs of an archive appear in the volume.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unpacking {
+pub enum Unpacking {
     /// `UnixFS` becomes files and directories, and any other DAG a CAR file.
     Files,
     /// Like `Files`, but a tree that no filesystem accepts becomes a CAR file too.
@@ -117,7 +118,7 @@ impl Operation for Import {
 
 /// Imports the archive of an HTTP client, which is in a regular file, at a new path. It is up to
 /// the caller to wait until the files are replicated.
-pub(crate) fn import(
+pub fn import(
     volume: &Volume,
     path: &[u8],
     file: File,

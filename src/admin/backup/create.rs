@@ -1,31 +1,32 @@
 //! `cairn backup create`: connects a backup to the volume's metadata and blocks.
 //!
-//! The backup format is implemented in [`crate::archive::backup`]. This module opens the target,
+//! The backup format is implemented in [`cairnfs_archive::backup`]. This module opens the target,
 //! and supplies a consistent view of the tree.
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::create::plaintext::PlannedTarget;
+use cairnfs_archive::backup::create::{Created, Source, create};
+use cairnfs_archive::backup::error::BackupError;
+use cairnfs_archive::backup::patterns::Patterns;
+use cairnfs_archive::backup::repository::{Access, Repository};
+use cairnfs_archive::io_error;
+use cairnfs_backends::EncryptionChoice;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{BackendId, Cid, FileKind, cid, hex};
+use cairnfs_replication::Wanted;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{known_backend, resolve};
+use cairnfs_volume::protocol::operations::backup::{BackupRecord, CreateBackup};
+
 use super::damage::Evidence;
 use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
 use super::target::{Job, check_plaintext};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::backup::Location;
-use crate::archive::backup::create::plaintext::PlannedTarget;
-use crate::archive::backup::create::{Created, Source, create};
-use crate::archive::backup::error::BackupError;
-use crate::archive::backup::patterns::Patterns;
-use crate::archive::backup::repository::{Access, Repository};
-use crate::archive::io_error;
-use crate::backends::EncryptionChoice;
-use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
-use crate::replication::Wanted;
-use crate::types::error::{Result, failed, usage};
-use crate::types::input::time::rfc3339;
-use crate::types::{BackendId, Cid, FileKind, cid, hex};
-use crate::volume::Volume;
-use crate::volume::lookup::{known_backend, resolve};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CreateBackup>()];
 
@@ -35,7 +36,7 @@ const CACHE_FOLDER: &str = "backup-cache";
 
 impl Operation for CreateBackup {
     fn run(self, context: Context<'_>) -> Result<Created> {
-        crate::backends::forget_rejected_passwords();
+        cairnfs_backends::forget_rejected_passwords();
         create_backup(&mut Job::of(context), &self)
     }
 }

@@ -7,27 +7,27 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::backup::check::{Verified, recheck};
+use cairnfs_archive::backup::create::is_backup_of;
+use cairnfs_archive::backup::error::BackupError;
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_archive::backup::restore::Restored;
+use cairnfs_archive::backup::{Location, Progress};
+use cairnfs_base::runtime::{Clock, SystemClock, if_exists};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Timestamp, VolumeId, cid, hex};
+use cairnfs_volume::identity::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::log::BackupLog;
-use crate::archive::backup::check::{Verified, recheck};
-use crate::archive::backup::create::is_backup_of;
-use crate::archive::backup::error::BackupError;
-use crate::archive::backup::manifest::Problems;
-use crate::archive::backup::repository::Repository;
-use crate::archive::backup::restore::Restored;
-use crate::archive::backup::{Location, Progress};
-use crate::runtime::{Clock, SystemClock, if_exists};
-use crate::types::error::{Result, failed};
-use crate::types::{Timestamp, VolumeId, cid, hex};
-use crate::volume::identity::Identity;
 
 const RECORD_PREFIX: &str = "damage-";
 
 /// What the last check of a target has found. Only a target that has had damage has a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct DamageRecord {
+pub struct DamageRecord {
     /// The target, without secrets.
     pub target: String,
     pub checked: Timestamp,
@@ -41,7 +41,7 @@ pub(crate) struct DamageRecord {
 
 /// What an operation has learnt about a target, or done to it.
 #[derive(Clone, Copy)]
-pub(crate) enum Evidence<'e> {
+pub enum Evidence<'e> {
     Verified(&'e Verified),
     /// A restore or a drill has ended.
     Restored(&'e Restored),
@@ -78,7 +78,7 @@ impl DamageRecord {
     }
 
     /// Returns the records of the targets that have damaged backups of the volume in `dir`.
-    pub fn with_damaged_backups(dir: &Path) -> impl Iterator<Item = Self> + use<> {
+    pub(crate) fn with_damaged_backups(dir: &Path) -> impl Iterator<Item = Self> + use<> {
         let records = BackupLog::of(dir).records::<Self>(RECORD_PREFIX);
         records.into_iter().map(|(_, record)| record).filter(|record| !record.backups.is_empty())
     }
@@ -200,7 +200,7 @@ impl Reviewer<'_> {
 ///
 /// A failure is only logged, and leaves the record as it was. The operation that has supplied the
 /// evidence has its own result.
-pub(crate) fn review(
+pub fn review(
     volumes: &[PathBuf],
     target: &Repository,
     evidence: Evidence<'_>,

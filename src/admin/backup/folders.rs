@@ -7,15 +7,18 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::repository::{Encryption, Repository};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::config::Config;
+use cairnfs_volume::protocol::operations::backup::{
+    AddBackupFolder, DescribeTarget, TargetDescription,
+};
+use cairnfs_volume::record_event;
+
 use super::target::{Job, LocatedTarget, locate, settings};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::backup::Location;
-use crate::archive::backup::repository::{Encryption, Repository};
-use crate::config::Config;
-use crate::metadata::EventKind;
-use crate::protocol::operations::backup::{AddBackupFolder, DescribeTarget, TargetDescription};
-use crate::types::error::{Result, failed, usage};
-use crate::volume::record_event;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<AddBackupFolder>(), register::<DescribeTarget>()];

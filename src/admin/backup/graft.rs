@@ -7,22 +7,23 @@
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 
+use cairnfs_archive::backup::error::{BackupError, catch_damage};
+use cairnfs_archive::backup::restore::graft::{Graft, GraftChange, GraftFailure};
+use cairnfs_archive::{Allowance, Interruptible};
+use cairnfs_base::content::ContentError;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, cid};
+use cairnfs_metadata::{NewNode, Origin, SetAttributes};
+use cairnfs_vfs::{HIDDEN, Making, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::block_pipe::request_block;
+use cairnfs_volume::protocol::operations::backup::MakeGrafts;
+
 use super::intake::{Intake, Role};
 use super::interruption::Interruption;
 use super::transfer::{client_output, client_path};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::backup::error::{BackupError, catch_damage};
-use crate::archive::backup::restore::graft::{Graft, GraftChange, GraftFailure};
-use crate::archive::{Allowance, Interruptible};
-use crate::content::ContentError;
-use crate::metadata::{NewNode, Origin, SetAttributes};
-use crate::protocol::block_pipe::request_block;
-use crate::protocol::operations::backup::MakeGrafts;
-use crate::types::error::{Result, failed, usage};
-use crate::types::{Cid, FileKind, Ino, Name, cid};
-use crate::vfs::{HIDDEN, Making, VfsError};
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<MakeGrafts>()];
 

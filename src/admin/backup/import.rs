@@ -10,6 +10,22 @@
 
 use std::collections::HashMap;
 
+use cairnfs_archive::backup::Progress;
+use cairnfs_archive::backup::browse::{Browser, Visit, Walk};
+use cairnfs_archive::backup::error::{BackupError, catch_damage};
+use cairnfs_archive::backup::manifest::Entry;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_base::content::unescape_name;
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_base::types::{
+    BackendId, Cid, FileKind, Ino, Name, Timestamp, acl, printable, printable_path,
+};
+use cairnfs_metadata::{Checks, NewNode, QuotaLimits, SetAttributes};
+use cairnfs_vfs::{Making, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::backup::{ImportBackup, ImportedBackup};
+use cairnfs_volume::protocol::operations::pins::What;
+use cairnfs_volume::spool::Spool;
 use data_encoding::BASE64;
 
 use super::create::known_location;
@@ -18,24 +34,8 @@ use super::intake::{Intake, Role, await_copies};
 use super::interruption::Interruption;
 use super::target::Job;
 use super::transfer::{create_atomically, resolve_new_entry};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::replicate_to::replicate_to;
-use crate::archive::backup::Progress;
-use crate::archive::backup::browse::{Browser, Visit, Walk};
-use crate::archive::backup::error::{BackupError, catch_damage};
-use crate::archive::backup::manifest::Entry;
-use crate::archive::backup::repository::Repository;
-use crate::content::unescape_name;
-use crate::metadata::{Checks, NewNode, QuotaLimits, SetAttributes};
-use crate::protocol::operations::backup::{ImportBackup, ImportedBackup};
-use crate::protocol::operations::pins::What;
-use crate::types::error::{Error, Result, failed};
-use crate::types::{
-    BackendId, Cid, FileKind, Ino, Name, Timestamp, acl, printable, printable_path,
-};
-use crate::vfs::{Making, VfsError};
-use crate::volume::Volume;
-use crate::volume::spool::Spool;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::replicate_to::replicate_to;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ImportBackup>()];
 
@@ -279,83 +279,75 @@ impl TreeBuilder<'_, '_> {
 
 impl Operation for ImportBackup {
     fn run(self, context: Context<'_>) -> Result<ImportedBackup> {
-        crate::backends::forget_rejected_passwords();
+        cairnfs_backends::forget_rejected_passwords();
         let mut job = Job::of(context);
         let volume = job.volume;
         let backend = self.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
         let target = job.open_named(&self.target)?;
-        job.watch(&target, |job| self.import(job, &target, backend))
+        job.watch(&target, |job| import(self, job, &target, backend))
     }
 }
 
-impl ImportBackup {
-    /// Restores the backup from `target`, and copies the files to `backend` too.
-    fn import(
-        self,
-        job: &mut Job<'_>,
-        target: &Repository,
-        backend: Option<BackendId>,
-    ) -> Result<ImportedBackup> {
-        let volume = job.volume;
-        let manifest = target.select(self.at.as_deref())?;
-        let destination = self.to.unwrap_or_else(|| format!("restored-{}", manifest.id).into());
-        // Refuse an existing destination before the backup's tree is read.
-        resolve_new_entry(volume, &destination)?;
+/// Restores the backup from `target`, and copies the files to `backend` too.
+fn import(
+    request: ImportBackup,
+    job: &mut Job<'_>,
+    target: &Repository,
+    backend: Option<BackendId>,
+) -> Result<ImportedBackup> {
+    let volume = job.volume;
+    let manifest = target.select(request.at.as_deref())?;
+    let destination = request.to.unwrap_or_else(|| format!("restored-{}", manifest.id).into());
+    // Refuse an existing destination before the backup's tree is read.
+    resolve_new_entry(volume, &destination)?;
 
-        let mut browser = Browser::open(target)?;
-        let top = browser.find(&manifest, &self.path)?;
-        job.run("the restore", |progress| browser.expect_files(&top, progress))?;
+    let mut browser = Browser::open(target)?;
+    let top = browser.find(&manifest, &request.path)?;
+    job.run("the restore", |progress| browser.expect_files(&top, progress))?;
 
-        let mut report = ImportedBackup { id: manifest.id, ..ImportedBackup::default() };
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let interruption = Interruption::of_client(volume, job.client);
-        let created = create_atomically(
-            volume,
-            job.mountpoint,
-            &destination,
-            spool,
-            |making, parent, name| {
-                let mut builder = TreeBuilder {
-                    volume,
-                    making,
-                    intake: Intake::new(volume, making, &interruption),
-                    browser: &mut browser,
-                    loaded_bytes: 0,
-                    report: &mut report,
-                    links: HashMap::new(),
-                    quotas: Vec::new(),
-                };
+    let mut report = ImportedBackup { id: manifest.id, ..ImportedBackup::default() };
+    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let interruption = Interruption::of_client(volume, job.client);
+    let created =
+        create_atomically(volume, job.mountpoint, &destination, spool, |making, parent, name| {
+            let mut builder = TreeBuilder {
+                volume,
+                making,
+                intake: Intake::new(volume, making, &interruption),
+                browser: &mut browser,
+                loaded_bytes: 0,
+                report: &mut report,
+                links: HashMap::new(),
+                quotas: Vec::new(),
+            };
 
-                let walk = Walk::new(&self.path, top);
-                job.run("the restore", |progress| builder.build(walk, parent, name, progress))?;
-                Ok(builder.quotas)
-            },
-        )?;
-        drop(browser);
-        if report.damaged.count > 0 {
-            job.review(target, Evidence::Damage);
-        }
-
-        report.path = format!("/{}", created.display_path.trim_matches('/'));
-        for quota in created.output {
-            if let Err(error) = quota.apply(volume) {
-                report.warnings.add(&quota.path, format_args!("cannot set the quota: {error}"));
-                report.unset_attributes += 1;
-            }
-        }
-
-        if let Some(shortage) = await_copies(volume, &destination, &report.damaged, job.progress)? {
-            report.warnings.add(&self.path, shortage);
-        }
-
-        if let Some(id) = backend.filter(|id| !id.is_local()) {
-            let selectors = [What::Path(destination)];
-            let wait = true;
-            let result =
-                replicate_to(volume, job.client, &selectors, id.as_str(), wait, job.progress);
-            result.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
-        }
-
-        Ok(report)
+            let walk = Walk::new(&request.path, top);
+            job.run("the restore", |progress| builder.build(walk, parent, name, progress))?;
+            Ok(builder.quotas)
+        })?;
+    drop(browser);
+    if report.damaged.count > 0 {
+        job.review(target, Evidence::Damage);
     }
+
+    report.path = format!("/{}", created.display_path.trim_matches('/'));
+    for quota in created.output {
+        if let Err(error) = quota.apply(volume) {
+            report.warnings.add(&quota.path, format_args!("cannot set the quota: {error}"));
+            report.unset_attributes += 1;
+        }
+    }
+
+    if let Some(shortage) = await_copies(volume, &destination, &report.damaged, job.progress)? {
+        report.warnings.add(&request.path, shortage);
+    }
+
+    if let Some(id) = backend.filter(|id| !id.is_local()) {
+        let selectors = [What::Path(destination)];
+        let wait = true;
+        let result = replicate_to(volume, job.client, &selectors, id.as_str(), wait, job.progress);
+        result.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
+    }
+
+    Ok(report)
 }

@@ -11,19 +11,19 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_base::content::{ContentError, FileBuilder, FileVisitor, Profile, Subtree, visit_file};
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_base::types::{Block, ByteSize, Cid, Ino};
+use cairnfs_metadata::{Origin, SetAttributes};
+use cairnfs_store::{CommitGuard, RESERVE_BYTES};
+use cairnfs_vfs::{GraftContent, Making, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::handler::Progress;
 
 use super::interruption::Interruption;
-use crate::admin::files::info::sync;
-use crate::archive::backup::manifest::Problems;
-use crate::content::{ContentError, FileBuilder, FileVisitor, Profile, Subtree, visit_file};
-use crate::metadata::{Origin, SetAttributes};
-use crate::protocol::handler::Progress;
-use crate::store::{CommitGuard, RESERVE_BYTES};
-use crate::types::error::{Error, Result, failed};
-use crate::types::{Block, ByteSize, Cid, Ino};
-use crate::vfs::{GraftContent, Making, VfsError};
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
+use crate::files::info::sync;
 
 /// Size of each batch of blocks that is appended to the store.
 const BATCH_BYTES: u64 = 4 << 20;

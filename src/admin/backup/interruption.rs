@@ -7,10 +7,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_volume::Volume;
 use parking_lot::Mutex;
-
-use crate::types::error::{Result, failed};
-use crate::volume::Volume;
 
 /// Minimum interval between two probes of the client and the lock file.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,20 +8,20 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use cairnfs_archive::backup::Location;
+use cairnfs_backends::{
+    BackendError, BackendSpec, ObjectLock, Renewed, object_lock, with_recorded_lock,
+};
+use cairnfs_base::runtime::{Bridge, Next, Schedule, Worker};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{cid, hex};
+use cairnfs_replication::{AlarmKind, Events};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::status::safety::LockExpiry;
+use cairnfs_volume::safety::BACKUP_LOCK_ALARM;
 use serde::{Deserialize, Serialize};
 
 use super::log::BackupLog;
-use crate::archive::backup::Location;
-use crate::backends::{
-    BackendError, BackendSpec, ObjectLock, Renewed, object_lock, with_recorded_lock,
-};
-use crate::protocol::operations::status::safety::LockExpiry;
-use crate::replication::{AlarmKind, Events};
-use crate::runtime::{Bridge, Next, Schedule, Worker};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{cid, hex};
-use crate::volume::Volume;
-use crate::volume::safety::BACKUP_LOCK_ALARM;
 
 const RECORD_PREFIX: &str = "lock-";
 const NOT_LOCKED: &str = "the target must be a writable s3:// URL with lock=";
@@ -84,20 +84,20 @@ pub(crate) fn test_lock(target: &Location) -> Result<()> {
 }
 
 /// Renews the locks of a target.
-pub(crate) fn renew(target: &Location) -> Result<Renewed> {
+pub fn renew(target: &Location) -> Result<Renewed> {
     let url = locked_url(target)?.ok_or_else(|| usage(NOT_LOCKED))?;
     with_lock(&url, async |lock| lock.renew().await)
 }
 
 /// Deletes a target's record of its last renewal, so that a URL without `lock=` no longer locks it.
 /// Returns whether the target was locked.
-pub(crate) fn stop(target: &Location) -> Result<bool> {
+pub fn stop(target: &Location) -> Result<bool> {
     let Some(url) = locked_url(target)? else { return Ok(false) };
     with_lock(&url, async |lock| lock.forget().await).map(|()| true)
 }
 
 /// The locked targets that a volume has made backups to. Its backup log has a record for each.
-pub(crate) struct LockedTargets {
+pub struct LockedTargets {
     log: BackupLog,
 }
 
@@ -168,7 +168,7 @@ impl LockedTargets {
     }
 
     /// Returns when the locks of each target expire.
-    pub fn expiries(&self) -> Vec<LockExpiry> {
+    pub(crate) fn expiries(&self) -> Vec<LockExpiry> {
         let mut expiries = Vec::new();
         for (_, record) in self.log.records::<LockRecord>(RECORD_PREFIX) {
             if let Some(renewal) = record.renewed {

@@ -6,21 +6,20 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::backup::Location;
+use cairnfs_backends::mount_point_of;
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Result, failed, not_found};
+use cairnfs_base::types::{cid, hex, printable};
+use cairnfs_volume::protocol::operations::backup::BackupRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::archive::backup::Location;
-use crate::backends::mount_point_of;
-use crate::protocol::operations::backup::BackupRecord;
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Result, failed, not_found};
-use crate::types::{cid, hex, printable};
 
 const LAST_BACKUP_FILE: &str = "backup.json";
 const LAST_DRILL_FILE: &str = "drill.json";
 
 /// The folder of a volume's backup log, which has one small file for each record.
-pub(crate) struct BackupLog {
+pub struct BackupLog {
     folder: PathBuf,
 }
 
@@ -88,15 +87,15 @@ impl BackupLog {
         std::fs::remove_file(self.folder.join(name))
     }
 
-    pub fn last_backup(&self) -> Option<BackupRecord> {
+    pub(crate) fn last_backup(&self) -> Option<BackupRecord> {
         self.read_record(LAST_BACKUP_FILE)
     }
 
-    pub fn last_drill(&self) -> Option<BackupRecord> {
+    pub(crate) fn last_drill(&self) -> Option<BackupRecord> {
         self.read_record(LAST_DRILL_FILE)
     }
 
-    pub fn note_backup(&self, record: &BackupRecord) {
+    pub(crate) fn note_backup(&self, record: &BackupRecord) {
         self.write_record(LAST_BACKUP_FILE, record);
     }
 
@@ -105,7 +104,7 @@ impl BackupLog {
     }
 
     /// Remembers where the disk of a directory target is mounted.
-    pub fn note_target(&self, target: &Location) {
+    pub(crate) fn note_target(&self, target: &Location) {
         let Location::Directory(path) = target else { return };
         let current_mount = mount_point_of(path).map(|mount| mount.into_os_string().into_vec());
         let recorded_mount = std::fs::read(self.folder.join(target_record_name(path))).ok();
@@ -116,7 +115,7 @@ impl BackupLog {
 
     /// Fails if the target was last seen on a disk that is not mounted now. Its backups would
     /// otherwise go to the disk below the empty mountpoint.
-    pub fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
+    pub(crate) fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
         let recorded =
             if_exists(std::fs::read(self.folder.join(target_record_name(path)))).map_err(failed)?;

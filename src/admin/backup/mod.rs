@@ -3,19 +3,19 @@
 //! The formats are implemented in the `archive` layer. These modules connect them to an open
 //! volume.
 
-pub(crate) mod car_import;
+pub mod car_import;
 pub(crate) mod create;
-pub(crate) mod damage;
+pub mod damage;
 pub(crate) mod folders;
 pub(crate) mod graft;
 pub(crate) mod import;
 mod intake;
 pub(crate) mod interruption;
-pub(crate) mod locks;
-pub(crate) mod log;
+pub mod locks;
+pub mod log;
 pub(crate) mod publication;
 pub(crate) mod remote;
-pub(crate) mod target;
+pub mod target;
 pub(crate) mod transfer;
 pub(crate) mod tree_copy;
 mod unreadable;

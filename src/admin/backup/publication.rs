@@ -8,17 +8,18 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-use super::transfer::{Contents, add_file_to_error, client_output, take_cut, write_archive};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::backup::manifest::Problems;
-use crate::metadata::{InodeRecord, MetadataError, Principal, TreeView};
-use crate::protocol::operations::archive::publication::{
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::{FileKind, Ino, Name, counted, printable_path};
+use cairnfs_metadata::{InodeRecord, MetadataError, Principal, TreeView};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
+use cairnfs_volume::protocol::operations::archive::publication::{
     ExportPublication, ExportedPublication, SensitiveFiles, sensitive_lines,
 };
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{FileKind, Ino, Name, counted, printable_path};
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, split_path, vfs_failure};
+
+use super::transfer::{Contents, add_file_to_error, client_output, take_cut, write_archive};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ExportPublication>()];
 

@@ -6,27 +6,28 @@
 
 use std::io::Write;
 
+use cairnfs_archive::backup::browse::download::Download;
+use cairnfs_archive::backup::browse::{Browser, ListedBackups};
+use cairnfs_archive::backup::check::{Verified, verify};
+use cairnfs_archive::backup::create::Created;
+use cairnfs_archive::backup::prune::{Pruned, Pruning, prune};
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_archive::backup::restore::{Restored, drill};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{FileKind, printable_path};
+use cairnfs_volume::protocol::operations::backup::{
+    BackupChange, BackupDirectory, BackupRecord, BrowseBackup, ChangeBackup, ChangedBackup,
+    CreateBackup, DownloadBackup, DrillBackup, ExportBackup, ListBackups, PruneBackups,
+    VerifyBackups,
+};
+
 use super::create::{create_backup, known_location};
 use super::damage::Evidence;
 use super::log::BackupLog;
 use super::target::{Job, LocatedTarget, locate};
 use super::transfer::client_output;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::backup::browse::download::Download;
-use crate::archive::backup::browse::{Browser, ListedBackups};
-use crate::archive::backup::check::{Verified, verify};
-use crate::archive::backup::create::Created;
-use crate::archive::backup::prune::{Pruned, Pruning, prune};
-use crate::archive::backup::repository::Repository;
-use crate::archive::backup::restore::{Restored, drill};
-use crate::protocol::operations::backup::{
-    BackupChange, BackupDirectory, BackupRecord, BrowseBackup, ChangeBackup, ChangedBackup,
-    CreateBackup, DownloadBackup, DrillBackup, ExportBackup, ListBackups, PruneBackups,
-    VerifyBackups,
-};
-use crate::types::error::{Result, usage};
-use crate::types::input::time::rfc3339;
-use crate::types::{FileKind, printable_path};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ExportBackup>(),
@@ -80,29 +81,27 @@ impl Operation for BrowseBackup {
     fn run(self, context: Context<'_>) -> Result<BackupDirectory> {
         let mut job = Job::of(context);
         let target = job.open_named(&self.target)?;
-        job.watch(&target, |_| self.list(&target))
+        job.watch(&target, |_| list(&self, &target))
     }
 }
 
-impl BrowseBackup {
-    fn list(&self, target: &Repository) -> Result<BackupDirectory> {
-        let manifest = target.select(self.at.as_deref())?;
-        let mut browser = Browser::open(target)?;
-        let directory = browser.find(&manifest, &self.path)?;
-        if directory.kind != FileKind::Directory {
-            return Err(usage(format!("{} is not a directory", printable_path(&self.path))));
-        }
-
-        // One entry beyond the limit shows whether another page follows.
-        let mut entries = browser.page(&self.path, &directory, &self.after, self.limit + 1)?;
-        let has_more = entries.len() > self.limit;
-        entries.truncate(self.limit);
-        let last_name = entries.last().and_then(|entry| entry.href.rsplit('/').next());
-        let next = if has_more { last_name.map(str::to_owned) } else { None };
-
-        let created = rfc3339(manifest.created);
-        Ok(BackupDirectory { id: manifest.id, created, source: manifest.path, entries, next })
+fn list(request: &BrowseBackup, target: &Repository) -> Result<BackupDirectory> {
+    let manifest = target.select(request.at.as_deref())?;
+    let mut browser = Browser::open(target)?;
+    let directory = browser.find(&manifest, &request.path)?;
+    if directory.kind != FileKind::Directory {
+        return Err(usage(format!("{} is not a directory", printable_path(&request.path))));
     }
+
+    // One entry beyond the limit shows whether another page follows.
+    let mut entries = browser.page(&request.path, &directory, &request.after, request.limit + 1)?;
+    let has_more = entries.len() > request.limit;
+    entries.truncate(request.limit);
+    let last_name = entries.last().and_then(|entry| entry.href.rsplit('/').next());
+    let next = if has_more { last_name.map(str::to_owned) } else { None };
+
+    let created = rfc3339(manifest.created);
+    Ok(BackupDirectory { id: manifest.id, created, source: manifest.path, entries, next })
 }
 
 impl Operation for DownloadBackup {
@@ -110,29 +109,32 @@ impl Operation for DownloadBackup {
         let mut job = Job::of(context);
         let out = client_output(job.client, self.fd)?;
         let target = job.open_named(&self.target)?;
-        job.watch(&target, |job| self.download(job, &target, out))
+        job.watch(&target, |job| download(&self, job, &target, out))
     }
 }
 
-impl DownloadBackup {
-    fn download(&self, job: &mut Job<'_>, target: &Repository, mut out: impl Write) -> Result<()> {
-        let manifest = target.select(self.at.as_deref())?;
-        let mut browser = Browser::open(target)?;
-        let top = browser.find(&manifest, &self.path)?;
-        if !self.as_tar && top.kind != FileKind::File {
-            return Err(usage(format!("/{} is not a regular file", printable_path(&self.path))));
-        }
-
-        let name = self.path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
-        job.run("the download", |progress| {
-            let download = Download::new(&mut browser, &mut out, progress)?;
-            if self.as_tar {
-                download.tar(name.unwrap_or(manifest.id.as_bytes()), top)
-            } else {
-                download.file(&top)
-            }
-        })
+fn download(
+    request: &DownloadBackup,
+    job: &mut Job<'_>,
+    target: &Repository,
+    mut out: impl Write,
+) -> Result<()> {
+    let manifest = target.select(request.at.as_deref())?;
+    let mut browser = Browser::open(target)?;
+    let top = browser.find(&manifest, &request.path)?;
+    if !request.as_tar && top.kind != FileKind::File {
+        return Err(usage(format!("/{} is not a regular file", printable_path(&request.path))));
     }
+
+    let name = request.path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
+    job.run("the download", |progress| {
+        let download = Download::new(&mut browser, &mut out, progress)?;
+        if request.as_tar {
+            download.tar(name.unwrap_or(manifest.id.as_bytes()), top)
+        } else {
+            download.file(&top)
+        }
+    })
 }
 
 impl Operation for VerifyBackups {

@@ -8,28 +8,29 @@
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_archive::backup::create::plaintext::PlannedTarget;
+use cairnfs_archive::backup::error::BackupError;
+use cairnfs_archive::backup::keys::Credentials;
+use cairnfs_archive::backup::repository::{Access, Repository};
+use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_archive::backup::{self, Location};
+use cairnfs_backends::{EncryptionChoice, overlaps};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::printable;
+use cairnfs_volume::Volume;
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::backup::TargetName;
+
 use super::damage::{Evidence, review};
 use super::interruption::Interruption;
-use crate::admin::operation::Context;
-use crate::archive::backup::create::plaintext::PlannedTarget;
-use crate::archive::backup::error::BackupError;
-use crate::archive::backup::keys::Credentials;
-use crate::archive::backup::repository::{Access, Repository};
-use crate::archive::backup::schedule::ScheduleSpec;
-use crate::archive::backup::{self, Location};
-use crate::backends::{EncryptionChoice, overlaps};
-use crate::config::Settings;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::backup::TargetName;
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::printable;
-use crate::volume::Volume;
+use crate::operation::Context;
 
 /// Number of steps between progress reports.
 const STEPS_PER_REPORT: u64 = 64;
 
 /// Reads the current `cairn.toml`, with the schedules as they take effect.
-pub(crate) fn settings(volume: &Volume) -> Result<Settings> {
+pub fn settings(volume: &Volume) -> Result<Settings> {
     let mut settings = Settings::load(&volume.dir).map_err(usage)?;
     ScheduleSpec::share_removable_targets(&mut settings.schedules);
     Ok(settings)
@@ -82,7 +83,7 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
         folders.iter().map(Path::new).find(|folder| is_plain_path && path.starts_with(folder))
     else {
         let folder_list = printable(&folders.join(" or "));
-        let shown = printable(&crate::backends::url_secrets::without_secrets(text));
+        let shown = printable(&cairnfs_backends::url_secrets::without_secrets(text));
         return Err(denied(format!("{shown} is outside the backup folders"))
             .with_hint(format!("use a path in {folder_list}")));
     };

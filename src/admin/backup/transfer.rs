@@ -12,27 +12,27 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-
-use super::interruption::Interruption;
-use super::unreadable::{Unreadable, find_unreadable, locate_block};
-use crate::admin::files::names::{EntryPath, NameEditor};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::pieces::write::{check_piece_size, write_pieces};
-use crate::archive::{self, ArchiveError, ExportReport, MetadataEncoder, Preamble};
-use crate::content::{DirectoryEntry, Link, Profile, build_directory};
-use crate::metadata::{Change, DIRECTORY_PROFILE, DentryRecord, MetadataError, TreeView};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::archive::{
+use cairnfs_archive::pieces::write::{check_piece_size, write_pieces};
+use cairnfs_archive::{self as archive, ArchiveError, ExportReport, MetadataEncoder, Preamble};
+use cairnfs_base::content::{DirectoryEntry, Link, Profile, build_directory};
+use cairnfs_base::runtime::{Streamed, failpoint};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid, printable_path};
+use cairnfs_metadata::{Change, DIRECTORY_PROFILE, DentryRecord, MetadataError, TreeView};
+use cairnfs_vfs::{Cut, HIDDEN, Making};
+use cairnfs_volume::lookup::{known_backend, resolve, split_path, vfs_failure};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::archive::{
     Export, ExportBackend, ExportPieces, ExportedBackend, ExportedPieces, ExportedTree, Import,
     MetadataLayout,
 };
-use crate::runtime::{Streamed, failpoint};
-use crate::types::error::{Error, ErrorCode, Result, damaged, failed, not_found, usage};
-use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid, printable_path};
-use crate::vfs::{Cut, HIDDEN, Making};
-use crate::volume::lookup::{known_backend, resolve, split_path, vfs_failure};
-use crate::volume::spool::Spool;
-use crate::volume::{Volume, blocks};
+use cairnfs_volume::spool::Spool;
+use cairnfs_volume::{Volume, blocks};
+
+use super::interruption::Interruption;
+use super::unreadable::{Unreadable, find_unreadable, locate_block};
+use crate::files::names::{EntryPath, NameEditor};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<Export>(),
@@ -53,7 +53,7 @@ pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
 }
 
 /// Opens a client's file descriptor for writing.
-pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
+pub(crate) fn client_output(pid: i32, fd: i32) -> Result<File> {
     let file = File::options().write(true).open(client_path(pid, fd));
     file.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }

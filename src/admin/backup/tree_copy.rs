@@ -6,14 +6,15 @@
 
 use std::collections::HashMap;
 
+use cairnfs_base::content::ContentError;
+use cairnfs_base::types::error::{Result, damaged, failed};
+use cairnfs_base::types::{Cid, Ino, Name, acl, printable_path};
+use cairnfs_metadata::{Compared, Comparison, NewNode, SetAttributes, TreeNode, TreeView};
+use cairnfs_vfs::Making;
+use cairnfs_volume::Volume;
+
 use super::intake::{Intake, Role};
 use super::interruption::Interruption;
-use crate::content::ContentError;
-use crate::metadata::{Compared, Comparison, NewNode, SetAttributes, TreeNode, TreeView};
-use crate::types::error::{Result, damaged, failed};
-use crate::types::{Cid, Ino, Name, acl, printable_path};
-use crate::vfs::Making;
-use crate::volume::Volume;
 
 /// The source has no eviction thread, so its cache is trimmed after this much data.
 const EVICTION_BYTES: u64 = 256 << 20;

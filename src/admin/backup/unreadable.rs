@@ -7,16 +7,16 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_base::content::{inline_block, parse_node};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Cid, FileKind, Ino, cid};
+use cairnfs_metadata::TreeView;
+use cairnfs_replication::ReplicationError;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::{Volume, blocks};
 
 use super::interruption::Interruption;
-use crate::archive::backup::manifest::Problems;
-use crate::content::{inline_block, parse_node};
-use crate::metadata::TreeView;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::replication::ReplicationError;
-use crate::types::error::{Result, failed};
-use crate::types::{Cid, FileKind, Ino, cid};
-use crate::volume::{Volume, blocks};
 
 /// Maximum number of visited blocks that are remembered, so that a block that repeats within a file
 /// is read only once.

@@ -4,15 +4,16 @@
 //! The token of a request grants an [`Access`]. [`principal`] turns that into the identity whose
 //! permissions are checked. A check that fails returns a `Denied` error.
 
+use cairnfs_base::runtime::User;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{InodeRecord, MetadataError, Principal};
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{split_path, vfs_failure};
+use cairnfs_volume::protocol::auth::Access;
+
 use super::names::EntryPath;
-use crate::metadata::{InodeRecord, MetadataError, Principal};
-use crate::protocol::auth::Access;
-use crate::runtime::User;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::VfsError;
-use crate::volume::Volume;
-use crate::volume::lookup::{split_path, vfs_failure};
 
 /// The sticky bit: only the owner of a file or of its directory may remove the file.
 const STICKY: u32 = 0o1000;
@@ -38,7 +39,7 @@ impl FileOwner {
 ///
 /// # Errors
 /// `Denied` if the user no longer exists.
-pub(crate) fn principal(access: &Access) -> Result<Principal> {
+pub fn principal(access: &Access) -> Result<Principal> {
     Ok(match access {
         // The volume's owner passes every permission check.
         Access::All => Principal::Owner,
@@ -87,7 +88,7 @@ pub(crate) fn find_as(
 ///
 /// # Errors
 /// `Denied`. Other path errors are left to the operation, which reports them more precisely.
-pub(crate) fn authorize_traversal(volume: &Volume, access: &Access, path: &[u8]) -> Result<()> {
+pub fn authorize_traversal(volume: &Volume, access: &Access, path: &[u8]) -> Result<()> {
     if !matches!(access, Access::User(_)) {
         return Ok(());
     }

@@ -1,10 +1,11 @@
 //! Suggests where a restored copy goes: to its own path if that is unused, or else beside it.
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::operations::past::{Destination, SuggestDestination};
-use crate::types::error::{Result, failed};
-use crate::types::{FileKind, Ino, Name};
-use crate::volume::lookup::split_path;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::past::{Destination, SuggestDestination};
+
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<SuggestDestination>()];
 

@@ -3,22 +3,23 @@
 //! Each entry is checked and then changed under the lock of the [`NameEditor`], so two requests
 //! cannot interleave there. An edit is durable before it is reported as a success.
 
+use cairnfs_base::types::error::{Result, busy, failed, not_found, usage};
+use cairnfs_base::types::{FileKind, Ino, printable_path};
+use cairnfs_metadata::{InodeRecord, Principal};
+use cairnfs_vfs::HIDDEN;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::handler::{Expected, Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::files::{EditFiles, EditedFiles, FileEdit};
+
 use super::access::{FileOwner, authorize_change, authorize_traversal, denied, principal};
 use super::names::{EntryPath, ExistingEntry, NameEditor};
 use super::upload::resolve_entry;
-use crate::admin::pin::format::display_path;
-use crate::metadata::{InodeRecord, Principal};
-use crate::protocol::auth::Access;
-use crate::protocol::handler::{Expected, Progress, ProgressReport};
-use crate::protocol::operations::files::{EditFiles, EditedFiles, FileEdit};
-use crate::types::error::{Result, busy, failed, not_found, usage};
-use crate::types::{FileKind, Ino, printable_path};
-use crate::vfs::HIDDEN;
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
+use crate::pin::format::display_path;
 
 /// Applies one edit and makes it durable.
-pub(crate) fn edit(
+pub fn edit(
     volume: &Volume,
     name_editor: &NameEditor,
     EditFiles { path, edit, user }: EditFiles,

@@ -4,20 +4,21 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::format::rfc3339;
-use crate::admin::status::summary::unsynced_message;
-use crate::admin::ticking::with_ticks;
-use crate::metadata::CopyState;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
-use crate::protocol::operations::info::{GetInfo, Info, InfoCopy};
-use crate::replication::{BackendStatus, CopyStatus, WriteResult};
-use crate::types::error::{Result, failed};
-use crate::types::{ByteSize, FileKind, Ino};
-use crate::vfs::VfsError;
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, vfs_failure};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{ByteSize, FileKind, Ino};
+use cairnfs_metadata::CopyState;
+use cairnfs_replication::{BackendStatus, CopyStatus, WriteResult};
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, vfs_failure};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::files::{GetCid, PathCid, SyncPath, SyncedPath};
+use cairnfs_volume::protocol::operations::info::{GetInfo, Info, InfoCopy};
+
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::format::rfc3339;
+use crate::status::summary::unsynced_message;
+use crate::ticking::with_ticks;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<GetInfo>(), register::<GetCid>(), register::<SyncPath>()];
@@ -43,7 +44,7 @@ impl Operation for SyncPath {
 }
 
 /// Returns the details and replicas of a file or directory.
-pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
+pub fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     let (ino, display_path) = resolve(volume, path)?;
     let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &display_path))?;
     let is_directory = info.inode.kind == FileKind::Directory;
@@ -123,7 +124,7 @@ fn sync_with_progress(
 }
 
 /// Waits until a path reaches its policy's durability level, or cannot make progress.
-pub(crate) fn sync(volume: &Volume, path: &[u8], progress: Progress<'_>) -> Result<SyncedPath> {
+pub fn sync(volume: &Volume, path: &[u8], progress: Progress<'_>) -> Result<SyncedPath> {
     let (ino, display_path) = resolve(volume, path)?;
     volume.replicator.probe_removable_disks();
     let result = sync_with_progress(volume, ino, progress)?;

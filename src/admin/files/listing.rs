@@ -4,20 +4,21 @@
 //! order, or by a search of the subtree. Each of these has its own kind of cursor. The second step
 //! reads the attributes of the selected entries, and their pins.
 
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{FileKind, Ino, path_in_url, printable_path};
+use cairnfs_metadata::MetadataError;
+use cairnfs_vfs::{HIDDEN, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
+
 use super::sorted::sorted_page;
 use super::tree_walk::TreeWalk;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::cursor::{cursor_error, cursor_of_position, position_of_cursor};
-use crate::admin::pin::format::{display_path, listed_pin, rfc3339};
-use crate::admin::pin::list::MAX_EXAMINED;
-use crate::admin::pin::select::content_of;
-use crate::metadata::MetadataError;
-use crate::protocol::operations::files::{FileListing, ListFiles, ListedEntry};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{FileKind, Ino, path_in_url, printable_path};
-use crate::vfs::{HIDDEN, VfsError};
-use crate::volume::Volume;
-use crate::volume::lookup::resolve;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::cursor::{cursor_error, cursor_of_position, position_of_cursor};
+use crate::pin::format::{display_path, listed_pin, rfc3339};
+use crate::pin::list::MAX_EXAMINED;
+use crate::pin::select::content_of;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListFiles>()];
 

@@ -10,41 +10,40 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
+use cairnfs_backends::node::Found;
+use cairnfs_base::runtime::Directory;
+use cairnfs_base::runtime::own_mount::MountedEntry;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed};
+use cairnfs_base::types::{FileKind, Ino, Name, printable_path};
+use cairnfs_metadata::{Checks, InodeRecord, MetadataError, RenameMode};
+use cairnfs_replication::ContentName;
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::mountpoint::present_path;
+use cairnfs_volume::protocol::handler::Expected;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, RenameFlags};
 use rustix::io::Errno;
-
-use crate::metadata::{Checks, InodeRecord, MetadataError, RenameMode};
-use crate::node::Found;
-use crate::protocol::handler::Expected;
-use crate::replication::ContentName;
-use crate::runtime::Directory;
-use crate::runtime::own_mount::MountedEntry;
-use crate::types::error::{Error, ErrorCode, Result, busy, failed};
-use crate::types::{FileKind, Ino, Name, printable_path};
-use crate::vfs::VfsError;
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
-use crate::volume::mountpoint::present_path;
 
 /// The advice that follows "already exists" when an upload is refused. Those two words must stay:
 /// the dashboard's `upload.js` looks for them, because the API's error code is just `busy`.
 const HOW_TO_REPLACE: &str = "send its ETag as If-Match to replace it, or use `replace=true`";
 
 /// Replaces [`HOW_TO_REPLACE`] with `advice` in the text of an API error.
-pub(crate) fn with_replace_advice(detail: &str, advice: &str) -> String {
+pub fn with_replace_advice(detail: &str, advice: &str) -> String {
     detail.replace(HOW_TO_REPLACE, advice)
 }
 
 /// Changes directory entries for HTTP requests, through the mount if there is one.
-pub(crate) struct NameEditor {
+pub struct NameEditor {
     mountpoint: Option<PathBuf>,
     /// Serializes changes, so that each one sees the result of the previous one.
     lock: Mutex<()>,
 }
 
 /// A directory entry and the names of its ancestors.
-pub(crate) struct EntryPath {
+pub struct EntryPath {
     pub parents: Vec<Name>,
     /// Inode of the parent directory.
     pub parent: Ino,
@@ -54,7 +53,7 @@ pub(crate) struct EntryPath {
 }
 
 /// The inode that an [`EntryPath`] refers to.
-pub(crate) struct ExistingEntry {
+pub struct ExistingEntry {
     pub ino: Ino,
     pub record: InodeRecord,
 }
@@ -81,7 +80,7 @@ fn change_error(error: &io::Error, path: &str) -> Error {
 
 impl EntryPath {
     /// Fails with `Denied` if an immutable or append-only flag forbids changing the entry.
-    pub fn check_flags(&self, volume: &Volume) -> Result<()> {
+    pub(crate) fn check_flags(&self, volume: &Volume) -> Result<()> {
         let result = volume.namespace.tree.permit_entry_change(self.parent, &self.name);
         result.map_err(|error| vfs_failure(error.into(), &self.display_path))
     }
@@ -266,7 +265,7 @@ impl NameEditor {
 }
 
 /// Describes a file or a directory for HTTP clients. Returns `None` for any other kind of inode.
-pub(crate) fn describe_inode(ino: Ino, record: &InodeRecord) -> Option<Found> {
+pub fn describe_inode(ino: Ino, record: &InodeRecord) -> Option<Found> {
     let is_directory = match record.kind {
         FileKind::Directory => true,
         FileKind::File => false,

@@ -3,14 +3,15 @@
 //! It checks the permissions, the precondition and the state of the volume without changing
 //! anything, and describes the entry that would be removed.
 
+use cairnfs_base::types::FileKind;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found};
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::operations::http::{CheckRemoval, RemovalPreview};
+
 use super::access::{authorize_change, authorize_traversal};
 use super::names::ExistingEntry;
 use super::upload::resolve_entry;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::auth::Access;
-use crate::protocol::operations::http::{CheckRemoval, RemovalPreview};
-use crate::types::FileKind;
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CheckRemoval>()];
 

@@ -7,15 +7,15 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{FileKind, Ino, path_in_url};
+use cairnfs_metadata::MetadataError;
+use cairnfs_vfs::{HIDDEN, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::files::{FileOrder, SortBy};
 use percent_encoding::percent_decode_str;
 
-use crate::admin::pin::cursor::cursor_error;
-use crate::metadata::MetadataError;
-use crate::protocol::operations::files::{FileOrder, SortBy};
-use crate::types::error::{Result, busy, failed};
-use crate::types::{FileKind, Ino, path_in_url};
-use crate::vfs::{HIDDEN, VfsError};
-use crate::volume::Volume;
+use crate::pin::cursor::cursor_error;
 
 /// Number of entries read from the metadata at once.
 const ENTRIES_PER_READ: usize = 4096;

@@ -5,12 +5,13 @@
 //! The hidden name is recorded in a [`Spool`] beforehand, so that an incomplete entry is removed
 //! when the volume is next opened after a crash.
 
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_vfs::HIDDEN;
+use cairnfs_volume::Volume;
+use cairnfs_volume::spool::Spool;
+
 use super::names::{EntryPath, NameEditor};
-use crate::types::error::{Result, failed};
-use crate::types::{Ino, Name};
-use crate::vfs::HIDDEN;
-use crate::volume::Volume;
-use crate::volume::spool::Spool;
 
 /// The hidden name under which the new entries of one directory are built, one after the other.
 pub(crate) struct StagingName {

@@ -5,9 +5,9 @@
 
 use std::ops::ControlFlow;
 
-use crate::types::error::{Result, busy, failed};
-use crate::types::{Cid, Ino};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_volume::Volume;
 
 /// Visits the non-empty files at or below `top`.
 pub(crate) fn each_file(

@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::metadata::{DentryRecord, MetadataError, Namespace};
-use crate::types::{FileKind, Ino, Name};
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{DentryRecord, MetadataError, Namespace};
 
 /// Number of entries read per batch.
 const ENTRIES_PER_READ: usize = 64;
@@ -118,9 +118,10 @@ impl Level {
 mod tests {
     use std::sync::Arc;
 
+    use cairnfs_base::types::Timestamp;
+    use cairnfs_metadata::{MemoryEngine, NewNode};
+
     use super::*;
-    use crate::metadata::{MemoryEngine, NewNode};
-    use crate::types::Timestamp;
 
     fn make(tree: &Namespace, parent: Ino, name: &str, kind: FileKind) -> Ino {
         let now = Timestamp::default();
@@ -183,7 +184,7 @@ mod tests {
             tree.unlink(deep, &Name::new(name).unwrap(), Timestamp::default()).unwrap();
         }
 
-        tree.rmdir(outer, &Name::new("deep").unwrap(), Timestamp::default()).unwrap();
+        tree.entries.rmdir(outer, &Name::new("deep").unwrap(), Timestamp::default()).unwrap();
         let resumed_walk = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &position).unwrap();
         assert_eq!(remaining_paths(&tree, resumed_walk), ["z"]);
     }

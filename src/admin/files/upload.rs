@@ -7,23 +7,24 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
+use cairnfs_base::types::error::{ErrorCode, Failure, Result, busy, failed, not_found, usage};
+use cairnfs_base::types::{FileKind, Name};
+use cairnfs_vfs::{HIDDEN, HandleId, Making, OpenOptions};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::handler::{Expected, Upload, Written};
+use cairnfs_volume::protocol::request::{decode, encode};
+use cairnfs_volume::spool::Spool;
+
 use super::access::{FileOwner, authorize_change, authorize_replacement};
 use super::info::{describe, sync};
 use super::names::{EntryPath, ExistingEntry, NameEditor, describe_inode};
-use crate::admin::backup::car_import::{Unpacking, import};
-use crate::admin::backup::transfer::resolve_new_entry;
-use crate::protocol::auth::Access;
-use crate::protocol::handler::{Expected, Upload, Written};
-use crate::protocol::request::{decode, encode};
-use crate::types::error::{ErrorCode, Failure, Result, busy, failed, not_found, usage};
-use crate::types::{FileKind, Name};
-use crate::vfs::{HIDDEN, HandleId, Making, OpenOptions};
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, split_path, vfs_failure};
-use crate::volume::spool::Spool;
+use crate::backup::car_import::{Unpacking, import};
+use crate::backup::transfer::resolve_new_entry;
 
 /// A file upload in progress.
-pub(crate) struct FileUpload {
+pub struct FileUpload {
     volume: Arc<Volume>,
     path: Vec<u8>,
     /// The uploader's identity.
@@ -44,7 +45,7 @@ pub(crate) struct FileUpload {
 }
 
 /// Resolves the parent directory of `path`. The entry itself need not exist.
-pub(crate) fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath> {
+pub fn resolve_entry(volume: &Volume, path: &[u8]) -> Result<EntryPath> {
     let (mut parents, what) = split_path(path)?;
     let name = parents.pop().ok_or_else(|| usage("the path must name a file, not the root"))?;
     if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
@@ -175,7 +176,7 @@ impl FileUpload {
 }
 
 /// Removes a file or an empty directory if it matches `expected`.
-pub(crate) fn remove(
+pub fn remove(
     volume: &Volume,
     name_editor: &NameEditor,
     path: &[u8],
@@ -210,7 +211,7 @@ fn sync_and_describe(volume: &Volume, path: &[u8], is_new: bool) -> Result<Writt
 }
 
 /// A CAR archive upload in progress. The whole archive is spooled to disk before it is imported.
-pub(crate) struct ArchiveUpload {
+pub struct ArchiveUpload {
     volume: Arc<Volume>,
     path: Vec<u8>,
     /// An anonymous temporary file, deleted on close.

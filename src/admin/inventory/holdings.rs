@@ -11,10 +11,10 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use crate::metadata::{ContentRecord, TreeView};
-use crate::replication::{CopyStates, CopyStatus};
-use crate::types::error::{Result, failed};
-use crate::types::{BackendId, Cid, cid};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{BackendId, Cid, cid};
+use cairnfs_metadata::{ContentRecord, TreeView};
+use cairnfs_replication::{CopyStates, CopyStatus};
 
 /// A lookup costs about as much as reading this many records in order.
 const RECORDS_PER_LOOKUP: u64 = 16;

@@ -8,20 +8,21 @@ mod holdings;
 
 use std::collections::HashMap;
 
+use cairnfs_base::types::error::{Error, Result, failed, not_found};
+use cairnfs_base::types::{FileKind, Ino, Name, printable};
+use cairnfs_metadata::tabular::{ColumnType, Field, TableWriter, name_text};
+use cairnfs_metadata::{InodeRecord, TreeView};
+use cairnfs_vfs::HIDDEN;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::status::sql::{SavedTable, WriteInventory};
+
 use self::holdings::Holdings;
 use super::backup::interruption::Interruption;
 use super::backup::transfer::client_output;
 use super::operation::{Context, Operation, Registered, register};
 use super::restore_points::select::State;
-use crate::metadata::tabular::{ColumnType, Field, TableWriter, name_text};
-use crate::metadata::{InodeRecord, TreeView};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::status::sql::{SavedTable, WriteInventory};
-use crate::types::error::{Error, Result, failed, not_found};
-use crate::types::{FileKind, Ino, Name, printable};
-use crate::vfs::HIDDEN;
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, split_path, vfs_failure};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<WriteInventory>()];
 

@@ -6,14 +6,15 @@
 
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{ByteSize, grouped};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::pins::What;
+use cairnfs_volume::protocol::progress_label::pace_suffix;
+
 use super::select::each_pin;
-use crate::admin::backup::interruption::Interruption;
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::pins::What;
-use crate::protocol::progress_label::pace_suffix;
-use crate::types::error::{Result, busy, failed};
-use crate::types::{ByteSize, grouped};
-use crate::volume::Volume;
+use crate::backup::interruption::Interruption;
 
 /// Maximum number of pins processed concurrently.
 pub(crate) const MAX_IN_FLIGHT: usize = 256;

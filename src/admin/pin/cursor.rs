@@ -3,8 +3,8 @@
 //! The first letter of a cursor gives its kind: `t` for the position of a tree walk, and `k` for an
 //! index key in hexadecimal.
 
-use crate::types::error::{Error, Result, usage};
-use crate::types::hex;
+use cairnfs_base::types::error::{Error, Result, usage};
+use cairnfs_base::types::hex;
 
 pub(crate) fn cursor_error() -> Error {
     usage("--after is not a valid cursor for this list; omit it to start from the beginning")

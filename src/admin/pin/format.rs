@@ -3,11 +3,11 @@
 //! The replicator describes a pin as a [`ShownPin`], which has no paths; they are looked up here,
 //! for many pins at a time.
 
-use crate::protocol::operations::pins::{Copy, ListedPin, PinDetails, QueueRow};
-use crate::replication::{ShownCopy, ShownPin, ShownRow};
-use crate::types::error::{Result, failed};
-use crate::types::{Cid, Timestamp, printable_path};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Cid, Timestamp, printable_path};
+use cairnfs_replication::{ShownCopy, ShownPin, ShownRow};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::pins::{Copy, ListedPin, PinDetails, QueueRow};
 
 /// Maximum number of paths listed for one pin.
 const MAX_PATHS: u64 = 5;

@@ -7,15 +7,16 @@
 //! last pin. In tree order it is `t` followed by the position of the walk, as numbers joined by
 //! dots.
 
-use crate::admin::files::tree_walk::TreeWalk;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::operations::pins::{ListPins, PinListing, What};
-use crate::replication::{PinFilter, PinQuery};
-use crate::types::error::{Result, failed, usage};
-use crate::types::input::cid::{is_cid_reference, parse_cid};
-use crate::types::{BackendId, FileKind, Ino, printable};
-use crate::volume::Volume;
-use crate::volume::lookup::{known_backend, resolve};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::input::cid::{is_cid_reference, parse_cid};
+use cairnfs_base::types::{BackendId, FileKind, Ino, printable};
+use cairnfs_replication::{PinFilter, PinQuery};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{known_backend, resolve};
+use cairnfs_volume::protocol::operations::pins::{ListPins, PinListing, What};
+
+use crate::files::tree_walk::TreeWalk;
+use crate::operation::{Context, Operation, Registered, register};
 
 use super::cursor::{
     cursor_error, cursor_of_key, cursor_of_position, key_of_cursor, position_of_cursor,

@@ -3,18 +3,19 @@
 //! The result is a table with a row for each entry of the requested directory. A file is counted in
 //! the column for the state of its pin.
 
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{FileKind, Timestamp, printable};
+use cairnfs_metadata::{ContentRecord, PinState};
+use cairnfs_replication::machine::since;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::pins::{MapPins, PinMap, PinMapRow};
+
 use super::format::{display_path, rfc3339};
 use super::select::content_of;
-use crate::admin::files::tree_walk::TreeWalk;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{ContentRecord, PinState};
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::pins::{MapPins, PinMap, PinMapRow};
-use crate::replication::machine::since;
-use crate::types::error::{Result, failed};
-use crate::types::{FileKind, Timestamp, printable};
-use crate::volume::Volume;
-use crate::volume::lookup::resolve;
+use crate::files::tree_walk::TreeWalk;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<MapPins>()];
 

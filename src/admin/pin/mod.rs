@@ -9,7 +9,7 @@ pub(crate) mod queue;
 pub(super) mod replicate;
 pub(super) mod replicate_many;
 pub(crate) mod replicate_to;
-pub(crate) mod select;
+pub mod select;
 pub(super) mod status;
 pub(super) mod unpin;
 mod unpin_preview;

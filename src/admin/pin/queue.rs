@@ -3,22 +3,23 @@
 //! The queue holds the pins that still need work on some backend. Every change made here is
 //! persisted before the response, so it survives a restart.
 
-use super::cursor::{cursor_of_key, key_of_cursor};
-use super::format::{find_paths, pin_details};
-use super::select::each_pin;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, PinOrder};
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::pins::{Paused, What, Work};
-use crate::protocol::operations::queue::{
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_metadata::{EventKind, PinOrder};
+use cairnfs_replication::ShownItem;
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::pins::{Paused, What, Work};
+use cairnfs_volume::protocol::operations::queue::{
     CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
     QueuePauses, ResumeQueue, RetryQueued,
 };
-use crate::replication::ShownItem;
-use crate::types::Cid;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::lookup::known_backend;
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::{Volume, record_event};
+
+use super::cursor::{cursor_of_key, key_of_cursor};
+use super::format::{find_paths, pin_details};
+use super::select::each_pin;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ListQueue>(),

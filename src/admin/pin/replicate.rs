@@ -2,18 +2,19 @@
 //!
 //! The unit of work is the pin.
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{Cid, counted};
+use cairnfs_metadata::{ContentRecord, CopyRecord};
+use cairnfs_replication::CopyStatus;
+use cairnfs_replication::machine::copy_count;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::protocol::operations::pins::{PinsReplicated, ReplicatePins, What};
+
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::replicate_to::replicate_to;
 use super::select::each_pin;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{ContentRecord, CopyRecord};
-use crate::protocol::handler::Progress;
-use crate::protocol::operations::pins::{PinsReplicated, ReplicatePins, What};
-use crate::replication::CopyStatus;
-use crate::replication::machine::copy_count;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{Cid, counted};
-use crate::volume::Volume;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicatePins>()];
 

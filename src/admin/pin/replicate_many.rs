@@ -3,15 +3,16 @@
 //! The request is run as one [`ReplicatePins`] for each backend, and then one [`VerifyPins`] for
 //! each. If it names no backend, the policy chooses them.
 
-use super::select::each_content;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::operations::http::{
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::operations::http::{
     BackendReplicas, ReplicateToBackends, ReplicatedToBackends,
 };
-use crate::protocol::operations::pins::{ReplicatePins, VerifyPins, What};
-use crate::types::error::{Error, ErrorCode, Result, usage};
-use crate::volume::Volume;
-use crate::volume::lookup::known_backend;
+use cairnfs_volume::protocol::operations::pins::{ReplicatePins, VerifyPins, What};
+
+use super::select::each_content;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ReplicateToBackends>()];
 

@@ -5,17 +5,18 @@
 //!
 //! The unit of work is the pin.
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{BackendId, Cid, counted};
+use cairnfs_metadata::ContentRecord;
+use cairnfs_replication::BackendState;
+use cairnfs_replication::machine::Job;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::protocol::operations::pins::{PinsReplicated, What};
+
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, sleep_unless_closing};
 use super::select::each_pin;
-use crate::metadata::ContentRecord;
-use crate::protocol::handler::Progress;
-use crate::protocol::operations::pins::{PinsReplicated, What};
-use crate::replication::BackendState;
-use crate::replication::machine::Job;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{BackendId, Cid, counted};
-use crate::volume::Volume;
-use crate::volume::lookup::known_backend;
 
 /// Returns the reason that backend `id` cannot accept this replica now, if any.
 fn refusal_reason(volume: &Volume, id: &BackendId, record: &ContentRecord) -> Option<String> {

@@ -5,15 +5,16 @@
 
 use std::collections::HashSet;
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, usage};
+use cairnfs_base::types::input::cid::parse_cid;
+use cairnfs_base::types::{Cid, FileKind, Ino, cid};
+use cairnfs_metadata::ContentRecord;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::protocol::operations::pins::What;
+
 use super::format::display_path;
-use crate::admin::files::tree_walk::TreeWalk;
-use crate::metadata::ContentRecord;
-use crate::protocol::operations::pins::What;
-use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::types::input::cid::parse_cid;
-use crate::types::{Cid, FileKind, Ino, cid};
-use crate::volume::Volume;
-use crate::volume::lookup::resolve;
+use crate::files::tree_walk::TreeWalk;
 
 /// Maximum number of pins remembered to skip duplicates. Beyond it, a pin may be visited twice.
 const MAX_DEDUPLICATED: usize = 1 << 18;
@@ -22,7 +23,7 @@ const MAX_DEDUPLICATED: usize = 1 << 18;
 pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>> {
     let inode = match volume.namespace.inode(ino) {
         // The file was removed concurrently.
-        Err(crate::metadata::MetadataError::NotFound) => return Ok(None),
+        Err(cairnfs_metadata::MetadataError::NotFound) => return Ok(None),
         inode => inode.map_err(failed)?,
     };
     let Some(root) = inode.content else { return Ok(None) };
@@ -31,7 +32,7 @@ pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, Conte
 }
 
 /// Looks up a pin by CID. Fails unless a file references it.
-pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord)> {
+pub fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord)> {
     let root = parse_cid(text).map_err(usage)?.narrow();
     let root = stored_cid_version(volume, root)?;
     let not_found = |text: String| Error::new(ErrorCode::NotFound, text);

@@ -2,20 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::format::{display_path, fill_paths, listed_pin};
-use super::select::{each_content, find_pin};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{CopyState, PinState};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::pins::{
+use cairnfs_base::types::FileKind;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::{CopyState, PinState};
+use cairnfs_replication::machine::CopyCounts;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, vfs_failure};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::pins::{
     BackendTotals, DirectoryTotals, GetPinStatus, PinStatus, PinTotals, PinsByState, QueueTotals,
     ReplicasByState, SelectedPin, What,
 };
-use crate::replication::machine::CopyCounts;
-use crate::types::FileKind;
-use crate::types::error::{Result, failed};
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, vfs_failure};
+
+use super::format::{display_path, fill_paths, listed_pin};
+use super::select::{each_content, find_pin};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetPinStatus>()];
 

@@ -7,19 +7,20 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
 
+use cairnfs_base::types::error::{Error, Result, busy, failed, usage};
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_metadata::{ContentRecord, EventKind};
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::pins::{PinsUnpinned, Unpin, UnpinnedPath, What};
+use cairnfs_volume::{Volume, record_event};
+
 use super::format::display_path;
 use super::select::{content_of, each_content, find_pin};
 use super::unpin_preview::UnpinEffect;
-use crate::admin::files::tree::each_file_of_all;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::policy::rules;
-use crate::metadata::{ContentRecord, EventKind};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::pins::{PinsUnpinned, Unpin, UnpinnedPath, What};
-use crate::types::error::{Error, Result, busy, failed, usage};
-use crate::types::{Cid, Ino};
-use crate::volume::lookup::resolve;
-use crate::volume::{Volume, record_event};
+use crate::files::tree::each_file_of_all;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::policy::rules;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<Unpin>()];
 

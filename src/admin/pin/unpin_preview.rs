@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::admin::policy::rule_change::{AffectedPin, RuleChange};
-use crate::protocol::handler::Progress;
-use crate::protocol::operations::pins::BackendTotals;
-use crate::replication::machine::{Content, Job, Moment, forecast};
-use crate::types::error::Result;
-use crate::types::{BackendId, Ino};
-use crate::volume::Volume;
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::{BackendId, Ino};
+use cairnfs_replication::machine::{Content, Job, Moment, forecast};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::protocol::operations::pins::BackendTotals;
+
+use crate::policy::rule_change::{AffectedPin, RuleChange};
 
 /// The predicted effect of unpinning.
 #[derive(Default)]

@@ -9,20 +9,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use cairnfs_base::types::{BackendId, Cid, Timestamp, counted, grouped};
+use cairnfs_metadata::{ContentRecord, CopyState};
+use cairnfs_replication::machine::{Job, Outcome, since};
+use cairnfs_replication::{ReplicationError, Replicator};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::known_backend;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::pins::{PinsVerified, VerifyPins, What};
+use cairnfs_volume::workers::recovery_check::RecoveryCheck;
+
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::select::each_pin;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::content::is_self_contained;
-use crate::metadata::{ContentRecord, CopyState};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::pins::{PinsVerified, VerifyPins, What};
-use crate::replication::machine::{Job, Outcome, since};
-use crate::replication::{ReplicationError, Replicator};
-use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
-use crate::types::{BackendId, Cid, Timestamp, counted, grouped};
-use crate::volume::Volume;
-use crate::volume::lookup::known_backend;
-use crate::volume::workers::recovery_check::RecoveryCheck;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<VerifyPins>()];
 

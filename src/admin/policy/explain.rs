@@ -4,17 +4,18 @@
 //! the rule of each ancestor that has one, from the root down. A later step overrides the earlier
 //! ones. The explanation lists the steps, and which of them decided each option.
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::ContentRecord;
-use crate::protocol::operations::policy::{
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Cid, FileKind, printable_path};
+use cairnfs_metadata::ContentRecord;
+use cairnfs_replication::{self as replication, Policy, split_rule};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, vfs_failure};
+use cairnfs_volume::protocol::operations::policy::{
     AppliedRule, ContentPolicies, ExplainPolicy, ExplainedCost, ExplainedWait, Part, PathRule,
     Placement, PolicyExplanation, PolicyReference, Step,
 };
-use crate::replication::{self, Policy, split_rule};
-use crate::types::error::{Result, failed};
-use crate::types::{Cid, FileKind, printable_path};
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, vfs_failure};
+
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ExplainPolicy>()];
 

@@ -4,16 +4,17 @@
 
 use std::collections::HashSet;
 
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{Cid, Ino, Timestamp, counted};
+use cairnfs_metadata::{ContentRecord, PinState};
+use cairnfs_replication::machine::{Content, DomainSet, Job, Locations, Standing, forecast};
+use cairnfs_replication::{Policy, PolicyBook};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::policy::{PinStateCounts, PolicyPreview};
+
 use super::rule_change::{AffectedPin, RuleChange};
-use crate::admin::backend::drain::reserve_space;
-use crate::metadata::{ContentRecord, PinState};
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::policy::{PinStateCounts, PolicyPreview};
-use crate::replication::machine::{Content, DomainSet, Job, Locations, Standing, forecast};
-use crate::replication::{Policy, PolicyBook};
-use crate::types::error::{Result, busy, failed};
-use crate::types::{Cid, Ino, Timestamp, counted};
-use crate::volume::Volume;
+use crate::backend::drain::reserve_space;
 
 const PINS_PER_PAGE: usize = 1024;
 /// Maximum number of paths in a preview.

@@ -7,14 +7,15 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use crate::admin::files::tree::{each_file, each_file_of_all};
-use crate::metadata::MetadataError;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::replication::Policy;
-use crate::replication::machine::Content;
-use crate::types::error::{Result, failed};
-use crate::types::{Cid, Ino};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_metadata::MetadataError;
+use cairnfs_replication::Policy;
+use cairnfs_replication::machine::Content;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+
+use crate::files::tree::{each_file, each_file_of_all};
 
 /// Maximum number of shared pins that are tracked. Further ones are visited as if no other file had
 /// them, which overstates the released replicas.

@@ -6,27 +6,28 @@
 
 use std::collections::BTreeMap;
 
-use super::preview::{preview_policies, preview_rule, unmet_target};
-use super::single_files;
-use crate::admin::backend::shares::{self, PartialBackends};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::config::Config;
-use crate::metadata::EventKind;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::policy::{
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Error, Result, busy, failed, not_found, usage};
+use cairnfs_metadata::EventKind;
+use cairnfs_replication::{
+    InvalidPolicy, Policy, PolicyBook, canonical_rule, check_definition, split_rule,
+};
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::config::Config;
+use cairnfs_volume::lookup::{resolve, vfs_failure};
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::policy::{
     DefinePolicy, DefinedPolicy, ListPolicies, NamedPolicy, PathPolicyChange, Policies,
     PolicyChange, PolicyPreview, PolicyScope, PreviewPolicy, RemovePolicy, RemovedPolicy,
     SetPolicy, ShowPolicy, ShownPolicy, VolumePolicyChange,
 };
-use crate::replication::{
-    InvalidPolicy, Policy, PolicyBook, canonical_rule, check_definition, split_rule,
-};
-use crate::types::Ino;
-use crate::types::error::{Error, Result, busy, failed, not_found, usage};
-use crate::vfs::VfsError;
-use crate::volume::lookup::{resolve, vfs_failure};
-use crate::volume::settings::policy_fingerprint;
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::settings::policy_fingerprint;
+use cairnfs_volume::{Volume, record_event};
+
+use super::preview::{preview_policies, preview_rule, unmet_target};
+use super::single_files;
+use crate::backend::shares::{self, PartialBackends};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ShowPolicy>(),
@@ -385,8 +386,9 @@ fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_volume::settings::mount_rule;
+
     use super::*;
-    use crate::volume::settings::mount_rule;
 
     #[test]
     fn mount_rule_keeps_only_placement_options() {

@@ -6,11 +6,12 @@
 
 use std::ops::ControlFlow;
 
-use crate::admin::pin::batch::abbreviated_list;
-use crate::replication::{PolicyBook, single_file_refusal, split_rule};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{FileKind, Ino, printable_path};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{FileKind, Ino, printable_path};
+use cairnfs_replication::{PolicyBook, single_file_refusal, split_rule};
+use cairnfs_volume::Volume;
+
+use crate::pin::batch::abbreviated_list;
 
 /// The start of the warning, which is the part that names no file.
 pub(crate) const WARNING_START: &str =

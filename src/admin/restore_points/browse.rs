@@ -2,22 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use super::preview::{effect_of, is_hidden, select_state};
-use super::select::State;
-use crate::admin::files::sorted::SortKey;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::cursor::cursor_error;
-use crate::metadata::{MetadataError, TreeNode, TreeView};
-use crate::protocol::operations::files::{FileOrder, SortBy};
-use crate::protocol::operations::past::{
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{MetadataError, TreeNode, TreeView};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::files::{FileOrder, SortBy};
+use cairnfs_volume::protocol::operations::past::{
     BrowsePast, ListMoments, PastDirectory, PastEntry, ResolveTime,
 };
-use crate::protocol::operations::restore_points::Moment;
-use crate::types::error::{Result, failed};
-use crate::types::input::time::rfc3339;
-use crate::types::{FileKind, Ino, Name};
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::restore_points::Moment;
+
+use super::preview::{effect_of, is_hidden, select_state};
+use super::select::State;
+use crate::files::sorted::SortKey;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::cursor::cursor_error;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<ListMoments>(), register::<ResolveTime>(), register::<BrowsePast>()];

@@ -7,17 +7,18 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::input::time::rfc3339_rounded_up;
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{MetadataError, Namespace, RestorePoint, TreeView};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::past::{DeletedPath, DeletedPaths, ListDeleted};
+
 use super::browse::{describe, node_at};
 use super::preview::is_hidden;
 use super::versions::history;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{MetadataError, Namespace, RestorePoint, TreeView};
-use crate::protocol::operations::past::{DeletedPath, DeletedPaths, ListDeleted};
-use crate::types::error::{Result, failed};
-use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{FileKind, Ino, Name};
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListDeleted>()];
 

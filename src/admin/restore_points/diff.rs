@@ -3,18 +3,19 @@
 //! The two trees are walked together. Every difference is counted, and the first ones are listed,
 //! up to the limit of the request.
 
-use super::select::{State, path_of};
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{Compared, Comparison, Pair, TreeNode, TreeView};
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::restore_points::{
+use cairnfs_base::types::error::{Result, failed, not_found};
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{Compared, Comparison, Pair, TreeNode, TreeView};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::restore_points::{
     ChangeKind, ChangedPath, CompareTrees, Differences,
 };
-use crate::types::error::{Result, failed, not_found};
-use crate::types::{FileKind, Ino, Name};
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
+
+use super::select::{State, path_of};
+use crate::backup::interruption::Interruption;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CompareTrees>()];
 

@@ -7,19 +7,20 @@
 //! Each file is replaced atomically, but the tree is not. Running an interrupted restore again
 //! completes it. It restores immutable and append-only flags, but never removes or overrides one.
 
-use super::select::path_of;
-use crate::admin::files::names::{EntryPath, NameEditor};
-use crate::admin::files::staging::StagingName;
-use crate::metadata::{
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{Ino, Name, counted};
+use cairnfs_metadata::{
     Compared, Comparison, InodeFlags, MetadataError, Pair, Restoration, TreeCounts, TreeNode,
     TreeView,
 };
-use crate::protocol::operations::restore_points::RestoredPath;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{Ino, Name, counted};
-use crate::vfs::HIDDEN;
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
+use cairnfs_vfs::HIDDEN;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::operations::restore_points::RestoredPath;
+
+use super::select::path_of;
+use crate::files::names::{EntryPath, NameEditor};
+use crate::files::staging::StagingName;
 
 /// A directory that exists in both trees.
 struct Directory {

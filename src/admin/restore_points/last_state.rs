@@ -4,12 +4,13 @@
 //! point can be taken in the middle of an `rm -r`, and then has only a part of the tree. Such
 //! states are skipped in favour of the one before the deletion began.
 
+use cairnfs_base::types::Name;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::{Compared, Comparison, TreeNode};
+use cairnfs_volume::Volume;
+
 use super::select::State;
 use super::versions::{history, never_existed};
-use crate::metadata::{Compared, Comparison, TreeNode};
-use crate::types::Name;
-use crate::types::error::{Result, failed};
-use crate::volume::Volume;
 
 /// A directory that changed at most this many seconds before a state may still have been changing.
 const RECENT_CHANGE_S: i64 = 10;

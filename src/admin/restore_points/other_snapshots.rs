@@ -4,14 +4,15 @@
 //! frozen with its original path and time, and removed from the live tree again. A pinned restore
 //! point cannot be inserted into this volume's sequence of points, and becomes a manual snapshot.
 
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::backup::tree_copy::TreeCopy;
-use crate::admin::files::staging::StagingName;
-use crate::metadata::EventKind;
-use crate::types::error::{Result, failed};
-use crate::types::{FileKind, Ino, Name, Timestamp, printable_path};
-use crate::volume::lookup::{split_path, vfs_failure};
-use crate::volume::{Volume, record_event};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, printable_path};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::lookup::{split_path, vfs_failure};
+use cairnfs_volume::{Volume, record_event};
+
+use crate::backup::interruption::Interruption;
+use crate::backup::tree_copy::TreeCopy;
+use crate::files::staging::StagingName;
 
 /// A manual snapshot, or a pinned restore point.
 struct SavedTree {

@@ -6,23 +6,24 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::Restoration;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{resolve, vfs_failure};
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::protocol::operations::restore_points::RestoredPath;
+use cairnfs_volume::workers::restore_points::mass_change::excuse_losses;
+
 use super::in_place::InPlace;
 use super::other_snapshots::copy_snapshots;
 use super::restore::ensure_undo_point;
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::backup::tree_copy::TreeCopy;
-use crate::admin::files::info::sync;
-use crate::admin::files::names::NameEditor;
-use crate::admin::operation::Context;
-use crate::admin::policy::rules::{define, definitions_of, set_volume};
-use crate::metadata::Restoration;
-use crate::protocol::handler::Progress;
-use crate::protocol::operations::restore_points::RestoredPath;
-use crate::types::Ino;
-use crate::types::error::{Result, failed};
-use crate::volume::Volume;
-use crate::volume::lookup::{resolve, vfs_failure};
-use crate::volume::workers::restore_points::mass_change::excuse_losses;
+use crate::backup::interruption::Interruption;
+use crate::backup::tree_copy::TreeCopy;
+use crate::files::info::sync;
+use crate::files::names::NameEditor;
+use crate::operation::Context;
+use crate::policy::rules::{define, definitions_of, set_volume};
 
 /// Gives the volume the state of `source`, and waits until the backends have the changes. A restore
 /// point keeps the previous tree, and the volume keeps its own snapshots. Returns the names of the

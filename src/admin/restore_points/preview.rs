@@ -6,17 +6,20 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::error::{Result, failed, not_found};
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{Availability, Compared, Comparison, MetadataError, TreeNode};
+use cairnfs_vfs::HIDDEN;
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::past::{
+    AffectedPaths, Effect, PreviewRestore, RestorePreview,
+};
+
 use super::last_state::last_state_with;
 use super::select::{State, path_of};
 use super::sources::VolumeSources;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{Availability, Compared, Comparison, MetadataError, TreeNode};
-use crate::protocol::operations::past::{AffectedPaths, Effect, PreviewRestore, RestorePreview};
-use crate::types::error::{Result, failed, not_found};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::HIDDEN;
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<PreviewRestore>()];
 

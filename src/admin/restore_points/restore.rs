@@ -9,31 +9,32 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cairnfs_base::types::error::{Error, Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::input::time::exact_local_time;
+use cairnfs_base::types::{FileKind, Ino, Name, Suggestion, printable};
+use cairnfs_metadata::{
+    Compared, Comparison, EventKind, InodeRecord, MetadataError, NewNode, PointKind, Restoration,
+    SetAttributes, Sources, TreeCounts, TreeNode, TreeView,
+};
+use cairnfs_vfs::VfsError;
+use cairnfs_volume::lookup::{split_path, vfs_failure};
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::restore_points::{
+    LocateVersion, LocatedVersion, RestorePath, RestoredPath,
+};
+use cairnfs_volume::spool::Spool;
+use cairnfs_volume::workers::restore_points::mass_change::excuse_losses;
+use cairnfs_volume::{Volume, record_event};
+
 use super::in_place::InPlace;
 use super::last_state::last_state_with;
 use super::select::{State, path_of};
 use super::sources::VolumeSources;
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::backup::transfer::create_atomically;
-use crate::admin::files::names::{EntryPath, NameEditor};
-use crate::admin::files::staging::StagingName;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{
-    Compared, Comparison, EventKind, InodeRecord, MetadataError, NewNode, PointKind, Restoration,
-    SetAttributes, Sources, TreeCounts, TreeNode, TreeView,
-};
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::restore_points::{
-    LocateVersion, LocatedVersion, RestorePath, RestoredPath,
-};
-use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
-use crate::types::input::time::exact_local_time;
-use crate::types::{FileKind, Ino, Name, Suggestion, printable};
-use crate::vfs::VfsError;
-use crate::volume::lookup::{split_path, vfs_failure};
-use crate::volume::spool::Spool;
-use crate::volume::workers::restore_points::mass_change::excuse_losses;
-use crate::volume::{Volume, record_event};
+use crate::backup::interruption::Interruption;
+use crate::backup::transfer::create_atomically;
+use crate::files::names::{EntryPath, NameEditor};
+use crate::files::staging::StagingName;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<RestorePath>(), register::<LocateVersion>()];
@@ -79,7 +80,7 @@ fn open_source<'v>(volume: &'v Volume, names: &[Name], at: Option<&str>) -> Resu
 }
 
 /// Fails if the top of a restore is a file whose content `sources` cannot supply.
-pub(in crate::admin) fn require_readable(
+pub(crate) fn require_readable(
     volume: &Volume,
     sources: Arc<dyn Sources>,
     top: Ino,
@@ -104,7 +105,7 @@ pub(in crate::admin) fn require_readable(
 }
 
 /// Names the files that a restore of `top`, whose path is `names`, has left out.
-pub(in crate::admin) fn report_lost_files(
+pub(crate) fn report_lost_files(
     view: &TreeView<'_>,
     top: Ino,
     names: &[Name],

@@ -3,17 +3,17 @@
 //! [`State`] gives the three one interface. A snapshot may have been taken of a single directory,
 //! so a path is first mapped into the state's scope, and then looked up in its tree.
 
-use crate::metadata::{
-    MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
-};
-use crate::protocol::operations::restore_points::Moment;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::input::time::{
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::input::time::{
     exact_local_time, local_time, parse_time, rfc3339, rfc3339_exact, rfc3339_rounded_up,
 };
-use crate::types::input::zoneless::ZonelessTime;
-use crate::types::{Ino, Name, Timestamp, printable, printable_path};
-use crate::volume::Volume;
+use cairnfs_base::types::input::zoneless::ZonelessTime;
+use cairnfs_base::types::{Ino, Name, Timestamp, printable, printable_path};
+use cairnfs_metadata::{
+    MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
+};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::restore_points::Moment;
 
 /// The name of the current tree.
 const NOW: &str = "now";
@@ -32,7 +32,7 @@ enum Source {
 }
 
 /// A state of the tree that can be read.
-pub(in crate::admin) struct State {
+pub(crate) struct State {
     pub name: String,
     pub time: Timestamp,
     source: Source,

@@ -8,14 +8,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::Presence;
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{BackendId, Cid, cid};
+use cairnfs_metadata::{Catalog, MetadataError, Sources};
+use cairnfs_replication::{Evictor, Registry};
+use cairnfs_volume::Volume;
 use parking_lot::Mutex;
-
-use crate::backends::Presence;
-use crate::metadata::{Catalog, MetadataError, Sources};
-use crate::replication::{Evictor, Registry};
-use crate::runtime::Bridge;
-use crate::types::{BackendId, Cid, cid};
-use crate::volume::Volume;
 
 /// A backend that stays silent for this long counts as unreachable.
 const PROBE_DEADLINE: Duration = Duration::from_secs(15);
@@ -23,7 +22,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(15);
 const PRESENCE_BATCH: usize = 512;
 
 /// The locations of an open volume.
-pub(in crate::admin) struct VolumeSources {
+pub(crate) struct VolumeSources {
     catalog: Arc<Catalog>,
     registry: Arc<Registry>,
     evictor: Arc<Evictor>,

@@ -3,16 +3,17 @@
 //! The path is looked up in each earlier state of the tree, and then in the current one. A run of
 //! states in which it did not change is listed as one version.
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found};
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{FileKind, Name};
+use cairnfs_metadata::{Availability, TreeNode};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::split_path;
+use cairnfs_volume::protocol::operations::restore_points::{ListVersions, PathVersion, Versions};
+
 use super::select::{State, path_of};
 use super::sources::VolumeSources;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{Availability, TreeNode};
-use crate::protocol::operations::restore_points::{ListVersions, PathVersion, Versions};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
-use crate::types::input::time::rfc3339;
-use crate::types::{FileKind, Name};
-use crate::volume::Volume;
-use crate::volume::lookup::split_path;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListVersions>()];
 

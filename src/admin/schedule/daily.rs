@@ -6,17 +6,17 @@
 
 use std::path::Path;
 
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Result, failed};
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Result, failed};
 
-pub(crate) const NAME: &str = "daily";
-pub(crate) const RETENTION_DAYS: u32 = 30;
+pub const NAME: &str = "daily";
+pub const RETENTION_DAYS: u32 = 30;
 
 const MARKER_FILE: &str = "default-schedule";
 const FILE_MODE: u32 = 0o600;
 
-pub(crate) fn spec() -> ScheduleSpec {
+pub fn spec() -> ScheduleSpec {
     ScheduleSpec {
         name: NAME.to_owned(),
         task: ScheduleTask::Snapshot,
@@ -27,7 +27,7 @@ pub(crate) fn spec() -> ScheduleSpec {
 }
 
 /// Records that Cairn has added the schedule to the volume in `dir`.
-pub(crate) fn mark(dir: &Path) -> Result<()> {
+pub fn mark(dir: &Path) -> Result<()> {
     replace_file(&dir.join(MARKER_FILE), b"", FILE_MODE).map_err(failed)
 }
 
@@ -40,6 +40,6 @@ pub(super) fn note_change(dir: &Path, name: &str) -> Result<()> {
 }
 
 /// Returns whether `schedule` is the one that Cairn has added, and is unchanged.
-pub(crate) fn is_default(dir: &Path, schedule: &ScheduleSpec) -> bool {
+pub fn is_default(dir: &Path, schedule: &ScheduleSpec) -> bool {
     *schedule == spec() && dir.join(MARKER_FILE).exists()
 }

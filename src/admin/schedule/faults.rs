@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::time::{local_time, rfc3339};
+use cairnfs_base::types::{Timestamp, printable};
+use cairnfs_replication::AlarmKind;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::schedule::RunResult;
+use cairnfs_volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR, ScheduleRecord};
+
 use super::removable;
-use crate::admin::backup::damage::DamageRecord;
-use crate::archive::backup::Location;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::protocol::operations::schedule::RunResult;
-use crate::replication::AlarmKind;
-use crate::types::error::Result;
-use crate::types::input::time::{local_time, rfc3339};
-use crate::types::{Timestamp, printable};
-use crate::volume::Volume;
-use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR, ScheduleRecord};
+use crate::backup::damage::DamageRecord;
 
 /// The longest time that an overdue schedule gets to catch up, if its interval is longer.
 const MAX_CATCH_UP: Duration = Duration::from_hours(24);

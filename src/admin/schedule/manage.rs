@@ -4,30 +4,31 @@
 //! checked against its target and its source before it is saved, so that a mistake shows at once
 //! and not at its first run.
 
-use super::daily;
-use super::removable::is_away;
-use super::run::{Permit, status};
-use crate::admin::backup::locks::test_lock;
-use crate::admin::backup::log::BackupLog;
-use crate::admin::backup::target::{
-    Job, check_plaintext, confine, credentials_of, find_schedule, settings,
-};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::archive::backup::Location;
-use crate::archive::backup::patterns::Patterns;
-use crate::archive::backup::repository::Repository;
-use crate::archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
-use crate::config::{Config, MAX_SCHEDULES, Settings};
-use crate::metadata::EventKind;
-use crate::protocol::operations::schedule::{
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::patterns::Patterns;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
+use cairnfs_base::types::{FileKind, printable};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::config::{Config, MAX_SCHEDULES, Settings};
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
     Schedules, SetSchedule,
 };
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
-use crate::types::{FileKind, printable};
-use crate::volume::lookup::resolve;
-use crate::volume::settings::shared::is_shared;
-use crate::volume::{Volume, record_event};
+use cairnfs_volume::settings::shared::is_shared;
+use cairnfs_volume::{Volume, record_event};
+
+use super::daily;
+use super::removable::is_away;
+use super::run::{Permit, status};
+use crate::backup::locks::test_lock;
+use crate::backup::log::BackupLog;
+use crate::backup::target::{
+    Job, check_plaintext, confine, credentials_of, find_schedule, settings,
+};
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
     register::<ListSchedules>(),
@@ -239,7 +240,7 @@ impl Operation for RemoveSchedule {
 
 /// Returns whether the schedule `name` belongs to one machine instead of the cluster's leader,
 /// because its target is a directory of that machine.
-pub(crate) fn is_bound_to_machine(volume: &Volume, name: &str) -> Result<bool> {
+pub fn is_bound_to_machine(volume: &Volume, name: &str) -> Result<bool> {
     Ok(match find_schedule(&settings(volume)?, name) {
         Ok(spec) => !is_shared(spec),
         Err(_) => volume.schedule_log.node_with(name.trim()).is_some(),

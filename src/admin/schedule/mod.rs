@@ -2,10 +2,10 @@
 //!
 //! A *schedule* repeats one task while the volume is mounted.
 
-pub(crate) mod daily;
+pub mod daily;
 pub(crate) mod faults;
-pub(crate) mod manage;
+pub mod manage;
 pub(crate) mod removable;
 mod run;
-pub(crate) mod scheduler;
+pub mod scheduler;
 mod tasks;

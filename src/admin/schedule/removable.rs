@@ -5,14 +5,15 @@
 
 use std::path::Path;
 
-use crate::admin::backup::log::BackupLog;
-use crate::archive::backup::Location;
-use crate::archive::backup::repository::Repository;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::backends::mount_point_of;
-use crate::types::Timestamp;
-use crate::types::error::Result;
-use crate::volume::Volume;
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use cairnfs_backends::mount_point_of;
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::Volume;
+
+use crate::backup::log::BackupLog;
 
 /// Directories in which an unplugged disk can leave its empty mountpoint.
 const MOUNT_ROOTS: [&str; 2] = ["/mnt", "/media"];

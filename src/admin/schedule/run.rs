@@ -7,19 +7,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
+use cairnfs_volume::protocol::operations::schedule::{
+    RunProgress, RunResult, ScheduleRun, ScheduleStatus,
+};
+use cairnfs_volume::schedule_log::ActiveRun;
+use cairnfs_volume::settings::shared::is_shared;
+
 use super::faults::{find_fault, update_alarms};
 use super::removable::is_away;
 use super::tasks::{TaskOutcome, perform};
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::backup::target::Job;
-use crate::archive::backup::schedule::ScheduleSpec;
-use crate::protocol::handler::{Progress, ProgressReport};
-use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::input::time::rfc3339;
-use crate::volume::Volume;
-use crate::volume::schedule_log::ActiveRun;
-use crate::volume::settings::shared::is_shared;
+use crate::backup::interruption::Interruption;
+use crate::backup::target::Job;
 
 /// The right to run a schedule. One run at a time uses a schedule or a target.
 pub(super) struct Permit {
@@ -161,9 +164,10 @@ pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleSta
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_archive::backup::schedule::ScheduleTask;
+    use cairnfs_volume::{CreateOptions, VolumeMode};
+
     use super::*;
-    use crate::archive::backup::schedule::ScheduleTask;
-    use crate::volume::{CreateOptions, VolumeMode};
 
     #[test]
     fn handover_interrupts_a_snapshot_without_a_failure() {

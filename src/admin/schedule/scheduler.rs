@@ -9,18 +9,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use cairnfs_base::runtime::{Next, Schedule, Worker};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_volume::Volume;
+use cairnfs_volume::config::Config;
+use cairnfs_volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
+use cairnfs_volume::settings::shared::is_shared;
+
 use super::faults::{update_alarms, update_remote_alarms};
 use super::removable::is_away;
 use super::run::Permit;
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::backup::target::settings;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::config::Config;
-use crate::runtime::{Next, Schedule, Worker};
-use crate::types::error::{Result, failed};
-use crate::volume::Volume;
-use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
-use crate::volume::settings::shared::is_shared;
+use crate::backup::interruption::Interruption;
+use crate::backup::target::settings;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -28,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 const NO_CLIENT: i32 = 0;
 
 /// The state of the scheduler's thread.
-pub(crate) struct Scheduler {
+pub struct Scheduler {
     mountpoint: Option<PathBuf>,
     is_writer: bool,
     specs: Vec<ScheduleSpec>,

@@ -5,27 +5,27 @@
 
 use std::path::PathBuf;
 
+use cairnfs_archive::backup::create::Options;
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_archive::backup::patterns::{Patterns, SourcePaths};
+use cairnfs_archive::backup::prune::{Pruning, ScheduleScope, prune};
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_archive::backup::retention::Retention;
+use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use cairnfs_archive::backup::{Compression, Location, check, restore};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, not_found};
+use cairnfs_base::types::{counted, printable};
+use cairnfs_metadata::{EventKind, PointKind, RestorePoint};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::vfs_failure;
+use cairnfs_volume::protocol::operations::backup::{BackupRecord, CreateBackup};
+use cairnfs_volume::workers::restore_points::RestorePointKeeper;
 use jiff::tz::TimeZone;
 
-use crate::admin::backup::create::create_backup;
-use crate::admin::backup::damage::Evidence;
-use crate::admin::backup::log::BackupLog;
-use crate::admin::backup::target::{Job, check_plaintext, credentials_of, settings};
-use crate::archive::backup::create::Options;
-use crate::archive::backup::manifest::Problems;
-use crate::archive::backup::patterns::{Patterns, SourcePaths};
-use crate::archive::backup::prune::{Pruning, ScheduleScope, prune};
-use crate::archive::backup::repository::Repository;
-use crate::archive::backup::retention::Retention;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use crate::archive::backup::{Compression, Location, check, restore};
-use crate::metadata::{EventKind, PointKind, RestorePoint};
-use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found};
-use crate::types::{counted, printable};
-use crate::volume::Volume;
-use crate::volume::lookup::vfs_failure;
-use crate::volume::workers::restore_points::RestorePointKeeper;
+use crate::backup::create::create_backup;
+use crate::backup::damage::Evidence;
+use crate::backup::log::BackupLog;
+use crate::backup::target::{Job, check_plaintext, credentials_of, settings};
 
 /// The results of a task so far, which are recorded even if a later step fails.
 #[derive(Default)]

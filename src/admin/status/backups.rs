@@ -4,22 +4,23 @@
 //! are added to the finished verdict, and are no part of the safety assessment, on which `sync`,
 //! `adopt`, `leave` and a cluster's elections rely. Like the verdict, they name no file.
 
+use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_base::types::input::time::{local_time, rfc3339};
+use cairnfs_base::types::{Suggestion, counted, printable};
+use cairnfs_replication::Alarm;
+use cairnfs_volume::Volume;
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::operations::status::report::VolumeState;
+use cairnfs_volume::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
+use cairnfs_volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
+use cairnfs_volume::settings::protections::Protections;
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
+
 use super::summary::Verdict;
-use crate::admin::backup::damage::DamageRecord;
-use crate::admin::backup::target::settings;
-use crate::admin::schedule::faults::{Cause, Fault, find_fault};
-use crate::admin::schedule::removable;
-use crate::archive::backup::schedule::ScheduleSpec;
-use crate::protocol::operations::status::report::VolumeState;
-use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
-use crate::replication::Alarm;
-use crate::types::input::time::{local_time, rfc3339};
-use crate::types::{Suggestion, counted, printable};
-use crate::volume::Volume;
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
-use crate::volume::settings::protections::Protections;
-use crate::volume::settings::unconfirmed::Unconfirmed;
+use crate::backup::damage::DamageRecord;
+use crate::backup::target::settings;
+use crate::schedule::faults::{Cause, Fault, find_fault};
+use crate::schedule::removable;
 
 /// A condition with its remedy, each as complete sentences.
 struct Finding {
@@ -188,7 +189,7 @@ fn absence_notes(volume: &Volume, schedules: &[ScheduleSpec]) -> Vec<String> {
 
 /// Makes the state at least `degraded` if a backup is known to be damaged, or a schedule has
 /// failed, is overdue or is disabled. Nothing may change the verdict afterwards.
-pub(crate) fn add_faults(volume: &Volume, verdict: &mut Verdict, safety: &mut Safety) {
+pub fn add_faults(volume: &Volume, verdict: &mut Verdict, safety: &mut Safety) {
     // The files have moved out, and the verdict says so.
     if Transition::Left.folder(&volume.dir).is_ok_and(|folder| folder.is_some()) {
         return;

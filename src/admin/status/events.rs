@@ -6,24 +6,25 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use super::file_events;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{EventKind, EventLog, EventQuery, NumberedEvent, PathFinder};
-use crate::protocol::operations::status::events::{
+use cairnfs_base::types::error::{Result, failed, not_found, usage};
+use cairnfs_base::types::{Cid, printable};
+use cairnfs_metadata::{EventKind, EventLog, EventQuery, NumberedEvent, PathFinder};
+use cairnfs_volume::Volume;
+use cairnfs_volume::file_names::name_in_events;
+use cairnfs_volume::protocol::operations::status::events::{
     Event, EventsPage, EventsResponse, HookTests, ListEvents, TestHooks,
 };
-use crate::types::error::{Result, failed, not_found, usage};
-use crate::types::{Cid, printable};
-use crate::volume::Volume;
-use crate::volume::file_names::name_in_events;
-use crate::volume::workers::hooks;
+use cairnfs_volume::workers::hooks;
+
+use super::file_events;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListEvents>(), register::<TestHooks>()];
 
 /// The interval between checks of whether a client that follows the log is still connected.
-pub(crate) const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of events sent to such a client per batch.
-pub(crate) const PAGE: usize = 256;
+pub const PAGE: usize = 256;
 
 impl Operation for ListEvents {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<EventsResponse> {
@@ -41,7 +42,7 @@ impl Operation for TestHooks {
 
 /// Checks the filter against the volume. If its subject is a path, returns the CIDs of the files
 /// there.
-pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<HashSet<Cid>> {
+pub fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<HashSet<Cid>> {
     if let Some(since) = query.since
         && let Some(until) = query.until
         && since > until
@@ -92,7 +93,7 @@ fn check_backend(volume: &Volume, id: &str) -> Result<()> {
 
 /// Returns the page of events that matches `query`, with the paths of the files that they concern.
 /// `contents` is the result of [`resolve_filter`].
-pub(crate) fn read_page(
+pub fn read_page(
     log: &EventLog,
     paths: &PathFinder,
     query: &EventQuery,

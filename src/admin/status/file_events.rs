@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use crate::metadata::{EventLog, EventPage, EventQuery, MetadataError, NumberedEvent};
-use crate::types::{Cid, FileKind};
-use crate::volume::Volume;
-use crate::volume::file_names::cids_in;
-use crate::volume::lookup::resolve;
+use cairnfs_base::types::{Cid, FileKind};
+use cairnfs_metadata::{EventLog, EventPage, EventQuery, MetadataError, NumberedEvent};
+use cairnfs_volume::Volume;
+use cairnfs_volume::file_names::cids_in;
+use cairnfs_volume::lookup::resolve;
 
 /// Maximum number of inodes read below a directory.
 const MAX_INODES: usize = 100_000;

@@ -1,6 +1,6 @@
 //! The summary of a volume whose state is `ok`.
 
-use crate::types::{ByteSize, counted, grouped};
+use cairnfs_base::types::{ByteSize, counted, grouped};
 
 /// The counts behind the summary of a volume whose state is `ok`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,9 +1,10 @@
 //! `cairn history`: queries the recorded metrics.
 
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{HistoryQuery, Metric};
-use crate::protocol::operations::status::history::{GetHistory, History, Series};
-use crate::types::error::{Result, usage};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_metadata::{HistoryQuery, Metric};
+use cairnfs_volume::protocol::operations::status::history::{GetHistory, History, Series};
+
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetHistory>()];
 

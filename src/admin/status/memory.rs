@@ -2,9 +2,9 @@
 //!
 //! A volume divides its budget into named parts, one for each cache or buffer.
 
-use crate::protocol::operations::status::report::{Memory, MemoryPart};
-use crate::telemetry::resident_bytes;
-use crate::volume::Volume;
+use cairnfs_base::telemetry::resident_bytes;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::status::report::{Memory, MemoryPart};
 
 /// Returns the bytes that `part` uses, if known.
 fn used_bytes(volume: &Volume, part: &str) -> Option<u64> {

@@ -1,13 +1,13 @@
 //! `cairn status`, `stats`, `events` and `history`.
 
-pub(crate) mod backups;
-pub(crate) mod events;
+pub mod backups;
+pub mod events;
 mod file_events;
 mod healthy;
 pub(crate) mod history;
 pub(crate) mod memory;
-pub(crate) mod open_cluster;
-pub(crate) mod report;
+pub mod open_cluster;
+pub mod report;
 mod shared_disks;
 pub(crate) mod stats;
-pub(crate) mod summary;
+pub mod summary;

@@ -4,16 +4,17 @@
 //! of backups, it is therefore no part of the safety assessment, on which `sync` and the elections
 //! rely.
 
+use cairnfs_base::types::Suggestion;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterStatus;
+use cairnfs_volume::protocol::operations::status::report::VolumeState;
+use cairnfs_volume::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
+
 use super::summary::Verdict;
-use crate::protocol::operations::status::cluster::ClusterStatus;
-use crate::protocol::operations::status::report::VolumeState;
-use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
-use crate::types::Suggestion;
-use crate::volume::Volume;
 
 /// Makes the state at least `degraded` if the volume is in a cluster whose etcd is open, and the
 /// owner has not declared the network trusted.
-pub(crate) fn add_open_cluster(volume: &Volume, verdict: &mut Verdict, safety: &mut Safety) {
+pub fn add_open_cluster(volume: &Volume, verdict: &mut Verdict, safety: &mut Safety) {
     let Some(reason) = volume.registry.peers().and_then(|peers| peers.open_reason()) else {
         return;
     };

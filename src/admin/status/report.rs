@@ -11,42 +11,44 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::state::StateFile;
+use cairnfs_backends::{UrlOptions, is_public};
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::time::rfc3339_rounded_up;
+use cairnfs_base::types::{BackendId, ByteSize, name_volume, named_path};
+use cairnfs_metadata::{RestorePoint, Stats};
+use cairnfs_replication::{
+    self as replication, AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALARM,
+};
+use cairnfs_volume::folder_check::inode_shortage;
+use cairnfs_volume::mountpoint::hidden::HiddenFiles;
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::owner::replaceable_warning;
+use cairnfs_volume::protocol::operations::status::report::{
+    Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
+    VolumeState,
+};
+use cairnfs_volume::protocol::operations::status::safety::{Hold, Safety};
+use cairnfs_volume::protocol::operations::status::volume::{
+    BackendDetails, Location, LocationDetails, VolumeStatus,
+};
+use cairnfs_volume::protocol::request::encode;
+use cairnfs_volume::safety::{Assessor, advice, open_folder_warning};
+use cairnfs_volume::settings::protections::Protections;
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
+use cairnfs_volume::workers::eviction::over_budget_reason;
+use cairnfs_volume::{Volume, file_names};
 use serde_json::Value;
 
 use super::memory;
 use super::summary::{Diagnosis, Verdict, as_sentence};
-use crate::admin::backend::migration::replacement_advice;
-use crate::admin::backend::{migration, shares};
-use crate::admin::backup::locks::LockedTargets;
-use crate::admin::backup::log::BackupLog;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::policy::single_files;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::state::StateFile;
-use crate::backends::{UrlOptions, is_public};
-use crate::metadata::{RestorePoint, Stats};
-use crate::protocol::operations::status::report::{
-    Alarm, CacheUse, Capacity, Checkpoint, GetStatus, ListBackends, Month, PinCounts, QueueCounts,
-    VolumeState,
-};
-use crate::protocol::operations::status::safety::{Hold, Safety};
-use crate::protocol::operations::status::volume::{
-    BackendDetails, Location, LocationDetails, VolumeStatus,
-};
-use crate::protocol::request::encode;
-use crate::replication::{self, AlarmKind, BackendState, BackendStatus, WHOLE_POINT_ALARM};
-use crate::types::error::Result;
-use crate::types::input::time::rfc3339_rounded_up;
-use crate::types::{BackendId, ByteSize, name_volume, named_path};
-use crate::volume::folder_check::inode_shortage;
-use crate::volume::mountpoint::hidden::HiddenFiles;
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::owner::replaceable_warning;
-use crate::volume::safety::{Assessor, advice, open_folder_warning};
-use crate::volume::settings::protections::Protections;
-use crate::volume::settings::unconfirmed::Unconfirmed;
-use crate::volume::workers::eviction::over_budget_reason;
-use crate::volume::{Volume, file_names};
+use crate::backend::migration::replacement_advice;
+use crate::backend::{migration, shares};
+use crate::backup::locks::LockedTargets;
+use crate::backup::log::BackupLog;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::policy::single_files;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStatus>(), register::<ListBackends>()];
 
@@ -172,7 +174,7 @@ fn complete_safety(volume: &Volume, safety: &mut Safety) {
         Ok(warning) => safety.warnings.extend(warning),
         Err(error) => safety.warnings.push(format!("cannot read the rules of files: {error}")),
     }
-    if let Err(error) = crate::volume::safety::add_backlog(volume, safety) {
+    if let Err(error) = cairnfs_volume::safety::add_backlog(volume, safety) {
         safety.warnings.push(format!("cannot read the replication queue: {error}"));
     }
 }

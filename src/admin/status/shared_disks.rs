@@ -2,16 +2,16 @@
 //!
 //! Copies count as separate if their locations are in different failure domains. Two domains can
 //! still share a disk. That happens on a volume with too few disks; see
-//! [`crate::volume::backend::disks`].
+//! [`cairnfs_volume::backend::disks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::metadata::Holders;
-use crate::replication::machine::Locations;
-use crate::runtime::Medium;
-use crate::types::{BackendId, Suggestion};
-use crate::volume::Volume;
-use crate::volume::backend::disks::medium_of;
+use cairnfs_base::runtime::Medium;
+use cairnfs_base::types::{BackendId, Suggestion};
+use cairnfs_metadata::Holders;
+use cairnfs_replication::machine::Locations;
+use cairnfs_volume::Volume;
+use cairnfs_volume::backend::disks::medium_of;
 
 /// The files with too few independent copies, and one of the causes as a sentence.
 pub(super) struct SharedDisks {

@@ -4,16 +4,17 @@
 
 use std::time::Duration;
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::telemetry::{metrics, resident_bytes};
+use cairnfs_base::types::error::Result;
+use cairnfs_replication::BackendState;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::status::history::{GetStats, MetricsText};
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, VolumeState};
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+
 use super::memory::{self, PartUse};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::protocol::operations::status::history::{GetStats, MetricsText};
-use crate::protocol::operations::status::report::{GetStatus, VolumeState};
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::replication::BackendState;
-use crate::runtime::Worker;
-use crate::telemetry::{metrics, resident_bytes};
-use crate::types::error::Result;
-use crate::volume::Volume;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<GetStats>()];
 
@@ -92,7 +93,7 @@ fn update_store_gauges(volume: &Volume) {
         Err(error) => tracing::warn!(%error, "cannot read the local store's disk usage"),
     }
 
-    crate::volume::workers::eviction::update_gauges(volume);
+    cairnfs_volume::workers::eviction::update_gauges(volume);
 }
 
 fn update_replication_gauges(volume: &Volume) {
@@ -119,7 +120,7 @@ fn update_checkpoint_gauges(volume: &Volume) {
 
     let lag_s = match &volume.follower {
         Some(follower) => {
-            let lag_ms = crate::volume::safety::following(follower).lag_ms;
+            let lag_ms = cairnfs_volume::safety::following(follower).lag_ms;
             lag_ms.map_or(f64::INFINITY, |ms| Duration::from_millis(ms).as_secs_f64())
         }
         None => 0.0,

@@ -10,20 +10,21 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_backends::{Removable, Withheld};
+use cairnfs_base::types::{BackendId, ByteSize, Ino, Suggestion, counted};
+use cairnfs_metadata::{MetadataError, Stats};
+use cairnfs_replication::machine::{BackendAccess, DomainSet, Locations};
+use cairnfs_replication::{BackendState, BackendStatus, Policy, cause_and_hint};
+use cairnfs_volume::Volume;
+use cairnfs_volume::backend::unplugged;
+use cairnfs_volume::mountpoint::hidden::HiddenFiles;
+use cairnfs_volume::protocol::operations::status::report::{ADD_BACKEND, VolumeState};
+use cairnfs_volume::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
+use cairnfs_volume::safety::{Assessor, same_disk_backends};
+
 use super::healthy::HealthySummary;
-use crate::admin::backend::migration::replacement_advice;
-use crate::admin::policy::preview::is_limited_by_exclusion;
-use crate::backends::{Removable, Withheld};
-use crate::metadata::{MetadataError, Stats};
-use crate::protocol::operations::status::report::{ADD_BACKEND, VolumeState};
-use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
-use crate::replication::machine::{BackendAccess, DomainSet, Locations};
-use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
-use crate::types::{BackendId, ByteSize, Ino, Suggestion, counted};
-use crate::volume::Volume;
-use crate::volume::backend::unplugged;
-use crate::volume::mountpoint::hidden::HiddenFiles;
-use crate::volume::safety::{Assessor, same_disk_backends};
+use crate::backend::migration::replacement_advice;
+use crate::policy::preview::is_limited_by_exclusion;
 
 /// Number of queued files that are examined to find the cause of a blocked queue.
 const QUEUE_SAMPLE: usize = 64;
@@ -32,7 +33,7 @@ const FOLLOWER_SUMMARY: &str =
     "This mount follows the writer, whose status covers the copies of the files.";
 
 /// The volume's state with its explanation.
-pub(crate) struct Verdict {
+pub struct Verdict {
     pub state: VolumeState,
     pub summary: String,
     /// `None` if the state is `ok`.
@@ -75,7 +76,7 @@ fn local_only_while_unplugged(safety: &Safety) -> Option<&Condition> {
 }
 
 /// A snapshot of the counters and backend states that determine the verdict.
-pub(crate) struct Diagnosis<'a> {
+pub struct Diagnosis<'a> {
     volume: &'a Volume,
     stats: &'a Stats,
     backends: &'a [BackendStatus],
@@ -98,7 +99,7 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// Sets the mountpoint, for the advice to mount again.
-    pub fn mounted_at(self, mountpoint: Option<&'a Path>) -> Self {
+    pub(crate) fn mounted_at(self, mountpoint: Option<&'a Path>) -> Self {
         Self { mountpoint, ..self }
     }
 

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use crate::metadata::checkpoint::{Rows, Table, read_delta, read_table};
-use crate::metadata::{Change, InodeRecord, MetadataError, Namespace, TreeView};
-use crate::types::{Cid, FileKind, Ino, Name, printable_path};
-use crate::volume::Volume;
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, printable_path};
+use cairnfs_metadata::checkpoint::{Rows, Table, read_delta, read_table};
+use cairnfs_metadata::{Change, InodeRecord, MetadataError, Namespace, TreeView};
+use cairnfs_volume::Volume;
 
 /// Limits on the search for deleted files: checkpoint files and rows read in each of its two
 /// passes, and directories remembered.

@@ -4,13 +4,14 @@
 //! The trash has no table of its own, so a listing scans the content records and selects those
 //! without references.
 
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{Cid, input};
+use cairnfs_metadata::{ContentRecord, DIRECTORY_PROFILE};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::gc::{ListTrash, TrashEntry, TrashPage};
+
 use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::{ContentRecord, DIRECTORY_PROFILE};
-use crate::protocol::operations::gc::{ListTrash, TrashEntry, TrashPage};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{Cid, input};
-use crate::volume::Volume;
+use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
 

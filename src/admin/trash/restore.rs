@@ -9,31 +9,32 @@
 
 use std::collections::BTreeMap;
 
-use super::deleted::{deleted_along, deleted_since};
-use super::list::{Batch, parse_cid};
-use crate::admin::backup::interruption::Interruption;
-use crate::admin::backup::transfer::create_atomically;
-use crate::admin::files::names::{EntryPath, NameEditor};
-use crate::admin::files::staging::StagingName;
-use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::select::stored_cid_version;
-use crate::admin::restore_points::restore::create_directory;
-use crate::content::Link;
-use crate::metadata::{
+use cairnfs_base::content::Link;
+use cairnfs_base::types::error::{Error, Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, printable_path};
+use cairnfs_metadata::{
     ContentRecord, InodeRecord, MetadataError, NewNode, Restoration, SetAttributes, TreeNode,
     TreeView,
 };
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::gc::{
+use cairnfs_replication::ReplicationError;
+use cairnfs_vfs::{GraftContent, VfsError};
+use cairnfs_volume::Volume;
+use cairnfs_volume::lookup::{split_path, vfs_failure};
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::gc::{
     RestoreTrash, RestoreTrashPath, RestoredFile, RestoredFiles,
 };
-use crate::replication::ReplicationError;
-use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
-use crate::types::{Cid, FileKind, Ino, Name, printable_path};
-use crate::vfs::{GraftContent, VfsError};
-use crate::volume::Volume;
-use crate::volume::lookup::{split_path, vfs_failure};
-use crate::volume::spool::Spool;
+use cairnfs_volume::spool::Spool;
+
+use super::deleted::{deleted_along, deleted_since};
+use super::list::{Batch, parse_cid};
+use crate::backup::interruption::Interruption;
+use crate::backup::transfer::create_atomically;
+use crate::files::names::{EntryPath, NameEditor};
+use crate::files::staging::StagingName;
+use crate::operation::{Context, Operation, Registered, register};
+use crate::pin::select::stored_cid_version;
+use crate::restore_points::restore::create_directory;
 
 pub(crate) const OPERATIONS: &[Registered] =
     &[register::<RestoreTrash>(), register::<RestoreTrashPath>()];

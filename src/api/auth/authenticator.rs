@@ -8,16 +8,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::node::auth::credentials::token_digest;
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::error::{Failure, Result, failed};
+use cairnfs_base::types::{Secret, Timestamp, hex};
+use cairnfs_volume::protocol::auth::Role;
+use cairnfs_volume::settings::tokens::{Token, TokenFile};
 use parking_lot::Mutex;
 
 use super::caller::{Caller, TOKEN_PREFIX};
 use super::sessions::{SessionOwner, SessionTable};
-use crate::node::auth::credentials::token_digest;
-use crate::protocol::auth::Role;
-use crate::runtime::Clock;
-use crate::types::error::{Failure, Result, failed};
-use crate::types::{Secret, Timestamp, hex};
-use crate::volume::settings::tokens::{Token, TokenFile};
 
 /// Lifetime of a browser session.
 pub const SESSION: Duration = Duration::from_hours(12);
@@ -75,17 +75,6 @@ impl Auth {
     /// # Errors
     /// Returns `Usage` if the name is invalid or taken, or the token limit is reached. Also fails
     /// if the token file cannot be read or written.
-    pub fn create(
-        &self,
-        name: &str,
-        role: Role,
-        lifetime: Option<Duration>,
-        user: Option<String>,
-    ) -> Result<(Token, Secret), Failure> {
-        Ok(self.create_until(name, role, lifetime.map(|lifetime| self.until(lifetime)), user)?)
-    }
-
-    /// Like [`Auth::create`], with an expiry time instead of a lifetime.
     pub(crate) fn create_until(
         &self,
         name: &str,
@@ -212,9 +201,10 @@ impl Auth {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::ManualClock;
+    use cairnfs_base::types::error::ErrorCode;
+
     use super::*;
-    use crate::runtime::ManualClock;
-    use crate::types::error::ErrorCode;
 
     fn auth() -> (tempfile::TempDir, Arc<ManualClock>, Auth) {
         let dir = tempfile::tempdir().unwrap();
@@ -230,9 +220,10 @@ mod tests {
     #[test]
     fn tokens_expire_revoke_and_are_stored_hashed() {
         let (dir, clock, auth) = auth();
-        let (_, viewer) = auth.create("grafana", Role::Viewer, None, None).unwrap();
+        let (_, viewer) = auth.create_until("grafana", Role::Viewer, None, None).unwrap();
         let day = Some(Duration::from_hours(24));
-        let (_, admin) = auth.create("ann", Role::Admin, day, None).unwrap();
+        let (_, admin) =
+            auth.create_until("ann", Role::Admin, day.map(|day| auth.until(day)), None).unwrap();
         assert_eq!(role(auth.of_token(viewer.expose()).unwrap()), Some(Role::Viewer));
         assert_eq!(auth.of_token(admin.expose()).unwrap().unwrap().name, "token ann");
         assert_eq!(auth.of_token(&viewer.expose()[1..]).unwrap(), None);
@@ -266,7 +257,7 @@ mod tests {
         clock.advance(SIGN_IN);
         assert!(auth.sign_in(late.expose()).unwrap().is_none(), "it was too late");
 
-        let (_, token) = auth.create("ann", Role::Operator, None, None).unwrap();
+        let (_, token) = auth.create_until("ann", Role::Operator, None, None).unwrap();
         let session = auth.sign_in(token.expose()).unwrap().unwrap();
         assert_eq!(role(auth.of_session(session.expose()).unwrap()), Some(Role::Operator));
         auth.revoke("ann").unwrap();

@@ -5,11 +5,10 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
+use cairnfs_backends::node::auth::credentials::bearer_token;
+use cairnfs_base::types::cid::sha256;
+use cairnfs_volume::protocol::operations::backup::TypedKey;
 use parking_lot::Mutex;
-
-use crate::node::auth::credentials::bearer_token;
-use crate::protocol::operations::backup::TypedKey;
-use crate::types::cid::sha256;
 
 /// A key expires when it has not been used for this time.
 const IDLE_LIMIT: Duration = Duration::from_mins(15);

@@ -1,6 +1,6 @@
 //! The identity and role of an HTTP client.
 
-use crate::protocol::auth::{Access, Role};
+use cairnfs_volume::protocol::auth::{Access, Role};
 
 /// Precedes the name of a token in [`Caller::name`].
 pub(super) const TOKEN_PREFIX: &str = "token ";

@@ -17,15 +17,15 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use cairnfs_backends::node::auth::credentials::bearer_token;
+use cairnfs_volume::protocol::auth::Role;
+use cairnfs_volume::protocol::operations::status::cluster::AwaitLatest;
 
 use super::caller::Caller;
 use super::user_tokens::check_route;
 use crate::api::drain_body::drain_on_drop;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
-use crate::node::auth::credentials::bearer_token;
-use crate::protocol::auth::Role;
-use crate::protocol::operations::status::cluster::AwaitLatest;
 
 /// Time limit for a handler to start its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);

@@ -14,6 +14,5 @@ pub(super) mod user_tokens;
 
 pub use self::authenticator::{Auth, SIGN_IN};
 pub use self::caller::Caller;
-pub use crate::protocol::auth::{Access, Role};
-pub use crate::protocol::released::tokens::TokenCommand;
-pub use crate::volume::settings::tokens::Token;
+pub use cairnfs_volume::protocol::auth::{Access, Role};
+pub use cairnfs_volume::settings::tokens::Token;

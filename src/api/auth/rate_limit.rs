@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::TokenBucket;
 use parking_lot::Mutex;
-
-use crate::runtime::TokenBucket;
 
 /// Burst allowance of an idle caller, in seconds at the sustained rate.
 const BURST_S: u64 = 10;

@@ -1,8 +1,9 @@
 //! A bounded table of browser sessions or one-time sign-in codes.
 
+use cairnfs_backends::node::auth::credentials::digests_match;
+use cairnfs_base::types::Timestamp;
+
 use super::caller::Caller;
-use crate::node::auth::credentials::digests_match;
-use crate::types::Timestamp;
 
 /// The client that a session or a sign-in code stands for.
 #[derive(Clone)]

@@ -2,10 +2,10 @@
 //! may not read. Routes are denied to such tokens unless they are listed here.
 
 use axum::http::Method;
+use cairnfs_volume::protocol::request::Message;
 
 use super::caller::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::request::Message;
 
 /// Read-only routes that apply the caller's permissions or reveal nothing about individual files.
 const READ_ONLY_PATHS: [&str; 18] = [

@@ -7,11 +7,11 @@ use std::sync::LazyLock;
 
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use cairnfs_base::types::cid::sha256;
+use cairnfs_base::types::hex;
 
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
-use crate::types::cid::sha256;
-use crate::types::hex;
 
 const SCRIPT_MEDIA_TYPE: &str = "text/javascript; charset=utf-8";
 

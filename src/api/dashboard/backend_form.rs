@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_backends::{BackendSpec, Setting};
 use maud::{Markup, html};
 use url::Url;
 
 use super::components::primary_button;
 use super::fields::Fields;
 use super::input::Input;
-use crate::backends::{BackendSpec, Setting};
 
 /// The keys of the common settings that most users need.
 const BASIC: [&str; 4] = ["domain", "capacity", "alarm", "bandwidth"];

@@ -6,18 +6,17 @@
 
 use std::time::{Duration, SystemTime};
 
+use cairnfs_backends::Removable;
+use cairnfs_backends::encryption::state::EncryptionState;
+use cairnfs_base::runtime::Mount;
+use cairnfs_base::types::error::text_on_one_line;
+use cairnfs_base::types::{ByteSize, Timestamp, grouped, path_in_url};
+use cairnfs_metadata::{PinState, Severity};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::protocol::operations::pins::Pin;
+use cairnfs_volume::protocol::operations::status::report::VolumeState;
+use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, Render, html};
-
-use crate::backends::Removable;
-use crate::backends::encryption::state::EncryptionState;
-use crate::metadata::{PinState, Severity};
-use crate::protocol::operations::pins::Pin;
-use crate::protocol::operations::status::report::VolumeState;
-use crate::protocol::operations::status::volume::Location;
-use crate::replication::BackendState;
-use crate::runtime::Mount;
-use crate::types::error::text_on_one_line;
-use crate::types::{ByteSize, Timestamp, grouped, path_in_url};
 
 /// Number of characters of a message shown before it is collapsed.
 const COLLAPSED_CHARS: usize = 120;
@@ -27,7 +26,7 @@ pub(super) fn bytes(bytes: u64) -> String {
     ByteSize(bytes).to_string()
 }
 
-pub(super) use crate::types::counted;
+pub(super) use cairnfs_base::types::counted;
 
 /// Formats a duration in the largest unit of which it has at least two.
 pub(super) fn format_duration(seconds: u64) -> String {

@@ -4,6 +4,7 @@
 //! confirmed.
 
 use axum::response::{IntoResponse, Response};
+use cairnfs_volume::protocol::operations::policy::{PolicyPreview, PolicyScope, PreviewPolicy};
 use maud::{Markup, html};
 
 use super::components::{confirm_or_cancel, file_link, sentence};
@@ -11,7 +12,6 @@ use super::fields::Fields;
 use super::view::View;
 use crate::api::auth::Role;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::policy::{PolicyPreview, PolicyScope, PreviewPolicy};
 
 /// The field that marks a form as confirmed.
 const CONFIRMED: &str = "confirmed";

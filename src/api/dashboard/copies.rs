@@ -2,13 +2,13 @@
 //!
 //! A pin is a file's content together with the copies that it must have, each on one backend.
 
+use cairnfs_metadata::VerifyMethod;
+use cairnfs_replication::{BackendState, CopyStatus};
+use cairnfs_volume::protocol::operations::pins::{Copy, Pin};
+use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
 
 use super::components::{badge, cell, head, moment, pin_style, sentence};
-use crate::metadata::VerifyMethod;
-use crate::protocol::operations::pins::{Copy, Pin};
-use crate::protocol::operations::status::volume::Location;
-use crate::replication::{BackendState, CopyStatus};
 
 /// The IDs of the unreachable backends. A copy on such a backend keeps its recorded state, and
 /// counts toward its policy during the grace period, but cannot be read.

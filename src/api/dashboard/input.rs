@@ -1,10 +1,10 @@
 //! Renders form controls, each with a label, one line of help and its error.
 
+use cairnfs_backends::Setting;
 use maud::{Markup, html};
 
 use super::components::{inline_code, sentence};
 use super::fields::Fields;
-use crate::backends::Setting;
 
 /// The description of a form control. Its value and error come from [`Fields`].
 #[derive(Clone, Copy)]

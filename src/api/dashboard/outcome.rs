@@ -6,6 +6,31 @@
 //! [`describe`] selects one function for each action. Such a function takes the action's response,
 //! and returns either a sentence or an [`Outcome`] with warnings.
 
+use cairnfs_archive::backup::check::Verified;
+use cairnfs_archive::backup::create::Created;
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_archive::backup::restore::Restored;
+use cairnfs_base::types::{grouped, path_in_url};
+use cairnfs_replication::{BackendState, CheckpointStatus};
+use cairnfs_volume::protocol::operations::backend::heal::{HealReport, LossReport};
+use cairnfs_volume::protocol::operations::backend::membership::{
+    AddedBackend, BackendTestReport, ChangedBackend, EjectedBackend, ReadOnlyState,
+    RecoveredBackend, RemovedBackend,
+};
+use cairnfs_volume::protocol::operations::backend::migration::{DrainReport, RebalanceReport};
+use cairnfs_volume::protocol::operations::backup::{ChangedBackup, ImportedBackup};
+use cairnfs_volume::protocol::operations::files::EditedFiles;
+use cairnfs_volume::protocol::operations::gc::{RestoredFile, RestoredFiles};
+use cairnfs_volume::protocol::operations::pins::{PinsReplicated, PinsUnpinned, PinsVerified};
+use cairnfs_volume::protocol::operations::policy::{DefinedPolicy, PolicyChange, RemovedPolicy};
+use cairnfs_volume::protocol::operations::queue::{PinsCancelled, PinsRetried, QueuePauses};
+use cairnfs_volume::protocol::operations::restore_points::RestoredPath;
+use cairnfs_volume::protocol::operations::schedule::{
+    RemovedSchedule, RunResult, ScheduleRun, ScheduleStatus,
+};
+use cairnfs_volume::protocol::operations::settings::ChangedSettings;
+use cairnfs_volume::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snapshot};
+use cairnfs_volume::protocol::operations::status::cluster::{Left, Promoted};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
@@ -15,31 +40,6 @@ use super::components::{
 };
 use super::reports;
 use crate::api::jobs::{Job, JobState};
-use crate::archive::backup::check::Verified;
-use crate::archive::backup::create::Created;
-use crate::archive::backup::manifest::Problems;
-use crate::archive::backup::restore::Restored;
-use crate::protocol::operations::backend::heal::{HealReport, LossReport};
-use crate::protocol::operations::backend::membership::{
-    AddedBackend, BackendTestReport, ChangedBackend, EjectedBackend, ReadOnlyState,
-    RecoveredBackend, RemovedBackend,
-};
-use crate::protocol::operations::backend::migration::{DrainReport, RebalanceReport};
-use crate::protocol::operations::backup::{ChangedBackup, ImportedBackup};
-use crate::protocol::operations::files::EditedFiles;
-use crate::protocol::operations::gc::{RestoredFile, RestoredFiles};
-use crate::protocol::operations::pins::{PinsReplicated, PinsUnpinned, PinsVerified};
-use crate::protocol::operations::policy::{DefinedPolicy, PolicyChange, RemovedPolicy};
-use crate::protocol::operations::queue::{PinsCancelled, PinsRetried, QueuePauses};
-use crate::protocol::operations::restore_points::RestoredPath;
-use crate::protocol::operations::schedule::{
-    RemovedSchedule, RunResult, ScheduleRun, ScheduleStatus,
-};
-use crate::protocol::operations::settings::ChangedSettings;
-use crate::protocol::operations::snapshot::{RemovedSnapshot, RestoredTree, Snapshot};
-use crate::protocol::operations::status::cluster::{Left, Promoted};
-use crate::replication::{BackendState, CheckpointStatus};
-use crate::types::{grouped, path_in_url};
 
 /// The content of the box that reports a job.
 struct Notice {

@@ -3,13 +3,13 @@
 //! These are the results of jobs that change nothing: the map of pins, a simulated loss and the
 //! preview of a policy. Responses count pins in fields named `contents`.
 
+use cairnfs_base::types::{grouped, path_in_url};
+use cairnfs_volume::protocol::operations::backend::heal::{LossReport, LossTally};
+use cairnfs_volume::protocol::operations::pins::PinMap;
+use cairnfs_volume::protocol::operations::policy::PolicyPreview;
 use maud::{Markup, html};
 
 use super::components::{bytes, counted, fact, file_link, format_duration, head, price};
-use crate::protocol::operations::backend::heal::{LossReport, LossTally};
-use crate::protocol::operations::pins::PinMap;
-use crate::protocol::operations::policy::PolicyPreview;
-use crate::types::{grouped, path_in_url};
 
 /// A column of counts in the heat map.
 struct HeatColumn {

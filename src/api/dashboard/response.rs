@@ -4,12 +4,12 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use cairnfs_base::types::error::Error;
 use maud::{Markup, html};
 
 use super::components::{capital, inline_code, sentence};
 use super::view::{Layout, Visitor};
 use crate::api::error::{Problem, ProblemCode};
-use crate::types::error::Error;
 
 /// A rendered page or an error page.
 pub(super) type Page = Result<Markup, ErrorPage>;

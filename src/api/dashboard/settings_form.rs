@@ -7,18 +7,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::{format_duration, parse_seconds};
+use cairnfs_base::types::input::number::parse_count;
+use cairnfs_base::types::input::size::parse_rate;
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::protocol::operations::settings::{SetSettings, VolumeSettings};
 use maud::{Markup, html};
 
 use super::components::primary_button;
 use super::fields::Fields;
 use super::input::Input;
-use crate::config::Settings;
-use crate::protocol::operations::settings::{SetSettings, VolumeSettings};
-use crate::types::ByteSize;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::{format_duration, parse_seconds};
-use crate::types::input::number::parse_count;
-use crate::types::input::size::parse_rate;
 
 /// The unit of a setting, with the function that reads its current value.
 #[derive(Clone, Copy)]

@@ -12,6 +12,9 @@ use axum::http::header::LOCATION;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use cairnfs_base::types::{Timestamp, printable};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::request::{IntoMessage, Request};
 use maud::{DOCTYPE, Markup, html};
 
 use super::action::Action;
@@ -26,9 +29,6 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::request::{IntoMessage, Request};
-use crate::types::{Timestamp, printable};
 
 /// A link to a page in the navigation.
 struct PageLink {
@@ -315,7 +315,7 @@ fn footer() -> Markup {
                     }
                 }
             }
-            p { a href="/api" { "API" } " · Cairn " (crate::types::version::VERSION_AND_COMMIT) }
+            p { a href="/api" { "API" } " · Cairn " (crate::version::VERSION_AND_COMMIT) }
         }
     }
 }

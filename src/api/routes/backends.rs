@@ -9,6 +9,17 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
+use cairnfs_backends::BackendSpec;
+use cairnfs_volume::protocol::operations::archive::ExportBackend;
+use cairnfs_volume::protocol::operations::backend::membership::{
+    AddBackend, AddedBackend, AdoptionReport, BackendTestReport, ImportBackend, RecoverBackend,
+    RecoveredBackend, RemoveBackend, RemovedBackend, SetBackend, SetReadOnly, TestBackend,
+};
+use cairnfs_volume::protocol::operations::backend::migration::{DrainBackend, DrainReport};
+use cairnfs_volume::protocol::operations::queue::{PauseQueue, ResumeQueue};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::operations::status::volume::Location;
+use cairnfs_volume::protocol::request::IntoMessage;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -21,17 +32,6 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
-use crate::backends::BackendSpec;
-use crate::protocol::operations::archive::ExportBackend;
-use crate::protocol::operations::backend::membership::{
-    AddBackend, AddedBackend, AdoptionReport, BackendTestReport, ImportBackend, RecoverBackend,
-    RecoveredBackend, RemoveBackend, RemovedBackend, SetBackend, SetReadOnly, TestBackend,
-};
-use crate::protocol::operations::backend::migration::{DrainBackend, DrainReport};
-use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::Location;
-use crate::protocol::request::IntoMessage;
 
 /// List all backends, starting with the local store.
 #[utoipa::path(get, path = "/api/replication/backends", tag = "backends", responses((status = 200, body = Vec<Location>)))]

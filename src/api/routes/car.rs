@@ -5,6 +5,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::operations::archive::{Export, MetadataLayout};
+use cairnfs_volume::protocol::operations::info::Info;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -14,8 +16,6 @@ use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::receive::{receive, write_all};
-use crate::protocol::operations::archive::{Export, MetadataLayout};
-use crate::protocol::operations::info::Info;
 
 /// Returns the newest CAR version, which is the default of a backend's export.
 pub(super) fn newest_version() -> u8 {

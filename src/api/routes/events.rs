@@ -12,6 +12,9 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use cairnfs_metadata::{EventQuery, Severity};
+use cairnfs_volume::protocol::operations::status::events::{Event, EventsPage, ListEvents};
+use cairnfs_volume::protocol::request::encode;
 use futures_util::StreamExt as _;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -21,9 +24,6 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{QueryParams, time_parameter};
 use crate::api::provider::{MAX_EVENT_STREAMS, Provider};
-use crate::metadata::{EventQuery, Severity};
-use crate::protocol::operations::status::events::{Event, EventsPage, ListEvents};
-use crate::protocol::request::encode;
 
 /// Default number of events per page.
 const DEFAULT_PAGE_SIZE: usize = 100;

@@ -13,6 +13,10 @@ use axum::http::header::{ACCEPT, ETAG, IF_MATCH, LOCATION};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::handler::Expected;
+use cairnfs_volume::protocol::operations::files::{FileListing, ListFiles, Tree};
+use cairnfs_volume::protocol::operations::http::{CheckRemoval, RemovalPreview};
+use cairnfs_volume::protocol::operations::info::{GetInfo, Info};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use tower::ServiceExt as _;
@@ -24,10 +28,6 @@ use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{QueryParams, VolumePath};
 use crate::api::receive::{form, receive, write_all};
 use crate::api::unknown_input::UnusedParameters;
-use crate::protocol::handler::Expected;
-use crate::protocol::operations::files::{FileListing, ListFiles, Tree};
-use crate::protocol::operations::http::{CheckRemoval, RemovalPreview};
-use crate::protocol::operations::info::{GetInfo, Info};
 
 /// Maximum size of an error body read from the file router.
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;

@@ -4,17 +4,17 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::operations::status::history::GetStats;
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, Health};
+use cairnfs_volume::protocol::operations::status::safety::HealthReport;
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::types::{JsonResult, ProviderState};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::status::history::GetStats;
-use crate::protocol::operations::status::report::{GetStatus, Health};
-use crate::protocol::operations::status::safety::HealthReport;
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::types::version::{COMMIT, VERSION};
+use crate::version::{COMMIT, VERSION};
 
 /// Check that the daemon is running.
 #[utoipa::path(get, path = "/healthz", tag = "about", security(()), responses((status = 200, body = String)))]

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use cairnfs_volume::protocol::operations::status::history::{GetHistory, History};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -9,7 +10,6 @@ use super::types::{JsonResult, ProviderState};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{QueryParams, time_parameter};
 use crate::api::limits::HISTORY_POINTS;
-use crate::protocol::operations::status::history::{GetHistory, History};
 
 /// Maximum number of points in a series.
 const MAX_POINTS: u16 = 2000;

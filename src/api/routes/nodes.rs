@@ -7,6 +7,15 @@
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
+use cairnfs_base::types::error::Result;
+use cairnfs_replication::BackendState;
+use cairnfs_volume::protocol::operations::backend::membership::TestBackend;
+use cairnfs_volume::protocol::operations::status::cluster::{
+    ClusterNode, ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
+};
+use cairnfs_volume::protocol::operations::status::report::{ListBackends, VolumeState};
+use cairnfs_volume::protocol::operations::status::volume::Location;
+use cairnfs_volume::protocol::request::encode;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -20,15 +29,6 @@ use crate::api::error::Problem;
 use crate::api::extract::PathParam;
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::operations::backend::membership::TestBackend;
-use crate::protocol::operations::status::cluster::{
-    ClusterNode, ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode, Promoted,
-};
-use crate::protocol::operations::status::report::{ListBackends, VolumeState};
-use crate::protocol::operations::status::volume::Location;
-use crate::protocol::request::encode;
-use crate::replication::BackendState;
-use crate::types::error::Result;
 
 /// Backend kind of a Cairn storage node.
 const STORAGE_NODE_KIND: &str = "cairn";

@@ -5,6 +5,12 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::backend::heal::{Heal, SimulateLoss, Trim};
+use cairnfs_volume::protocol::operations::backend::migration::{Migrate, Rebalance};
+use cairnfs_volume::protocol::operations::maintenance::WriteCheckpoint;
+use cairnfs_volume::protocol::operations::pins::{MapPins, VerifyPins, What};
+use cairnfs_volume::protocol::operations::queue::{PauseQueue, ResumeQueue};
+use cairnfs_volume::protocol::request::{IntoMessage, Message};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -15,12 +21,6 @@ use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::api::quantity::Quantity;
-use crate::protocol::operations::backend::heal::{Heal, SimulateLoss, Trim};
-use crate::protocol::operations::backend::migration::{Migrate, Rebalance};
-use crate::protocol::operations::maintenance::WriteCheckpoint;
-use crate::protocol::operations::pins::{MapPins, VerifyPins, What};
-use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use crate::protocol::request::{IntoMessage, Message};
 
 /// A maintenance operation. Paths are relative to the volume root.
 #[derive(Debug, Deserialize, ToSchema)]

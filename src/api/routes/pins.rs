@@ -9,6 +9,17 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::http::{BackendReplicas, ReplicateToBackends};
+use cairnfs_volume::protocol::operations::pin_requests::{AddPinRequests, PinRequest, PinRequests};
+use cairnfs_volume::protocol::operations::pins::{
+    GetPinStatus, Pin, PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin,
+    VerifyPins, What,
+};
+use cairnfs_volume::protocol::operations::queue::{
+    CancelQueued, PinsCancelled, PinsRetried, RetryQueued,
+};
+use cairnfs_volume::protocol::operations::settings::GetSettings;
+use cairnfs_volume::protocol::request::{IntoMessage, Message};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -20,15 +31,6 @@ use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
 use crate::api::provider::Provider;
-use crate::protocol::operations::http::{BackendReplicas, ReplicateToBackends};
-use crate::protocol::operations::pin_requests::{AddPinRequests, PinRequest, PinRequests};
-use crate::protocol::operations::pins::{
-    GetPinStatus, Pin, PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin,
-    VerifyPins, What,
-};
-use crate::protocol::operations::queue::{CancelQueued, PinsCancelled, PinsRetried, RetryQueued};
-use crate::protocol::operations::settings::GetSettings;
-use crate::protocol::request::{IntoMessage, Message};
 
 /// Maximum number of CIDs and paths in one request.
 const MAX_PINS_PER_REQUEST: usize = 1000;

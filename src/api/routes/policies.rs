@@ -6,6 +6,11 @@
 use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::operations::policy::{
+    DefinePolicy, ExplainPolicy, ListPolicies, Policies, PolicyExplanation, RemovePolicy,
+    RemovedPolicy, SetPolicy,
+};
+use cairnfs_volume::protocol::request::IntoMessage;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -15,11 +20,6 @@ use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
-use crate::protocol::operations::policy::{
-    DefinePolicy, ExplainPolicy, ListPolicies, Policies, PolicyExplanation, RemovePolicy,
-    RemovedPolicy, SetPolicy,
-};
-use crate::protocol::request::IntoMessage;
 
 /// List the volume's policy and the named policies.
 #[utoipa::path(get, path = "/api/policies", tag = "policies", responses((status = 200, body = Policies)))]

@@ -10,6 +10,12 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use cairnfs_base::types::Timestamp;
+use cairnfs_volume::protocol::operations::pin_requests::{
+    AddPinRequest, GetPinRequest, ListPinRequests, NameMatch, PinRequest, PinRequests,
+    RemovePinRequest, RequestFilter, RequestState, WantedPin,
+};
+use cairnfs_volume::protocol::request::Request;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde::de::value::{Error as DecodeError, StrDeserializer};
@@ -20,12 +26,6 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, PathParam, QueryParams, time_of};
 use crate::api::provider::Provider;
-use crate::protocol::operations::pin_requests::{
-    AddPinRequest, GetPinRequest, ListPinRequests, NameMatch, PinRequest, PinRequests,
-    RemovePinRequest, RequestFilter, RequestState, WantedPin,
-};
-use crate::protocol::request::Request;
-use crate::types::Timestamp;
 
 /// Default and maximum number of pin requests per page.
 const DEFAULT_PAGE_SIZE: usize = 10;

@@ -6,6 +6,14 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use cairnfs_base::types::ByteSize;
+use cairnfs_volume::protocol::operations::pins::{
+    GetPinStatus, ListPins, PinsOf, PinsPage, QueuePage, What,
+};
+use cairnfs_volume::protocol::operations::queue::ListQueue;
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+use cairnfs_volume::protocol::request::{Request, encode};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -13,14 +21,6 @@ use super::types::{JsonResult, ProviderState, page_size};
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{PathParam, QueryParams, VolumePath, time_parameter};
-use crate::protocol::operations::pins::{
-    GetPinStatus, ListPins, PinsOf, PinsPage, QueuePage, What,
-};
-use crate::protocol::operations::queue::ListQueue;
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::protocol::request::{Request, encode};
-use crate::types::ByteSize;
 
 /// Parses the optional query parameter `name` as a time, in seconds since the Unix epoch.
 fn unix_seconds(name: &str, text: Option<String>) -> Result<Option<i64>, Problem> {

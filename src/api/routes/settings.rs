@@ -7,6 +7,12 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_replication::Policy;
+use cairnfs_volume::protocol::operations::settings::{
+    ChangedSettings, GetSettings, SetSettings, VolumeSettings,
+};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::request::encode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
@@ -21,12 +27,6 @@ use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::api::quantity::{Amount, Quantity};
-use crate::protocol::operations::settings::{
-    ChangedSettings, GetSettings, SetSettings, VolumeSettings,
-};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::request::encode;
-use crate::replication::Policy;
 
 /// The `[replication]` section of `cairn.toml`. Omitted fields stay unchanged.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

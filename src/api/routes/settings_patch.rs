@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use cairnfs_base::types::printable;
+use cairnfs_replication::Policy;
+use cairnfs_volume::protocol::operations::settings::SetSettings;
+
 use crate::api::error::{Problem, usage};
-use crate::protocol::operations::settings::SetSettings;
-use crate::replication::Policy;
-use crate::types::printable;
 
 /// A requested value and the request field that holds it.
 struct Assignment {

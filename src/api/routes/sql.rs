@@ -2,6 +2,8 @@
 
 use axum::extract::State;
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::operations::files::Found;
+use cairnfs_volume::protocol::operations::status::sql::RunQuery;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -10,8 +12,6 @@ use crate::api::auth::{Caller, Role};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::JsonBody;
 use crate::api::limits::{MAX_SQL_ROWS, SQL_ROWS};
-use crate::protocol::operations::files::Found;
-use crate::protocol::operations::status::sql::RunQuery;
 
 /// Query timeout in seconds. It is shorter than the provider's command timeout.
 const TIMEOUT_S: u32 = 25;

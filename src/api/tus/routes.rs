@@ -14,6 +14,7 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, LOCATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use cairnfs_volume::protocol::handler::{Expected, Written};
 use cid::multibase::Base;
 
 use super::store::{UploadInfo, UploadProgress};
@@ -24,7 +25,6 @@ use crate::api::provider::Provider;
 use crate::api::receive::{BodyEvent, receive};
 use crate::api::routes::files::precondition;
 use crate::api::routes::types::ProviderState;
-use crate::protocol::handler::{Expected, Written};
 
 const TUS_VERSION: &str = "1.0.0";
 const TUS_RESUMABLE: HeaderName = HeaderName::from_static("tus-resumable");

@@ -11,13 +11,13 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::runtime::{DiskSpace, if_exists, replace_file};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_volume::protocol::handler::{Expected, Handler, Written};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::api::auth::Access;
-use crate::protocol::handler::{Expected, Handler, Written};
-use crate::runtime::{DiskSpace, if_exists, replace_file};
-use crate::types::error::{Error, ErrorCode, Result, usage};
 
 /// Current format version of `about.json`.
 const FORMAT: u32 = 1;

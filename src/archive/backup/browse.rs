@@ -4,9 +4,11 @@
 //! whole subtree through it. The other types are the forms in which the CLI and the API show
 //! backups and their files.
 
-pub(crate) mod download;
+pub mod download;
 
 use bytes::Bytes;
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{Cid, FileKind, Name, path_in_url, printable_path};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,12 +21,10 @@ use super::manifest::{Entry, Manifest, join};
 use super::reader::blocks::OrderedBlocks;
 use super::reader::{Listing, Reader};
 use super::repository::Repository;
-use crate::types::input::time::rfc3339;
-use crate::types::{Cid, FileKind, Name, path_in_url, printable_path};
 
 /// A backup as it is listed. A damaged one has only its ID and the reason.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ListedBackup {
+pub struct ListedBackup {
     pub id: String,
     pub held: bool,
     pub damage: Option<String>,
@@ -68,7 +68,7 @@ impl ListedBackup {
 
 /// The backups of a target, oldest first.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ListedBackups {
+pub struct ListedBackups {
     pub backups: Vec<ListedBackup>,
 }
 
@@ -80,7 +80,7 @@ impl ListedBackups {
 
 /// A name in a backup.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct BackupFile {
+pub struct BackupFile {
     /// Printable path from the directory that was backed up.
     pub path: String,
     /// The same path, percent-encoded.
@@ -110,7 +110,7 @@ impl BackupFile {
 }
 
 /// A step of a [`Walk`].
-pub(crate) enum Visit {
+pub enum Visit {
     /// An entry, whose name is `None` at the top. The entries of a directory follow it.
     Entry(Option<Name>, Entry),
     /// The rest of the current directory cannot be read. Its `Leave` follows.
@@ -145,7 +145,7 @@ impl OpenDirectory {
 }
 
 /// A depth-first walk of a backup in name order.
-pub(crate) struct Walk {
+pub struct Walk {
     /// The entry at which the walk starts, until it has been visited.
     top: Option<Entry>,
     /// The directories above the current position, the innermost last.
@@ -195,7 +195,7 @@ impl Walk {
 
 /// Read access to the backups of a target. It holds a shared lock where it can, so that nothing is
 /// pruned meanwhile.
-pub(crate) struct Browser<'t> {
+pub struct Browser<'t> {
     reader: Reader<'t>,
     blocks: OrderedBlocks,
     _lock: Option<Lock<'t>>,

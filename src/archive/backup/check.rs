@@ -6,6 +6,9 @@
 
 use std::collections::HashSet;
 
+use cairnfs_base::content::{inline_block, read_directory};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{Cid, FileKind};
 use rusqlite::params;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -18,13 +21,10 @@ use super::lock::Lock;
 use super::manifest::{Entry, Manifest, Problems, join};
 use super::reader::{Listing, Piece, Reader, missing};
 use super::repository::{OldConfig, Repository};
-use crate::content::{inline_block, read_directory};
-use crate::types::error::{Result, usage};
-use crate::types::{Cid, FileKind};
 
 /// The state of one backup.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct BackupState {
+pub struct BackupState {
     pub id: String,
     /// The paths that cannot be restored. A directory stands for everything below it.
     pub affected: Problems,
@@ -40,7 +40,7 @@ impl BackupState {
 
 /// The result of verifying a target.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Verified {
+pub struct Verified {
     pub parts: u64,
     pub parts_read: u64,
     pub bytes_read: u64,
@@ -248,7 +248,7 @@ fn is_stored(index: &Index, id: &Cid) -> Result<bool, BackupError> {
 ///
 /// Damaged parts are marked, so that the next backup stores their blocks again. Missing indexes are
 /// rebuilt, and second copies repaired.
-pub(crate) fn verify(
+pub fn verify(
     target: &Repository,
     fraction: f64,
     progress: Progress<'_>,
@@ -260,7 +260,7 @@ pub(crate) fn verify(
 
 /// Checks that every backup is whole, and repairs nothing. Of the data parts, it reads only the
 /// suspect ones and those whose objects are in `damaged_objects`.
-pub(crate) fn recheck(
+pub fn recheck(
     target: &Repository,
     damaged_objects: &HashSet<String>,
     progress: Progress<'_>,
@@ -389,7 +389,7 @@ fn sample_parts(index: &Index, fraction: f64) -> Vec<usize> {
 }
 
 /// Parses `5%` into 0.05. The sign is required, because `0.5` could mean a half or half a percent.
-pub(crate) fn parse_sample(text: &str) -> Result<f64> {
+pub fn parse_sample(text: &str) -> Result<f64> {
     if let Some(number) = text.trim().strip_suffix('%')
         && let Ok(percent) = number.trim().parse::<f64>()
         && percent > 0.0

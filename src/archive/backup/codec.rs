@@ -5,14 +5,14 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
+use cairnfs_backends::age_stream;
+use cairnfs_base::runtime::Writeback;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use super::error::BackupError;
 use super::keys::Keys;
-use crate::backends::age_stream;
-use crate::runtime::Writeback;
 
 const BUFFER_BYTES: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
@@ -23,7 +23,7 @@ const FRAME_BYTES: usize = 256 << 10;
 /// The compression of an object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Compression {
+pub enum Compression {
     None,
     #[default]
     Zstd,

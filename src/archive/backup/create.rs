@@ -8,13 +8,22 @@
 //! interrupted backup is never listed.
 
 mod leaves;
-pub(crate) mod plaintext;
+pub mod plaintext;
 
 use std::collections::HashSet;
 use std::io::{BufWriter, Read, Seek, Write};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::content::{
+    DirectoryEntry, Link, Load, Node, Profile, build_directory, escape_name, import_file,
+    inline_block, leaf, parse_node, symlink,
+};
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{
+    BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex, printable_path,
+};
+use cairnfs_metadata::{InodeRecord, TreeView};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use tempfile::SpooledTempFile;
@@ -30,18 +39,9 @@ use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
 use super::part_writer::{DEFAULT_PART_BYTES, PartWriter, Written};
 use super::patterns::{CACHE_SIGNATURE, CACHE_TAG, Patterns};
 use super::repository::{OldConfig, Repository, stem};
-use crate::content::{
-    DirectoryEntry, Link, Load, Node, Profile, build_directory, escape_name, import_file,
-    inline_block, leaf, parse_node, symlink,
-};
-use crate::metadata::{InodeRecord, TreeView};
-use crate::runtime::failpoint;
-use crate::types::{
-    BackendId, Block, Cid, FileKind, Ino, Name, Timestamp, VolumeId, cid, hex, printable_path,
-};
 
 /// The smallest allowed [`Options::split`]. A part must hold a block of the maximum size.
-pub(crate) const MIN_SPLIT: u64 = 4 << 20;
+pub const MIN_SPLIT: u64 = 4 << 20;
 /// Bytes of leaves that pass from the reading to the compressing thread at a time.
 const BATCH_BYTES: usize = 2 << 20;
 /// Size above which an unfinished listing moves to a temporary file.
@@ -58,7 +58,7 @@ const ID_NONCE_DIGITS: usize = 6;
 /// The settings of one backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Options {
+pub struct Options {
     /// Store every block again instead of reusing the target's.
     pub full: bool,
     pub compression: Compression,
@@ -78,7 +78,7 @@ pub(crate) struct Options {
 }
 
 /// The directory to back up, and the callbacks through which the volume is read.
-pub(crate) struct Source<'s> {
+pub struct Source<'s> {
     pub volume: VolumeId,
     pub profile: Profile,
     /// The path of `top` from the volume's root.
@@ -99,7 +99,7 @@ pub(crate) struct Source<'s> {
 /// The result of a backup.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = CreatedBackup)]
-pub(crate) struct Created {
+pub struct Created {
     pub id: String,
     pub path: String,
     /// The `UnixFS` directory of the files.
@@ -589,7 +589,7 @@ fn id_prefix(volume: VolumeId) -> String {
 }
 
 /// Returns whether the backup `id` was made of `volume`, even if its manifest is unreadable.
-pub(crate) fn is_backup_of(id: &str, volume: VolumeId) -> bool {
+pub fn is_backup_of(id: &str, volume: VolumeId) -> bool {
     id.starts_with(&id_prefix(volume))
 }
 
@@ -618,7 +618,7 @@ fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
 }
 
 /// Backs up `source`. A file whose content cannot be read is reported and does not stop the rest.
-pub(crate) fn create(
+pub fn create(
     target: &Repository,
     mut source: Source<'_>,
     options: &Options,

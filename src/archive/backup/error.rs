@@ -7,26 +7,23 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use crate::backends::{BackendError, ErrorKind};
-use crate::content::ContentError;
-use crate::metadata::MetadataError;
-use crate::types::error::{Error, ErrorCode, text_with_hint};
-use crate::types::printable;
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::content::ContentError;
+use cairnfs_base::types::error::{Error, ErrorCode, text_with_hint};
+use cairnfs_base::types::printable;
+use cairnfs_metadata::MetadataError;
 
-pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
+pub type Result<T, E = BackupError> = std::result::Result<T, E>;
 
 /// The description of a failure, and an optional hint with the user's next step.
 #[derive(Debug, Clone)]
-pub(crate) struct Message {
+pub struct Message {
     problem: String,
     hint: Option<String>,
 }
 
 impl Message {
-    pub(in crate::archive) fn with_hint(
-        problem: impl Into<String>,
-        hint: impl Into<String>,
-    ) -> Self {
+    pub fn with_hint(problem: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { problem: problem.into(), hint: Some(hint.into()) }
     }
 
@@ -67,7 +64,7 @@ impl fmt::Display for Message {
 
 /// An error in creating, reading or pruning backups.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BackupError {
+pub enum BackupError {
     /// The arguments or keys do not fit the target.
     #[error("{0}")]
     Usage(Message),
@@ -134,7 +131,7 @@ impl BackupError {
     }
 
     /// Returns a conversion that adds `path` to an I/O error.
-    pub(in crate::archive) fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
+    pub fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         move |error| {
             let text = format!("{}: {error}", printable(&path.to_string_lossy()));
             Self::Io(io::Error::new(error.kind(), text))
@@ -182,9 +179,7 @@ impl From<serde_json::Error> for BackupError {
 ///
 /// The outer error ends the operation, and callers pass it on with `?`. The inner error describes
 /// the damage, which callers report before they continue with the next file.
-pub(crate) fn catch_damage<T>(
-    result: Result<T, BackupError>,
-) -> Result<Result<T, String>, BackupError> {
+pub fn catch_damage<T>(result: Result<T, BackupError>) -> Result<Result<T, String>, BackupError> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(BackupError::Damaged(reason)) => Ok(Err(reason)),

@@ -9,6 +9,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::io::{Cursor, Write};
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{encode_header, put_section};
+use cairnfs_base::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::input::time::parse_time;
+use cairnfs_base::types::input::zoneless::ZonelessTime;
+use cairnfs_base::types::{Block, Cid, Timestamp, printable};
 use jiff::tz::TimeZone;
 
 use super::codec::Compression;
@@ -18,12 +24,6 @@ use super::index::{DAMAGED, HEADS};
 use super::lock::Lock;
 use super::manifest::Manifest;
 use super::repository::{Repository, is_object, read_archive, refuse_newer, stem};
-use crate::content::car::{encode_header, put_section};
-use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
-use crate::runtime::{Clock, SystemClock};
-use crate::types::input::time::parse_time;
-use crate::types::input::zoneless::ZonelessTime;
-use crate::types::{Block, Cid, Timestamp, printable};
 
 /// The folder with one marker object for each backup that has a hold.
 const HOLDS: &str = "holds";
@@ -50,7 +50,7 @@ pub(super) struct DirectoryLinks {
 
 /// A backup as the target lists it.
 #[derive(Debug, Clone)]
-pub(crate) struct Head {
+pub struct Head {
     pub id: String,
     /// Whether a hold protects the backup from `prune` and `rm`.
     pub held: bool,
@@ -243,7 +243,7 @@ impl Repository {
     }
 
     /// Returns the backup with this id.
-    pub fn head(&self, id: &str) -> Result<Head> {
+    pub(crate) fn head(&self, id: &str) -> Result<Head> {
         self.heads()?.into_iter().find(|head| head.id == id).ok_or_else(|| {
             BackupError::NotFound(Message::with_hint(
                 format!("{} has no backup `{}`", self.location, printable(id)),

@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::io::Read;
 use std::path::Path;
 
+use cairnfs_base::types::macros::named_enum;
+use cairnfs_base::types::{Cid, cid};
 use data_encoding::BASE64;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, params};
@@ -19,8 +21,6 @@ use serde::{Deserialize, Serialize};
 use super::codec::{Compression, age_header};
 use super::error::{BackupError, Result, catch_damage};
 use super::repository::{Repository, is_object, stem};
-use crate::types::macros::named_enum;
-use crate::types::{Cid, cid};
 
 /// The folder of the parts.
 pub(super) const PARTS: &str = "parts";

@@ -10,14 +10,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use age::secrecy::ExposeSecret;
+use cairnfs_backends::encryption::passphrase::Passphrase;
+use cairnfs_backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::encoding::{NUL_MESSAGE, decode_text};
+use cairnfs_base::types::{cid, hex, printable};
 use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, Message};
-use crate::backends::encryption::passphrase::Passphrase;
-use crate::backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
-use crate::types::error::Result;
-use crate::types::input::encoding::{NUL_MESSAGE, decode_text};
-use crate::types::{cid, hex, printable};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
 const SCRYPT_WORK_FACTOR: u8 = 18;
@@ -32,7 +32,7 @@ const MAX_IDENTITY_BYTES: u64 = 4096;
 /// The keys that a user supplied, as text.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Credentials {
+pub struct Credentials {
     /// Public keys: `age1…`.
     pub recipients: Vec<String>,
     /// Private keys: `AGE-SECRET-KEY-…`.

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use cairnfs_base::types::{cid, hex};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -20,7 +21,6 @@ use rustix::process::{Pid, test_kill_process};
 use super::Progress;
 use super::error::{BackupError, Message, Result};
 use super::store::Store;
-use crate::types::{cid, hex};
 
 pub(super) const FOLDER: &str = "locks";
 /// The suffix of an object that cancels the lock of the same name.

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::types::{Cid, FileKind, Timestamp, cid, printable};
+use cairnfs_metadata::Origin;
 use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, Result};
-use crate::metadata::Origin;
-use crate::types::{Cid, FileKind, Timestamp, cid, printable};
 
 /// The newest format of targets and manifests.
 pub(super) const FORMAT: u32 = 1;
@@ -20,7 +20,7 @@ const MAX_LISTED_PATHS: usize = 1000;
 
 /// The description of one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     pub format: u32,
     pub id: String,
     pub volume: String,
@@ -52,7 +52,7 @@ pub(crate) struct Manifest {
 /// A name with its attributes: one line of a directory listing. Names, link targets and attribute
 /// names are escaped as in the `UnixFS` view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
+pub struct Entry {
     pub name: String,
     pub kind: FileKind,
     pub mode: u32,
@@ -138,7 +138,7 @@ pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
 /// A path that could not be backed up, verified or restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = PathProblem)]
-pub(crate) struct Problem {
+pub struct Problem {
     pub path: String,
     pub reason: String,
 }
@@ -146,7 +146,7 @@ pub(crate) struct Problem {
 /// A count of problems, with the first of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[schema(as = PathProblems)]
-pub(crate) struct Problems {
+pub struct Problems {
     pub count: u64,
     pub first: Vec<Problem>,
 }
@@ -164,7 +164,7 @@ impl Problems {
 
 /// Identifies successive backups of the same source: the volume, the directory, and the backend if
 /// only its files were backed up.
-pub(crate) type Series<'s> = (&'s str, &'s str, Option<&'s str>);
+pub type Series<'s> = (&'s str, &'s str, Option<&'s str>);
 
 impl Manifest {
     /// Identifies the series that the backup belongs to.

@@ -8,31 +8,31 @@
 //! last, so an interrupted backup is not listed and its parts are reused. Indexes can be rebuilt
 //! from the parts. `src/docs/reference/backup-format.md` specifies the format.
 
-pub(crate) mod browse;
-pub(crate) mod check;
+pub mod browse;
+pub mod check;
 mod codec;
 mod copies;
-pub(crate) mod create;
-pub(crate) mod error;
+pub mod create;
+pub mod error;
 pub(crate) mod heads;
 mod index;
-pub(crate) mod keys;
+pub mod keys;
 mod lock;
-pub(crate) mod manifest;
+pub mod manifest;
 mod part_writer;
-pub(crate) mod patterns;
-pub(crate) mod prune;
+pub mod patterns;
+pub mod prune;
 mod reader;
-pub(crate) mod repository;
-pub(crate) mod restore;
-pub(crate) mod retention;
+pub mod repository;
+pub mod restore;
+pub mod retention;
 mod salvage;
-pub(crate) mod schedule;
+pub mod schedule;
 mod store;
 
-pub(crate) use self::codec::Compression;
-pub(crate) use self::store::Location;
+pub use self::codec::Compression;
+pub use self::store::Location;
 
 /// Receives the unit of the work, the amount done and the total. An error cancels the operation.
-pub(crate) type Progress<'p> =
+pub type Progress<'p> =
     &'p mut dyn FnMut(&'static str, u64, Option<u64>) -> Result<(), error::BackupError>;

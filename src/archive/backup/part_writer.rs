@@ -6,15 +6,15 @@
 use std::io::Write;
 use std::path::Path;
 
+use cairnfs_base::content::car::{encode_header, put_section, section_len};
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{Block, cid};
 use data_encoding::BASE64;
 
 use super::codec::{Compression, Encoder, age_header};
 use super::error::Result;
 use super::index::{MAX_PART_BLOCKS, PARTS, PartIndex, PartKind};
 use super::repository::Repository;
-use crate::content::car::{encode_header, put_section, section_len};
-use crate::runtime::failpoint;
-use crate::types::{Block, cid};
 
 /// The size limit of a part unless the user sets one.
 pub(super) const DEFAULT_PART_BYTES: u64 = 64 << 20;

@@ -7,11 +7,11 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::input::encoding::decode_text;
+use cairnfs_base::types::printable;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::error::BackupError;
-use crate::types::input::encoding::decode_text;
-use crate::types::printable;
 
 /// The file that marks a directory as a cache, and what it must start with (bford.info/cachedir).
 pub(super) const CACHE_TAG: &[u8] = b"CACHEDIR.TAG";
@@ -24,7 +24,7 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 const HOME_PREFIXES: [&str; 3] = ["~/", "$HOME/", "${HOME}/"];
 
 /// The full paths of a directory that is backed up, by which patterns may name its files.
-pub(crate) struct SourcePaths(Vec<PathBuf>);
+pub struct SourcePaths(Vec<PathBuf>);
 
 impl SourcePaths {
     /// Takes the directory as it was typed, and with its links resolved.
@@ -85,7 +85,7 @@ impl SourcePaths {
 }
 
 /// A compiled list of patterns.
-pub(crate) struct Patterns(Gitignore);
+pub struct Patterns(Gitignore);
 
 impl Patterns {
     /// Compiles patterns. Each line is one pattern, a comment or empty.
@@ -108,7 +108,7 @@ impl Patterns {
             BackupError::Usage(format!("cannot read {path}: {reason}").into())
         };
 
-        let bytes = crate::runtime::own_mount::read_file(path, MAX_FILE_BYTES)
+        let bytes = cairnfs_base::runtime::own_mount::read_file(path, MAX_FILE_BYTES)
             .map_err(|error| unreadable(error.to_string()))?;
         let text = decode_text(&bytes).map_err(|error| unreadable(error.into()))?;
         Ok(text.lines().map(str::to_owned).collect())

@@ -13,6 +13,8 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{Timestamp, cid, printable};
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 
@@ -28,15 +30,13 @@ use super::part_writer::PartWriter;
 use super::reader::Reader;
 use super::repository::Repository;
 use super::retention::Retention;
-use crate::runtime::failpoint;
-use crate::types::{Timestamp, cid, printable};
 
 /// A part is rewritten once more than one in this many of its bytes are unused.
 const REPACK_RATIO: u64 = 4;
 
 /// The decision on one backup.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Decision {
+pub struct Decision {
     pub id: String,
     /// The rules that keep the backup. Without any, it is removed.
     pub kept_by: Vec<Cow<'static, str>>,
@@ -44,7 +44,7 @@ pub(crate) struct Decision {
 
 /// The result of a prune.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Pruned {
+pub struct Pruned {
     pub dry_run: bool,
     pub backups: Vec<Decision>,
     /// Number of parts deleted, including the rewritten ones.
@@ -63,7 +63,7 @@ struct Backup<'h> {
 }
 
 /// The backups that a schedule may prune.
-pub(crate) struct ScheduleScope<'s> {
+pub struct ScheduleScope<'s> {
     pub name: &'s str,
     pub series: Series<'s>,
     /// The other schedules of this series and target, with their rules.
@@ -84,7 +84,7 @@ impl ScheduleScope<'_> {
 }
 
 /// The retention rules and scope of a prune.
-pub(crate) struct Pruning<'s> {
+pub struct Pruning<'s> {
     pub rules: Retention,
     pub now: Timestamp,
     /// Without a schedule, the rules apply to each series.
@@ -469,7 +469,7 @@ impl Sweep<'_> {
 }
 
 /// Applies the rules and frees unused space. With `dry_run`, only reports what it would do.
-pub(crate) fn prune(
+pub fn prune(
     target: &Repository,
     pruning: &Pruning<'_>,
     dry_run: bool,

@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::io::{BufRead, BufReader, Read, Seek, Write};
 
 use bytes::Bytes;
+use cairnfs_base::content::{Node, inline_block, parse_node, unescape_name, zeros_for};
+use cairnfs_base::types::{Block, Cid, Name, cid};
 use rusqlite::{OptionalExtension, params};
 use tempfile::SpooledTempFile;
 
@@ -18,8 +20,6 @@ use super::error::{BackupError, Result, catch_damage};
 use super::index::{Index, PartKind};
 use super::manifest::Entry;
 use super::repository::Repository;
-use crate::content::{Node, inline_block, parse_node, unescape_name, zeros_for};
-use crate::types::{Block, Cid, Name, cid};
 
 /// Size above which a listing moves to a temporary file.
 const LISTING_IN_MEMORY: usize = 64 << 10;

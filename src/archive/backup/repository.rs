@@ -20,6 +20,10 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 pub(super) use self::archive_reader::read_archive;
+use cairnfs_backends::encryption::passphrase::Passphrase;
+use cairnfs_base::types::error::{Error, ErrorCode};
+use cairnfs_base::types::{Block, cid, hex};
+
 use super::codec::{self, Compression, Encoder};
 use super::copies::{Duplicated, SPARE};
 use super::error::{BackupError, Message, Result, catch_damage};
@@ -29,9 +33,6 @@ use super::lock::{self, Lock};
 use super::manifest::FORMAT;
 use super::salvage::salvage;
 use super::store::{Location, OpenMode, Store};
-use crate::backends::encryption::passphrase::Passphrase;
-use crate::types::error::{Error, ErrorCode};
-use crate::types::{Block, cid, hex};
 
 const CONFIG_FOLDER: &str = "config";
 const CONFIG: &str = "target.json";
@@ -44,7 +45,7 @@ const KEY_CHECK: &str = "config/check.age";
 /// The encryption of a target's objects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
-pub(crate) enum Encryption {
+pub enum Encryption {
     None,
     /// The target stores its own key, encrypted with a passphrase.
     Passphrase,
@@ -90,7 +91,7 @@ impl Config {
 
 /// The purpose of opening a target, which determines the keys that are needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
+pub enum Access {
     /// Add a backup, and create the target if necessary.
     Write,
     /// Read or delete backups.
@@ -108,7 +109,7 @@ pub(super) enum OldConfig {
 }
 
 /// An open backup target.
-pub(crate) struct Repository {
+pub struct Repository {
     pub(super) store: Box<dyn Store>,
     pub(super) location: Location,
     encryption: Encryption,
@@ -543,7 +544,7 @@ impl Repository {
         &self,
         part: &str,
         file: &std::fs::File,
-    ) -> Result<Option<crate::backends::AgePayload>> {
+    ) -> Result<Option<cairnfs_backends::AgePayload>> {
         if !self.is_encrypted() {
             return Ok(None);
         }

@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::duration::parse_duration;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
-
-use crate::types::Timestamp;
-use crate::types::error::Result;
-use crate::types::input::duration::parse_duration;
 
 /// The clocks of two machines that share a target may differ by this much.
 const CLOCK_SKEW_S: i64 = 300;
@@ -87,7 +86,7 @@ impl CalendarRule {
 /// Parses the duration of `--keep-within`. The unit `m` means minutes elsewhere in Cairn, but
 /// months in restic and borg. It is read as months, which keeps more, and a note for the user is
 /// then returned too.
-pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
+pub fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
     let as_minutes = parse_duration(text)?;
     let as_months = expand_m_to_months(text);
     if as_months == text {
@@ -122,7 +121,7 @@ fn expand_m_to_months(text: &str) -> String {
 
 /// Retention rules. A backup is kept if any rule selects it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Retention {
+pub struct Retention {
     /// Keep this many of the newest.
     pub last: u32,
     /// Keep the newest of each of this many hours that have a backup; likewise for the rest.

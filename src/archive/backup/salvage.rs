@@ -10,11 +10,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 
+use cairnfs_backends::AgePayload;
+use cairnfs_base::content::car::search::{MAX_SECTION, find_sections};
+use cairnfs_base::types::Block;
+
 use super::codec::Compression;
 use super::error::Result;
-use crate::backends::AgePayload;
-use crate::content::car::search::{MAX_SECTION, find_sections};
-use crate::types::Block;
 
 /// Decoding of a frame stops after this many bytes without a block, because the frame may be part
 /// of a file's content.

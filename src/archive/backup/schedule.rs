@@ -8,6 +8,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_backends::{BackendSpec, Removable, UrlOptions};
+use cairnfs_base::types::error::{Error, Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::macros::named_enum;
+use cairnfs_base::types::{Timestamp, printable};
+use cairnfs_metadata::AUTOMATIC;
 use jiff::tz::TimeZone;
 use jiff::{ToSpan, civil};
 use serde::{Deserialize, Serialize};
@@ -19,12 +25,6 @@ use super::create::plaintext::PlannedTarget;
 use super::patterns::Patterns;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
-use crate::backends::{BackendSpec, Removable, UrlOptions};
-use crate::metadata::AUTOMATIC;
-use crate::types::error::{Error, Result, usage};
-use crate::types::input::duration::parse_duration;
-use crate::types::macros::named_enum;
-use crate::types::{Timestamp, printable};
 
 const DAY_S: u64 = 86_400;
 const MAX_NAME_BYTES: usize = 64;
@@ -35,7 +35,7 @@ named_enum! {
     /// The work of a schedule.
     #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
-    pub(crate) enum ScheduleTask {
+    pub enum ScheduleTask {
         /// Keep the state of the whole volume, inside the volume.
         #[default]
         Snapshot = "snapshot",
@@ -61,7 +61,7 @@ impl ScheduleTask {
 /// A task that runs at an interval while the volume is mounted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ScheduleSpec {
+pub struct ScheduleSpec {
     /// Letters, digits, `-` and `_`.
     pub name: String,
     pub task: ScheduleTask,
@@ -124,7 +124,7 @@ pub(crate) struct ScheduleSpec {
 
 /// The times at which a schedule runs.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Timing {
+pub struct Timing {
     pub every: Duration,
     /// The local time of day. It is set only if `every` is a number of whole days.
     pub at: Option<civil::Time>,
@@ -167,7 +167,7 @@ fn parse_time_of_day(text: &str) -> Option<civil::Time> {
 /// An error about one key of a schedule. Its text is `key: cause`.
 #[derive(Debug, PartialEq, thiserror::Error)]
 #[error("{key}: {cause}")]
-pub(crate) struct InvalidKey {
+pub struct InvalidKey {
     pub key: &'static str,
     cause: Error,
 }

@@ -7,11 +7,11 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use cairnfs_base::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
+use cairnfs_base::types::{Block, Cid, WideCid, cid};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::error::ArchiveError;
-use crate::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
-use crate::types::{Block, Cid, WideCid, cid};
+use crate::error::ArchiveError;
 
 const FORMAT: u32 = 1;
 const DESCRIPTOR_NAME: &str = "cairn-piece.json";
@@ -30,13 +30,13 @@ struct DescriptorFile {
 }
 
 /// Identifies the tree that a piece belongs to.
-pub(in crate::archive) struct Descriptor {
+pub(crate) struct Descriptor {
     /// The root of the tree that was split.
     pub root: WideCid,
 }
 
 /// The root directory of a piece.
-pub(in crate::archive) struct PieceRoot {
+pub(crate) struct PieceRoot {
     pub cid: Cid,
     /// The blocks of the directory and of its descriptor file, the root first.
     pub blocks: Vec<Block>,

@@ -5,4 +5,4 @@
 
 pub(super) mod descriptor;
 mod plan;
-pub(crate) mod write;
+pub mod write;

@@ -9,12 +9,13 @@
 
 use std::collections::HashMap;
 
-use crate::archive::block_index::Key;
-use crate::archive::error::ArchiveError;
-use crate::content::Load;
-use crate::content::car::section_len;
-use crate::content::ipld::{Child, children};
-use crate::types::{ByteSize, Cid, WideCid, cid};
+use cairnfs_base::content::Load;
+use cairnfs_base::content::car::section_len;
+use cairnfs_base::content::ipld::{Child, children};
+use cairnfs_base::types::{ByteSize, Cid, WideCid, cid};
+
+use crate::block_index::Key;
+use crate::error::ArchiveError;
 
 /// Reserved in each piece for the header and the fixed part of its root.
 const FIXED_BYTES: u64 = 2048;

@@ -9,19 +9,19 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use cairnfs_base::content::car::stream::CarStream;
+use cairnfs_base::content::piece::{CommP, capacity};
+use cairnfs_base::content::{Link, Load};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{Block, ByteSize, Cid, WideCid, cid};
 use serde::{Deserialize, Serialize};
 
 use super::descriptor::{Descriptor, PieceRoot};
 use super::plan::{PlannedBlock, plan};
-use crate::archive::error::ArchiveError;
-use crate::archive::export::{LOOKAHEAD_BLOCKS, Soon};
-use crate::content::car::stream::CarStream;
-use crate::content::piece::{CommP, capacity};
-use crate::content::{Link, Load};
-use crate::types::error::{Result, usage};
-use crate::types::{Block, ByteSize, Cid, WideCid, cid};
+use crate::error::ArchiveError;
+use crate::export::{LOOKAHEAD_BLOCKS, Soon};
 
-pub(crate) const MANIFEST_NAME: &str = "manifest.json";
+pub const MANIFEST_NAME: &str = "manifest.json";
 const MANIFEST_FORMAT: u32 = 1;
 /// The temporary name of the file that is being written.
 const PARTIAL_NAME: &str = "piece.partial";
@@ -31,7 +31,7 @@ const PIECE_SIZES: std::ops::RangeInclusive<u64> = 4 << 10..=64 << 30;
 
 /// The content of `manifest.json`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     pub format: u32,
     pub root_cid: String,
     pub pieces: Vec<Piece>,
@@ -39,7 +39,7 @@ pub(crate) struct Manifest {
 
 /// The manifest's description of one piece.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Piece {
+pub struct Piece {
     pub file: String,
     /// The root of the DAG in this piece's CAR file.
     pub payload_cid: String,
@@ -54,7 +54,7 @@ pub(crate) struct Piece {
 }
 
 /// Fails unless `bytes` is a padded piece size.
-pub(crate) fn check_piece_size(bytes: u64) -> Result<()> {
+pub fn check_piece_size(bytes: u64) -> Result<()> {
     if bytes.is_power_of_two() && PIECE_SIZES.contains(&bytes) {
         return Ok(());
     }
@@ -146,7 +146,7 @@ impl Writer<'_, '_, '_> {
 
 /// Writes the DAG under `root` into the empty directory `dir`, in pieces of at most `piece_size`.
 /// The manifest comes last. `progress` receives the bytes written and their total.
-pub(crate) fn write_pieces(
+pub fn write_pieces(
     dir: &Path,
     root: WideCid,
     piece_size: u64,

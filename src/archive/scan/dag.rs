@@ -9,14 +9,14 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use cairnfs_base::content::{ContentError, Node, inline_block, ipld, parse_node};
+use cairnfs_base::types::{Cid, WideCid, cid, printable};
 
 use super::spool::Spool;
-use crate::archive::block_index::BlockTable;
-use crate::archive::error::ArchiveError;
-use crate::archive::limits::{Allowance, DagStats, Edge, MAX_PENDING, Totals, too_many_pending};
-use crate::archive::report::{Findings, Report};
-use crate::content::{ContentError, Node, inline_block, ipld, parse_node};
-use crate::types::{Cid, WideCid, cid, printable};
+use crate::block_index::BlockTable;
+use crate::error::ArchiveError;
+use crate::limits::{Allowance, DagStats, Edge, MAX_PENDING, Totals, too_many_pending};
+use crate::report::{Findings, Report};
 
 /// Maximum characters of a path in a report. A longer one loses its start.
 const MAX_PATH_CHARS: usize = 1024;
@@ -55,7 +55,7 @@ struct Frame {
 }
 
 /// A depth-first walk of the DAGs under an archive's roots.
-pub(in crate::archive) struct DagScan<'a> {
+pub(crate) struct DagScan<'a> {
     block_table: &'a mut BlockTable,
     report: &'a mut Report,
     spool: &'a Spool,

@@ -9,13 +9,13 @@ use std::io::{self, Cursor, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
 
+use cairnfs_base::content::car::CarError;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::archive::limits::Allowance;
-use crate::content::car::CarError;
+use crate::limits::Allowance;
 
 /// A reader that fails once the caller cancels, even while a non-blocking pipe is idle.
-pub(crate) struct Interruptible<'a> {
+pub struct Interruptible<'a> {
     pub file: File,
     pub allowance: &'a Allowance,
 }
@@ -101,7 +101,7 @@ fn is_decompression_error(error: &io::Error) -> bool {
 
 /// The bytes of an archive, decompressed if they start with the magic number of zstd or gzip. A
 /// plain CAR never starts like that.
-pub(crate) struct Decompressed<'a> {
+pub struct Decompressed<'a> {
     input: Box<dyn Read + 'a>,
     source_failed: Rc<Cell<bool>>,
     pub is_compressed: bool,

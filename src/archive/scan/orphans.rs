@@ -5,13 +5,14 @@
 
 use std::collections::HashSet;
 
+use cairnfs_base::content::parse_node;
+use cairnfs_base::types::{Cid, WideCid, cid};
+
 use super::spool::Spool;
-use crate::archive::block_index::{BlockTable, Key};
-use crate::archive::error::ArchiveError;
-use crate::archive::limits::Allowance;
-use crate::archive::pieces::descriptor::Descriptor;
-use crate::content::parse_node;
-use crate::types::{Cid, WideCid, cid};
+use crate::block_index::{BlockTable, Key};
+use crate::error::ArchiveError;
+use crate::limits::Allowance;
+use crate::pieces::descriptor::Descriptor;
 
 /// Returns up to `limit` blocks that are under no root, and to which no other block links.
 ///

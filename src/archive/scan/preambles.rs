@@ -1,14 +1,15 @@
 //! Collects the [`Preamble`]s of the archives that are read as one, and decides which applies.
 
-use crate::archive::block_index::BlockTable;
-use crate::archive::error::ArchiveError;
-use crate::archive::preamble::Preamble;
-use crate::content::car::Section;
-use crate::types::{Cid, WideCid, cid};
+use cairnfs_base::content::car::Section;
+use cairnfs_base::types::{Cid, WideCid, cid};
+
+use crate::block_index::BlockTable;
+use crate::error::ArchiveError;
+use crate::preamble::Preamble;
 
 /// The metadata that precedes the tree in an archive. A second root is not covered by this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::archive) enum LeadingMetadata {
+pub enum LeadingMetadata {
     /// No archive has a preamble.
     Absent,
     /// The directory of tables with this CID describes the only root.

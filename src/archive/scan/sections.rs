@@ -13,29 +13,30 @@ use std::io::{Read, Seek};
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::content::car::search::{FoundSection, find_sections};
+use cairnfs_base::content::car::{
+    self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
+};
+use cairnfs_base::content::inline_block;
+use cairnfs_base::types::{Cid, WideCid, cid};
+
 use super::dag::DagScan;
 use super::input::{Decompressed, ZeroFillingReader, is_bad_sector};
 use super::orphans::find_orphans;
 use super::preambles::{LeadingMetadata, Preambles};
 use super::spool::{Rereadable, Spool};
-use crate::archive::block_index::BlockTable;
-use crate::archive::error::ArchiveError;
-use crate::archive::limits::{Allowance, DagStats};
-use crate::archive::pieces::descriptor::Descriptor;
-use crate::archive::report::{IndexState, Report, Tolerance};
-use crate::content::car::search::{FoundSection, find_sections};
-use crate::content::car::{
-    self, CarError, CarHeader, CarReader, IndexRow, ReadSection, varint_len,
-};
-use crate::content::inline_block;
-use crate::types::{Cid, WideCid, cid};
+use crate::block_index::BlockTable;
+use crate::error::ArchiveError;
+use crate::limits::{Allowance, DagStats};
+use crate::pieces::descriptor::Descriptor;
+use crate::report::{IndexState, Report, Tolerance};
 
 /// The maximum number of roots in all archives together, which is also the limit for one header.
 const MAX_ROOTS: usize = 1 << 18;
 
 /// The roots whose DAGs must be complete in the archives.
 #[derive(Clone, Copy)]
-pub(crate) enum Roots<'r> {
+pub enum Roots<'r> {
     /// The roots that the headers name, if there are any.
     Declared,
     /// The roots that the headers name, of which there must be at least one. The root of a Filecoin
@@ -46,7 +47,7 @@ pub(crate) enum Roots<'r> {
 }
 
 /// The blocks of the archives, and what was found about them.
-pub(in crate::archive) struct Scanned {
+pub struct Scanned {
     /// The first archive's header, with the roots of all.
     pub header: CarHeader,
     pub roots: Vec<WideCid>,
@@ -54,9 +55,9 @@ pub(in crate::archive) struct Scanned {
     pub declared_roots: Vec<WideCid>,
     pub leading_metadata: LeadingMetadata,
     pub spool: Spool,
-    pub block_table: BlockTable,
+    pub(crate) block_table: BlockTable,
     pub report: Report,
-    pub dag_stats: DagStats,
+    pub(crate) dag_stats: DagStats,
     pub allowance: Allowance,
     pub tolerance: Tolerance,
     /// The subtrees that a lost directory may have held. Only [`Tolerance::Damage`] looks for them.
@@ -64,7 +65,7 @@ pub(in crate::archive) struct Scanned {
 }
 
 /// Reads archives one after another, and collects their blocks and their defects.
-pub(crate) struct Scanner {
+pub struct Scanner {
     first_header: Option<CarHeader>,
     archive_count: usize,
     /// The roots that the headers declare.
@@ -96,11 +97,13 @@ impl Scanner {
     }
 
     /// Sets the defects that do not make the archives unusable.
+    #[must_use]
     pub fn tolerating(self, tolerance: Tolerance) -> Self {
         Self { tolerance, ..self }
     }
 
     /// Copies the input that cannot be reread to an unlinked file in `dir`.
+    #[must_use]
     pub fn copying_to(mut self, dir: &Path) -> Self {
         dir.clone_into(&mut self.spool.copy_dir);
         self
@@ -140,7 +143,7 @@ impl Scanner {
     }
 
     /// Like [`Self::add`], for input that cannot be read a second time.
-    pub fn add_stream(
+    pub(crate) fn add_stream(
         &mut self,
         input: &mut dyn Read,
         progress: &mut dyn FnMut(u64),
@@ -465,7 +468,7 @@ impl Scanner {
     }
 
     /// Walks the DAGs, and reports the blocks that are missing or do not decode.
-    pub(in crate::archive) fn finish(self, roots: Roots<'_>) -> Result<Scanned, ArchiveError> {
+    pub fn finish(self, roots: Roots<'_>) -> Result<Scanned, ArchiveError> {
         let roots = match roots {
             Roots::Declared => self.roots.clone(),
             Roots::ToImport => self.roots_to_import()?,

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::{Cid, WideCid, cid};
 use quick_cache::sync::Cache;
 
-use crate::archive::block_index::BlockEntry;
-use crate::runtime::buffers;
-use crate::types::{Cid, WideCid, cid};
+use crate::block_index::BlockEntry;
 
 /// Archives that are kept open. There may be thousands.
 const MAX_OPEN_FILES: usize = 16;
@@ -26,7 +26,7 @@ const COPY_BUFFER_BYTES: usize = 1 << 20;
 const MAX_SECTION_HEAD_BYTES: usize = 192;
 
 /// A regular file that holds an archive from its first byte.
-pub(crate) enum Rereadable {
+pub enum Rereadable {
     Open(Arc<File>),
     /// Opened again on demand.
     Path(PathBuf),
@@ -62,7 +62,7 @@ struct SectionLocation<'f> {
 }
 
 /// Reads blocks back by their offset after the archives have been scanned.
-pub(in crate::archive) struct Spool {
+pub struct Spool {
     /// The directory for temporary files.
     dir: PathBuf,
     /// The directory of the unlinked copies, which are as large as their archives.
@@ -161,7 +161,7 @@ impl Spool {
     }
 
     /// Reads the data of the block that `entry` locates.
-    pub fn block(&self, id: &Cid, entry: &BlockEntry) -> io::Result<Bytes> {
+    pub(crate) fn block(&self, id: &Cid, entry: &BlockEntry) -> io::Result<Bytes> {
         self.with_file(entry.offset, |SectionLocation { file, position, is_shared }| {
             let data_position = position + u64::from(entry.head);
             let read = |buf: &mut [u8]| file.read_exact_at(buf, data_position);

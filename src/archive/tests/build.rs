@@ -4,12 +4,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-
-use crate::archive::{Archive, ArchiveError, Report, export, verify};
-use crate::content::{
+use cairnfs_base::content::{
     ContentError, DirectoryEntry, Link, Profile, build_directory, import_file, symlink,
 };
-use crate::types::{Cid, cid};
+use cairnfs_base::types::{Cid, cid};
+
+use crate::{Archive, ArchiveError, Report, export, verify};
 
 /// An in-memory block store.
 #[derive(Default)]

@@ -1,12 +1,12 @@
 //! Tests that each kind of archive damage is detected.
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::content::car::{CarError, CarReader};
+use cairnfs_base::types::{Cid, cid};
 use proptest::prelude::*;
 
 use super::build::*;
-use crate::archive::{Archive, ArchiveError, IndexState};
-use crate::content::Profile;
-use crate::content::car::{CarError, CarReader};
-use crate::types::{Cid, cid};
+use crate::{Archive, ArchiveError, IndexState};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 

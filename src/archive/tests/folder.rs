@@ -1,9 +1,10 @@
 //! Tests of reading blocks from a directory of archives.
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::cid;
+
 use super::build::Blocks;
-use crate::archive::CarFolder;
-use crate::content::Profile;
-use crate::types::cid;
+use crate::CarFolder;
 
 const TINY: Profile = Profile { chunk_size: 32, max_links: 4, ..Profile::UNIXFS_V1_2025 };
 

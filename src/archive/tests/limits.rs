@@ -4,6 +4,9 @@ use std::io::{Seek, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::content::car::{CarReader, encode_header};
+use cairnfs_base::content::{Link, Profile, read_directory};
+use cairnfs_base::types::{Cid, cid};
 use parquet::basic::{Compression, ZstdLevel};
 use parquet::data_type::{ByteArray, ByteArrayType};
 use parquet::file::properties::WriterProperties;
@@ -11,12 +14,9 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 
 use super::build::*;
-use crate::archive::limits::{DagStats, Edge, Totals};
-use crate::archive::parquet_limits::rows_per_batch;
-use crate::archive::{Allowance, Archive, ArchiveError, import_warning};
-use crate::content::car::{CarReader, encode_header};
-use crate::content::{Link, Profile, read_directory};
-use crate::types::{Cid, cid};
+use crate::limits::{DagStats, Edge, Totals};
+use crate::parquet_limits::rows_per_batch;
+use crate::{Allowance, Archive, ArchiveError, import_warning};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
@@ -35,13 +35,7 @@ fn read_within(car: &[u8], allowance: &Allowance) -> Result<Archive, ArchiveErro
     let mut file = tempfile::tempfile().unwrap();
     let spool = tempfile::tempdir().unwrap();
     file.write_all(car).and_then(|()| file.rewind()).unwrap();
-    Archive::read_within(
-        file,
-        spool.path(),
-        allowance,
-        crate::archive::Tolerance::Nothing,
-        &mut |_| {},
-    )
+    Archive::read_within(file, spool.path(), allowance, crate::Tolerance::Nothing, &mut |_| {})
 }
 
 /// Builds a dag-pb node from (child, name) links and a `UnixFS` message.

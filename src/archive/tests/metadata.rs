@@ -1,11 +1,12 @@
 //! Tests of archives whose second root holds checkpoint tables.
 
+use cairnfs_base::content::{Link, Profile, escape_name};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{Change, DentryRecord, InodeRecord};
+
 use super::build::*;
 use super::plan::paths;
-use crate::archive::{Archive, ImportPlan, encode_metadata};
-use crate::content::{Link, Profile, escape_name};
-use crate::metadata::{Change, DentryRecord, InodeRecord};
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
+use crate::{Archive, ImportPlan, encode_metadata};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
@@ -113,7 +114,7 @@ fn sample() -> Sample {
 #[test]
 fn format_1_metadata_is_readable() {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures/golden/metadata-1.car");
+        .join("../../tests/fixtures/golden/metadata-1.car");
     let sample = sample();
     let spool = tempfile::tempdir().unwrap();
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {

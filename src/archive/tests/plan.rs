@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::content::{Link, Profile, leaf};
+use cairnfs_base::types::{Cid, FileKind, Timestamp, cid};
+
 use super::build::*;
-use crate::archive::{ArchiveError, ImportPlan};
-use crate::content::{Link, Profile, leaf};
-use crate::types::{Cid, FileKind, Timestamp, cid};
+use crate::{ArchiveError, ImportPlan};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
@@ -102,7 +103,7 @@ fn multiple_roots_become_a_directory() {
 fn escaped_names_decode_to_bytes() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"x");
-    let escaped = crate::content::escape_name(b"bad\xff\xfe");
+    let escaped = cairnfs_base::content::escape_name(b"bad\xff\xfe");
     let root = blocks.directory(&V1, &[(&escaped, file), ("\u{FFFD}", file)]);
 
     let plan = plan(&blocks, root.cid).unwrap();
@@ -175,7 +176,7 @@ fn wrong_declared_length_is_detected() {
 
     // An export relies on declared leaf lengths and detects the mismatch too.
     let mut out = Vec::new();
-    let exported = crate::archive::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
+    let exported = crate::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
     assert!(matches!(exported, Err(ArchiveError::Unusable(_))));
 }
 

@@ -3,13 +3,13 @@
 use std::cell::RefCell;
 use std::collections::HashSet;
 
+use cairnfs_base::content::car::CarReader;
+use cairnfs_base::content::{DirectoryEntry, Profile, build_directory, leaf, parse_node};
+use cairnfs_base::types::{Cid, cid};
 use iroh_car::{CarHeader as IrohHeader, CarReader as IrohReader, CarWriter as IrohWriter};
 
 use super::build::*;
-use crate::archive::{ArchiveError, Soon, export, export_telling};
-use crate::content::car::CarReader;
-use crate::content::{DirectoryEntry, Profile, build_directory, leaf, parse_node};
-use crate::types::{Cid, cid};
+use crate::{ArchiveError, Soon, export, export_telling};
 
 const PROFILES: [Profile; 2] = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
 
@@ -166,7 +166,7 @@ async fn we_read_what_iroh_car_writes() {
 fn identity_blocks_are_not_written() {
     let blocks = Blocks::default();
     let inline = identity(b"inline");
-    let link = crate::content::Link { cid: inline, size: 6, tsize: 6 };
+    let link = cairnfs_base::content::Link { cid: inline, size: 6, tsize: 6 };
     let root = blocks.directory(&Profile::UNIXFS_V1_2025, &[("inline", link)]);
 
     let car = blocks.car(2, &[root.cid]);
@@ -234,7 +234,7 @@ fn prefetch_hints_have_bounded_lookahead() {
             hinted.borrow_mut().insert(*id);
         };
         let callbacks = (
-            &mut counting_load as &mut crate::content::Load<'_>,
+            &mut counting_load as &mut cairnfs_base::content::Load<'_>,
             &mut record_hint as &mut Soon<'_>,
         );
         let no_progress = &mut |_, _| {};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use age::secrecy::ExposeSecret;
 use data_encoding::BASE64;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
+use crate::error::{BackendError, ErrorKind};
+use crate::layout::pack::encoded::age_payload::{Identity, Recipient};
 
 /// log2 of the scrypt cost of a passphrase, as the `age` program uses it.
 const WORK_FACTOR: u8 = 18;

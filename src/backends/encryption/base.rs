@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use tokio::sync::RwLock;
 use uuid::Uuid;
 
@@ -22,13 +23,12 @@ use super::head::AuthenticatedStore;
 use super::journal::{self, EnvelopeWriter};
 use super::names;
 use super::session::Session;
-use crate::backends::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
-use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
-use crate::backends::layout::pack::encoded::encoding::PackEncryption;
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::journal::{JournalMode, JournalStore, RecordCipher};
+use crate::layout::pack::encoded::age_payload::{Identity, Recipient};
+use crate::layout::pack::encoded::encoding::PackEncryption;
 
 /// Names that one step of a conversion rewrites.
 const NAMES_PER_STEP: usize = 16;

@@ -4,17 +4,18 @@
 
 use std::path::Path;
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{Secret, printable_path};
+
 use super::age_keys::KeyPair;
 use super::passphrase::Passphrase;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
-use crate::types::{Secret, printable_path};
 
 const IDENTITY_PREFIX: &str = "AGE-SECRET-KEY-";
 
 /// A secret with which a user opens the keyring.
 #[derive(Debug, Clone)]
-pub(crate) enum Credential {
+pub enum Credential {
     Passphrase(Passphrase),
     Identities(Vec<Secret>),
 }

@@ -8,8 +8,8 @@ use ring::{aead, hmac};
 
 use super::age_keys::{KeyPair, failure};
 use super::keyring::{Epoch, Keyring};
-use crate::backends::error::BackendError;
-use crate::backends::layout::pack::encoded::age_payload::{Identity, Recipient};
+use crate::error::BackendError;
+use crate::layout::pack::encoded::age_payload::{Identity, Recipient};
 
 /// The keys of one epoch, ready for use.
 pub(super) struct EpochKeys {

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::age_keys::failure;
 use super::session::{PLAINTEXT_EPOCH, Session};
 use super::signed::Signed;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, empty_head};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::{HeadState, PackStore, Tag, empty_head};
 
 /// The number of attempts to replace a head that other writers keep changing.
 const SIGN_ATTEMPTS: usize = 8;

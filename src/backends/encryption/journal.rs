@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 
 use super::age_keys::{self, failure};
 use super::session::Session;
-use crate::backends::error::BackendError;
-use crate::backends::journal::RECORD_MAGIC;
-use crate::backends::layout::pack::encoded::age_payload::NewFile;
-use crate::backends::layout::pack::encoded::frames::{self, FrameWriter};
+use crate::error::BackendError;
+use crate::journal::RECORD_MAGIC;
+use crate::layout::pack::encoded::age_payload::NewFile;
+use crate::layout::pack::encoded::frames::{self, FrameWriter};
 
 const MAGIC: &[u8; 8] = b"CAIRNENC";
 /// Keeps the HMACs of envelopes apart from other uses of the same key.

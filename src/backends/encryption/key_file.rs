@@ -13,9 +13,9 @@ use super::epoch::Keys;
 use super::keyring::{Keyring, SlotSecret};
 use super::passphrase::Passphrase;
 use super::signed::Signed;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::PackStore;
-use crate::backends::layout::pack::encoded::age_payload::Identity;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::PackStore;
+use crate::layout::pack::encoded::age_payload::Identity;
 
 /// The names of the two copies. With only one, a damaged or half-written file would make the whole
 /// backend unreadable.
@@ -106,7 +106,7 @@ async fn read_copy(store: &dyn PackStore, name: &str) -> Result<Option<Signed>> 
 
 /// The intact key files of one backend, newest first.
 #[derive(Default)]
-pub(crate) struct KeyFiles(pub(super) Vec<KeyFile>);
+pub struct KeyFiles(pub(super) Vec<KeyFile>);
 
 impl KeyFiles {
     pub(super) const COPIES: usize = NAMES.len();

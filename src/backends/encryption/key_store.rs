@@ -13,16 +13,16 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{if_exists, replace_file};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
 use super::age_keys::failure;
 use super::keyring::{Keyring, NewSlot, Slot, SlotSecret};
 use super::merge::{Evidence, Merged, merge};
-use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
-use crate::runtime::{if_exists, replace_file};
+use crate::error::{BackendError, Condition, ErrorKind, Result};
 
-pub(crate) const FOLDER: &str = "keys";
+pub const FOLDER: &str = "keys";
 /// Only the volume's owner may read the keys.
 const FOLDER_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
@@ -33,7 +33,7 @@ const SLOT_SECRETS_FILE: &str = "slot-secrets.json";
 /// A change that a user makes to the keyring.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum KeyEdit {
+pub enum KeyEdit {
     Create {
         post_quantum: bool,
         slots: Vec<NewSlot>,
@@ -57,7 +57,7 @@ impl KeyEdit {
     }
 }
 
-pub(crate) fn no_keys() -> BackendError {
+pub fn no_keys() -> BackendError {
     let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` \
                 fetches those of an encrypted backend";
     BackendError::new(ErrorKind::NotFound, text).caused_by(Condition::MissingKey)
@@ -73,7 +73,7 @@ pub(super) struct FileVersion {
 
 /// Reads and atomically replaces the files in a volume's `keys` folder.
 #[derive(Debug, Clone)]
-pub(crate) struct KeyStore {
+pub struct KeyStore {
     dir: PathBuf,
 }
 

@@ -12,13 +12,13 @@ pub(crate) mod fuzz;
 
 use std::time::SystemTime;
 
+use cairnfs_base::types::{Secret, Timestamp, cid, hex, printable};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::age_keys::{self, KeyPair, failure};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::types::{Secret, Timestamp, cid, hex, printable};
+use crate::error::{BackendError, ErrorKind, Result};
 
 const FORMAT: u32 = 1;
 /// Limits that keep a key file below 4 MiB.
@@ -55,7 +55,7 @@ fn now_unix_seconds() -> i64 {
 
 /// The keys for all data that is written between two rotations.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Epoch {
+pub struct Epoch {
     /// Counts from 1. Two copies of a volume can create the same number, but not the same ID.
     pub number: u32,
     pub id: String,
@@ -72,7 +72,7 @@ pub(crate) struct Epoch {
 /// The kind of credential that opens a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum SlotKind {
+pub enum SlotKind {
     Passphrase,
     Identity,
     Recovery,
@@ -80,7 +80,7 @@ pub(crate) enum SlotKind {
 
 /// A way to open the keyring. Every slot is a public key, so a rotation needs no passphrase.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Slot {
+pub struct Slot {
     pub id: String,
     pub kind: SlotKind,
     /// The user's description of the slot.
@@ -97,7 +97,7 @@ pub(crate) struct Slot {
 /// the secret to *endorse* its rotations with an HMAC, which the holder of another slot cannot
 /// forge.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SlotSecret {
+pub struct SlotSecret {
     /// The slot's public key.
     pub(super) recipient: String,
     key: String,
@@ -128,7 +128,7 @@ impl SlotSecret {
 
 /// A slot that is about to be added. It has no private key that could open the keyring.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct NewSlot {
+pub struct NewSlot {
     pub slot: Slot,
     /// `None` if the user has supplied only a public key.
     pub(super) secret: Option<SlotSecret>,
@@ -185,7 +185,7 @@ impl NewSlot {
 
 /// The epochs and slots of a volume. It holds secrets, so it does not implement `Debug`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Keyring {
+pub struct Keyring {
     format: u32,
     pub id: Uuid,
     /// Incremented on every change.

@@ -8,11 +8,11 @@
 //! come from the holder of a removed slot, so it is accepted only with further [`Evidence`].
 
 use super::keyring::{Epoch, Keyring, Slot, SlotSecret, invalid};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::error::{BackendError, ErrorKind};
 
 /// The evidence that a keyring is authentic, apart from the epochs that it contains.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Evidence<'e> {
+pub struct Evidence<'e> {
     /// The slot that the user's credential has opened.
     pub opened: Option<&'e SlotSecret>,
     /// The fingerprint that the user has read on another copy of the volume.

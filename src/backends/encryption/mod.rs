@@ -12,20 +12,20 @@
 
 mod age_keys;
 mod base;
-pub(crate) mod credential;
+pub mod credential;
 mod epoch;
 mod head;
 mod journal;
-pub(crate) mod key_file;
-pub(crate) mod key_store;
-pub(crate) mod keyring;
-pub(crate) mod merge;
+pub mod key_file;
+pub mod key_store;
+pub mod keyring;
+pub mod merge;
 mod names;
-pub(crate) mod open;
-pub(crate) mod passphrase;
+pub mod open;
+pub mod passphrase;
 mod session;
 mod signed;
-pub(crate) mod state;
+pub mod state;
 mod storage;
 #[cfg(test)]
 mod tests;

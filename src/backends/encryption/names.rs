@@ -9,13 +9,13 @@
 //!
 //! Values from retired epochs are rejected.
 
+use cairnfs_base::types::{Cid, cid};
 use multihash::Multihash;
 use ring::aead::{Aad, NONCE_LEN, Nonce};
 
 use super::epoch::{EpochKeys, Keys};
 use super::session::PLAINTEXT_EPOCH;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::types::{Cid, cid};
+use crate::error::{BackendError, ErrorKind};
 
 /// Returns the value to store for `name`, which points to `target`.
 pub(super) fn encrypt(key: &EpochKeys, name: &str, target: &Cid) -> Result<Cid, BackendError> {

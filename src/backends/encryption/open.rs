@@ -12,13 +12,13 @@ use super::key_file::KeyFiles;
 use super::session::Session;
 use super::state::StateFile;
 use super::storage::Storage;
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::encoded::encoding::Encoding;
-use crate::backends::layout::pack::{Limits, PackBackend};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::encoded::encoding::Encoding;
+use crate::layout::pack::{Limits, PackBackend};
 
 /// A backend as its kind opens it, without compression or encryption.
-pub(crate) struct Plain {
+pub struct Plain {
     pub backend: Arc<dyn Backend>,
     pub is_on_ipfs: bool,
 }
@@ -38,7 +38,7 @@ impl Plain {
     }
 
     /// Returns the backend with compressed packs. `index` is the directory for its pack index.
-    pub fn compressed(self, index: Option<&Path>) -> Result<Arc<dyn Backend>> {
+    pub(crate) fn compressed(self, index: Option<&Path>) -> Result<Arc<dyn Backend>> {
         // Only a read-only directory that never had packs has no pack store.
         let Some(Storage { base, packs, pack_size, id, .. }) = self.storage() else {
             return Ok(self.backend);
@@ -68,7 +68,7 @@ impl Plain {
     }
 
     /// Fails if this machine knows the backend as an encrypted one.
-    pub fn refuse_encrypted(&self, state: &StateFile) -> Result<()> {
+    pub(crate) fn refuse_encrypted(&self, state: &StateFile) -> Result<()> {
         let id = self.backend.id().unwrap_or_default();
         if state.load()?.is_none_or(|state| state.backend != id) {
             return Ok(());

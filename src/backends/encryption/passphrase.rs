@@ -4,25 +4,24 @@
 //! normalization form C. The same words then open it, however they were typed or saved. An earlier
 //! release used the text unchanged, so other forms are tried as well when a key is opened.
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::encoding::{BYTE_ORDER_MARK, NUL_MESSAGE, decode_text};
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
 
-use crate::runtime::SecretSource;
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
-use crate::types::input::encoding::{BYTE_ORDER_MARK, NUL_MESSAGE, decode_text};
-
-pub(crate) const BACKEND_VARIABLE: &str = "CAIRN_PASSPHRASE";
+pub const BACKEND_VARIABLE: &str = "CAIRN_PASSPHRASE";
 const FILE_VARIABLE: &str = "CAIRN_PASSPHRASE_FILE";
 const COMMAND_VARIABLE: &str = "CAIRN_PASSPHRASE_COMMAND";
 /// The variables that supply the passphrase of backends, in the order of their precedence.
-pub(crate) const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE, COMMAND_VARIABLE];
+pub const BACKEND_VARIABLES: [&str; 3] = [BACKEND_VARIABLE, FILE_VARIABLE, COMMAND_VARIABLE];
 
 const COMMENT_MARKS: [&str; 3] = ["#", ";", "//"];
 const EMPTY_MESSAGE: &str = "the passphrase is empty";
 
 /// A passphrase as the user has supplied it.
 #[derive(Debug, Clone)]
-pub(crate) struct Passphrase {
+pub struct Passphrase {
     /// The text as it was given, with any trailing whitespace. For a file that contains a NUL, it
     /// is the whole file (see [`Self::has_nul`]).
     given: Secret,
@@ -32,7 +31,7 @@ pub(crate) struct Passphrase {
 }
 
 /// Returns whether the first line looks like a comment on the lines below it.
-pub(crate) fn starts_with_comment(text: &str) -> bool {
+pub fn starts_with_comment(text: &str) -> bool {
     let mut lines = text.split(['\n', '\r']).map(str::trim);
     let first = lines.next().unwrap_or_default();
     COMMENT_MARKS.iter().any(|mark| first.starts_with(mark)) && lines.any(|line| !line.is_empty())

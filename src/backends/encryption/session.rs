@@ -18,7 +18,7 @@ use super::key_store::FileVersion;
 use super::merge::Evidence;
 use super::state::{State, StateFile};
 use super::storage::Storage;
-use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
+use crate::error::{BackendError, Condition, ErrorKind, Result};
 
 /// The epoch number that stands for unencrypted data. Real epochs count from 1.
 pub(super) const PLAINTEXT_EPOCH: u32 = 0;

@@ -7,12 +7,12 @@
 //!
 //! A document names the key that has signed it.
 
+use cairnfs_base::types::{cid, hex};
 use serde::{Deserialize, Serialize};
 
 use super::age_keys::failure;
 use super::epoch::{EpochKeys, Keys};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::types::{cid, hex};
+use crate::error::{BackendError, ErrorKind};
 
 /// The format number that is written, and the highest one that can be read.
 const FORMAT: u64 = 2;

@@ -4,23 +4,23 @@
 //! therefore records the newest state that it has seen of each backend, in a file in the volume's
 //! `keys` folder.
 
+use cairnfs_base::types::macros::named_enum;
+use cairnfs_base::types::{cid, hex};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::age_keys::failure;
 use super::key_store::KeyStore;
 use super::session::PLAINTEXT_EPOCH;
-use crate::backends::error::BackendError;
-use crate::backends::kinds::dir::removable::{disk_id, pinned_disk};
-use crate::backends::url_options::UrlOptions;
-use crate::types::macros::named_enum;
-use crate::types::{cid, hex};
+use crate::error::BackendError;
+use crate::kinds::dir::removable::{disk_id, pinned_disk};
+use crate::url_options::UrlOptions;
 
 named_enum! {
     /// The progress of a backend's encryption.
     #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
-    pub(crate) enum EncryptionState {
+    pub enum EncryptionState {
         Encrypted = "encrypted",
         /// The backend may still hold plaintext.
         Converting = "converting",
@@ -51,7 +51,7 @@ pub(super) struct State {
 
 /// The file with the [`State`] of the backend at one address.
 #[derive(Debug, Clone)]
-pub(crate) struct StateFile {
+pub struct StateFile {
     pub(super) keys: KeyStore,
     name: String,
 }

@@ -6,13 +6,13 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use cairnfs_base::types::Cid;
 use uuid::Uuid;
 
 use super::unixfs::UnixfsStore;
-use crate::backends::backend::Backend;
-use crate::backends::error::Result;
-use crate::backends::layout::pack::{self, PackBackend, PackStore};
-use crate::types::Cid;
+use crate::backend::Backend;
+use crate::error::Result;
+use crate::layout::pack::{self, PackBackend, PackStore};
 
 /// The parts of an unencrypted backend on which encryption and compression are built.
 pub(super) struct Storage {

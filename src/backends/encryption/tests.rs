@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use cairnfs_base::types::{Block, Secret, cid};
+
 use super::credential::Credential;
 use super::epoch::Keys;
 use super::key_store::{KeyEdit, KeyStore};
@@ -13,11 +15,10 @@ use super::keyring::NewSlot;
 use super::merge::Evidence;
 use super::open::Plain;
 use super::state::{EncryptionState, StateFile};
-use crate::backends::open::{open_plain, open_with_keys};
-use crate::backends::{
+use crate::open::{open_plain, open_with_keys};
+use crate::{
     AgePayload, Backend, BackendSpec, ErrorKind, MemoryBackend, NewAgeFile, Presence, conformance,
 };
-use crate::types::{Block, Secret, cid};
 
 /// A temporary directory with a volume's keys. The backend that most tests use is its folder `b`.
 struct Fixture {
@@ -175,7 +176,7 @@ async fn damage_anywhere_in_a_pack_is_never_served() {
 
     let pack = fixture.packs().remove(0);
     let intact = fs::read(&pack).unwrap();
-    let mut random = fastrand::Rng::with_seed(crate::runtime::test_seed());
+    let mut random = fastrand::Rng::with_seed(cairnfs_base::runtime::test_seed());
     for round in 0..24 {
         let offset = if round < 4 { random.usize(..300) } else { random.usize(70_000..1_200_000) };
         let mut damaged = intact.clone();
@@ -428,7 +429,7 @@ async fn bad_heads_and_dead_lists_lose_no_block_and_are_repaired() {
     backend.put_many(&written).await.unwrap();
 
     let old_head = fs::read(&head).unwrap();
-    let forged = crate::backends::layout::pack::empty_head().unwrap();
+    let forged = crate::layout::pack::empty_head().unwrap();
     for (round, bad_head) in
         [old_head.clone(), old_head[..50].to_vec(), forged].into_iter().enumerate()
     {
@@ -609,7 +610,7 @@ async fn encrypted_backend_takes_no_plaintext() {
     let spec = fixture.spec("b", "");
     let with_keys = open_with_keys(&spec, false, None, Some(fixture.keys.clone())).err().unwrap();
     let without_keys =
-        crate::backends::open(&spec, false).unwrap().put(&random_blocks(0..1, 1 << 20)[0]).await;
+        crate::open(&spec, false).unwrap().put(&random_blocks(0..1, 1 << 20)[0]).await;
     for error in [with_keys, without_keys.unwrap_err()] {
         assert!(error.message.contains("add encrypt=1"), "{error}");
     }

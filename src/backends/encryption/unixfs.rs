@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::content::{Node, Profile, import_file, parse_node};
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quick_cache::sync::Cache;
 
 use super::age_keys::failure;
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
-use crate::content::{Node, Profile, import_file, parse_node};
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Presence};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 /// The prefix of the objects' names. A pack's name ends in `.<length>`, so a listing needs no
 /// reads.

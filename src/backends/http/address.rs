@@ -8,13 +8,13 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
 use url::{Host, Url};
 
 use super::client;
 use super::error::ErrorHints;
-use crate::backends::settings::flag;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
+use crate::settings::flag;
 
 /// Describes the credentials that `auth=` must supply.
 pub(crate) const AUTH_HELP: &str = "`bearer:TOKEN` or `basic:USER:PASSWORD`";
@@ -26,7 +26,7 @@ const FOLDER_MAX: usize = 32;
 
 /// URL conventions and defaults for one kind of server.
 #[derive(Debug)]
-pub(crate) struct Scheme {
+pub struct Scheme {
     /// URL scheme without TLS.
     pub plain: &'static str,
     /// URL scheme with TLS.
@@ -57,24 +57,24 @@ impl Scheme {
 #[derive(Debug, Clone)]
 pub struct Address {
     scheme: &'static Scheme,
-    pub(crate) tls: bool,
+    pub tls: bool,
     host: String,
-    pub(crate) port: u16,
+    pub port: u16,
     /// Base path of the API, if the URL overrides the default.
-    pub(crate) root: Option<String>,
+    pub root: Option<String>,
     /// Namespace that separates volumes sharing a server. May be empty if there is only one.
-    pub(crate) folder: String,
+    pub folder: String,
     /// `auth=`: source of the credentials.
-    pub(crate) auth: Option<SecretSource>,
+    pub auth: Option<SecretSource>,
     /// `ca=`: PEM certificates to trust instead of the system roots.
-    pub(crate) ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// `durable=1`: count replicas even though the server's datastore does not flush.
-    pub(crate) durable: bool,
+    pub durable: bool,
 }
 
 impl Address {
     /// Parses the scheme, host, port and folder.
-    pub(crate) fn of(scheme: &'static Scheme, url: &Url) -> Result<Self> {
+    pub fn of(scheme: &'static Scheme, url: &Url) -> Result<Self> {
         let tls = url.scheme() == scheme.tls;
         client::refuse_credentials(url, AUTH_HELP)?;
         let host = match url.host() {
@@ -169,7 +169,7 @@ impl Address {
     }
 
     /// Returns the URL for display, without settings.
-    pub(crate) fn shown(&self) -> String {
+    pub fn shown(&self) -> String {
         let scheme = if self.tls { self.scheme.tls } else { self.scheme.plain };
         let server = format!("{scheme}://{}:{}", self.host, self.port);
         let root = self.root.as_deref().map(|root| root.trim_end_matches('/'));
@@ -183,7 +183,7 @@ impl Address {
     }
 
     /// Returns the base URL of the API.
-    pub(crate) fn base(&self) -> String {
+    pub fn base(&self) -> String {
         let scheme = if self.tls { "https" } else { "http" };
         let root = self.root.as_deref().unwrap_or(self.scheme.root);
         format!("{scheme}://{}:{}{root}", self.host, self.port)
@@ -249,7 +249,7 @@ pub(crate) fn folder(text: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::kinds::kubo::KUBO;
+    use crate::kinds::kubo::KUBO;
 
     fn address(text: &str) -> Result<Address, String> {
         Ok(Address::of(&KUBO, &text.parse().unwrap())?)

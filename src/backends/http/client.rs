@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ::cid::multibase::Base;
+use cairnfs_base::runtime::progress::unless_stalled_blocking;
+use cairnfs_base::runtime::{Bridge, SecretSource};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{Secret, printable};
 use reqwest::header::{HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, ClientBuilder, Identity};
 use url::Host;
 
 use super::send_queues::SendQueues;
 use super::trust::Trust;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::runtime::progress::unless_stalled_blocking;
-use crate::runtime::{Bridge, SecretSource};
-use crate::types::error::{Result, usage};
-use crate::types::{Secret, printable};
+use crate::error::{BackendError, ErrorKind};
 
 /// Timeout for establishing a connection.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ pub(crate) fn builder(ca: Option<&Path>, bypass_proxy: bool) -> Result<ClientBui
 }
 
 /// Like [`builder`]. `identity` has the client's certificate and key in PEM form.
-pub(crate) fn builder_with_identity(
+pub fn builder_with_identity(
     ca: Option<&Path>,
     bypass_proxy: bool,
     identity: Option<&[u8]>,
@@ -90,7 +90,7 @@ pub(crate) fn unix_client(socket: &Path) -> Result<Client> {
 
 /// The reason a request produced no complete response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TransportFailure {
+pub enum TransportFailure {
     /// The connection was refused, or the host is unreachable.
     Refused,
     /// DNS resolution failed.
@@ -184,7 +184,7 @@ impl TransportFailure {
 }
 
 /// Returns `error` and its source chain, including the inner errors that `io::Error::source` skips.
-pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error + 'static)> {
+pub fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error + 'static)> {
     let mut chain = Vec::new();
     let mut next = Some(error);
     while let Some(cause) = next {
@@ -201,7 +201,7 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
 
 /// Escapes and truncates untrusted text, such as a server's response, for use in a one-line
 /// message.
-pub(crate) fn printable_excerpt(text: &str) -> String {
+pub fn printable_excerpt(text: &str) -> String {
     let escaped = printable(&text.trim().chars().take(EXCERPT_MAX).collect::<String>());
     // Truncate again, because escaping can lengthen the text.
     escaped.chars().take(EXCERPT_MAX).collect()
@@ -258,7 +258,7 @@ pub(crate) fn ca(value: &str) -> Result<PathBuf> {
 }
 
 /// Parses the value of `auth=`. `auth_help` describes the expected credentials in error messages.
-pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource> {
+pub fn auth(value: &str, auth_help: &str) -> Result<SecretSource> {
     match SecretSource::parse(value) {
         Some(SecretSource::File(path)) if !path.is_absolute() => {
             Err(usage(format!("auth=file:{}: use an absolute path", path.display())))
@@ -275,7 +275,7 @@ pub(crate) fn auth(value: &str, auth_help: &str) -> Result<SecretSource> {
 ///
 /// # Errors
 /// Fails if the secret is malformed. The message never includes the secret.
-pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue> {
+pub fn authorization(secret: &Secret) -> Result<HeaderValue> {
     let text = secret.expose().trim();
     let (scheme, rest) = text.split_once(':').unwrap_or_default();
     let value = match scheme.to_ascii_lowercase().as_str() {
@@ -291,7 +291,7 @@ pub(crate) fn authorization(secret: &Secret) -> Result<HeaderValue> {
 ///
 /// # Errors
 /// Fails if `text` contains characters that are invalid in a header.
-pub(crate) fn secret_header(text: &str) -> Result<HeaderValue> {
+pub fn secret_header(text: &str) -> Result<HeaderValue> {
     let mut value = HeaderValue::from_str(text)
         .map_err(|_| usage("it contains characters that are not allowed in an HTTP header"))?;
     value.set_sensitive(true);
@@ -299,7 +299,7 @@ pub(crate) fn secret_header(text: &str) -> Result<HeaderValue> {
 }
 
 /// Returns the error message for a secret embedded in a URL, with the safe alternatives.
-pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
+pub fn secret_in_url_error(auth_help: &str) -> String {
     format!(
         "credentials are not allowed in a URL, because process lists, logs and the volume's \
          metadata expose it: use auth=file:/path (of mode 0600), auth=env:NAME or \

@@ -6,12 +6,12 @@
 use reqwest::StatusCode;
 
 use super::client::{TransportFailure, causes, printable_excerpt};
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::error::{BackendError, ErrorKind};
 
 /// Error mapping and hints for one kind of server. Each function takes the backend's address as its
 /// first argument.
 #[derive(Debug)]
-pub(crate) struct ErrorHints {
+pub struct ErrorHints {
     /// Name of the server in messages, such as `a Kubo`.
     pub server: &'static str,
     /// Maps an error message from a response body, a streamed line or a trailer.

@@ -2,7 +2,7 @@
 //! mapping.
 
 pub(super) mod address;
-pub(crate) mod client;
+pub mod client;
 pub(super) mod error;
 pub(super) mod lost_requests;
 pub(super) mod multipart;

@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::cid;
 use parking_lot::Mutex;
-
-use crate::types::cid;
 
 /// Explains a failure for which no request was sent.
 pub(crate) const PAUSE_NOTE: &str = "(tried again only after some minutes, or on request)";
@@ -71,7 +70,7 @@ impl Login {
 }
 
 /// Lets every password be tried again, at the user's request.
-pub(crate) fn forget_rejected_passwords() {
+pub fn forget_rejected_passwords() {
     REJECTIONS.lock().clear();
 }
 

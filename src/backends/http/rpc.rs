@@ -10,6 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::runtime::progress::Transfer;
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::Result;
 use http_body::Body as _;
 use parking_lot::RwLock;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -23,12 +27,8 @@ use super::multipart::ChunkedBody;
 use super::rejections::{Login, PAUSE_NOTE};
 use super::send_queues::SendQueues;
 use super::{client, error, multipart};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::pacing::{admit_download, admit_request};
-use crate::runtime::SecretSource;
-use crate::runtime::progress::Transfer;
-use crate::types::Secret;
-use crate::types::error::Result;
+use crate::error::{BackendError, ErrorKind};
+use crate::pacing::{admit_download, admit_request};
 
 /// Maximum size in bytes of a response line, and of any response other than a block.
 const LINE_MAX: usize = 1 << 20;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::progress::{self, Transfer};
 use http_body::Body as _;
 use hyper_util::client::legacy::connect::{Connection, HttpInfo};
 use parking_lot::Mutex;
@@ -20,7 +21,6 @@ use tokio::time::Instant;
 use tower::util::MapResponseLayer;
 
 use super::lost_requests;
-use crate::runtime::progress::{self, Transfer};
 
 /// The time between two samples of the send queues. A request that is answered sooner is never
 /// sampled.
@@ -209,7 +209,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::backends::http::client;
+    use crate::http::client;
 
     #[tokio::test]
     async fn upload_that_the_server_stops_reading_times_out() {

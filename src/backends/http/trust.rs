@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::error::{Result, usage};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
@@ -16,11 +17,9 @@ use rustls::{
 };
 use x509_parser::certificate::X509Certificate;
 
-use crate::types::error::{Result, usage};
-
 /// The certificates of one PEM file. Each is trusted as an authority, and as a server's own.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub struct Trust {
     certificates: Vec<CertificateDer<'static>>,
     verifier: Arc<WebPkiServerVerifier>,
 }

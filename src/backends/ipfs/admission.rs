@@ -7,12 +7,12 @@
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::types::{Block, Cid};
 use futures_util::stream::{StreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::backends::error::BackendError;
-use crate::types::{Block, Cid};
+use crate::error::BackendError;
 
 /// Locks that prevent concurrent uploads of the same block.
 #[derive(Default)]

@@ -6,12 +6,12 @@
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{CarError, encode_header, put_section_head};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::types::{Block, Cid, cid};
 
 use super::holder::raw;
-use crate::backends::http::multipart::{ChunkedBody, in_form};
-use crate::content::car::{CarError, encode_header, put_section_head};
-use crate::content::parse_node;
-use crate::types::{Block, Cid, cid};
+use crate::http::multipart::{ChunkedBody, in_form};
 
 /// Encodes `(CID, data)` pairs as a CAR, returned as a sequence of buffers.
 ///
@@ -87,7 +87,7 @@ mod tests {
     use http_body::Body;
 
     use super::*;
-    use crate::backends::http::multipart::{BOUNDARY, CONTENT_TYPE};
+    use crate::http::multipart::{BOUNDARY, CONTENT_TYPE};
 
     #[tokio::test]
     async fn multipart_body_holds_valid_car() {

@@ -28,13 +28,13 @@
 //! exist, and so that names can be listed without the block pins.
 
 use ::cid::multibase::Base;
+use cairnfs_base::types::cid::{self, Cid};
+use cairnfs_base::types::hash::OTHER_256_BIT_CODES;
 use ipld_core::ipld::Ipld;
 use multihash::Multihash;
 use unsigned_varint::{decode, encode};
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::types::cid::{self, Cid};
-use crate::types::hash::OTHER_256_BIT_CODES;
+use crate::error::{BackendError, ErrorKind};
 
 /// Identifies a holder as Cairn's.
 const MAGIC: &[u8; 5] = b"cairn";
@@ -322,8 +322,9 @@ pub(crate) fn index_key(id: &Cid) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::content::parse_node;
+
     use super::*;
-    use crate::content::parse_node;
 
     #[test]
     fn holder_identifies_block_and_folder() {

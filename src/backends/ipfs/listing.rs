@@ -12,15 +12,15 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cairnfs_base::types::Cid;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::holder::{Holders, NamePin};
-use crate::backends::backend::ListPage;
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::rpc::RpcResponse;
-use crate::types::Cid;
+use crate::backend::ListPage;
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::rpc::RpcResponse;
 
 /// Maximum blocks per page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;

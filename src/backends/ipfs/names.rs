@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::types::Cid;
+
 use super::holder::NamePin;
 use super::listing::NameStore;
-use crate::backends::check;
-use crate::backends::error::Result;
-use crate::types::Cid;
+use crate::check;
+use crate::error::Result;
 
 /// Returns the names that start with `prefix`, sorted, with their CIDs.
 pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(String, Cid)>> {

@@ -7,18 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
+use cairnfs_base::types::{BackendId, VolumeId, WriterId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::backends::error::Result;
-use crate::types::{BackendId, VolumeId, WriterId};
+use crate::error::Result;
 
 /// The request header in which a leader sends its [`Term`], as JSON.
 pub(crate) const TERM_HEADER: &str = "cairn-term";
 
 /// Maps the ID of each store to the ID of its backend. A store that is wiped keeps its backend ID,
 /// but gets a new store ID.
-pub(crate) type Stores = BTreeMap<Uuid, BackendId>;
+pub type Stores = BTreeMap<Uuid, BackendId>;
 
 /// One leader's time in office: the epoch that it was elected in, and its writer session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

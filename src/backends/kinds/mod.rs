@@ -13,6 +13,7 @@ pub(super) mod filecoin;
 #[cfg(feature = "gcs")]
 pub(super) mod gcs;
 pub(super) mod kubo;
+#[cfg(any(test, feature = "testing"))]
 pub(super) mod memory;
 #[cfg(feature = "object-store")]
 pub(super) mod object;

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 
-use crate::backends::error::Result;
+use crate::error::Result;
 
 /// The settings of a backend whose kind supports `lock=`.
 pub(crate) trait LockSettings {
@@ -24,7 +24,7 @@ pub(crate) trait LockSettings {
 
 /// Tests and renews the locks of one backend's objects.
 #[async_trait]
-pub(crate) trait ObjectLock: Send + Sync {
+pub trait ObjectLock: Send + Sync {
     /// Checks that the store enforces locks.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
 
 /// The record of the last renewal, stored as JSON in the bucket. Times are Unix seconds.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Renewed {
+pub struct Renewed {
     /// The start of the last renewal of all objects.
     pub(super) started: u64,
     /// The value of `lock=` at that renewal, in seconds.

@@ -8,20 +8,21 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::notice::Topic;
-use crate::backends::open::open_folder;
-use crate::backends::spec::BackendSpec;
-use crate::runtime::Bridge;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{Suggestion, counted};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{Suggestion, counted};
+
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::notice::Topic;
+use crate::open::open_folder;
+use crate::spec::BackendSpec;
 
 /// The time after which a listing without a response fails.
 const LISTING_STALL_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Returns whether any request of `backend` has met an archived object since it was opened.
-pub(crate) fn has_encountered_archived(backend: &dyn Backend) -> bool {
+pub fn has_encountered_archived(backend: &dyn Backend) -> bool {
     backend.notices().iter().any(|notice| notice.topic == Topic::Archived)
 }
 
@@ -64,7 +65,7 @@ fn thaw_command(kind: &str) -> &'static str {
 }
 
 /// Returns the error of a command that needs archived objects of `backend`, which is at `spec`.
-pub(crate) fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn Backend) -> Error {
+pub fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn Backend) -> Error {
     let thaw = Suggestion::program(thaw_command(backend.kind()));
     let (objects, thaw) = match write_list(spec) {
         Ok(ThawList { path, count }) => (
@@ -86,7 +87,7 @@ pub(crate) fn archived_error(code: ErrorCode, spec: &BackendSpec, backend: &dyn 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::open::parse;
+    use crate::open::parse;
 
     #[test]
     fn each_provider_gets_its_own_thaw_command() {

@@ -6,8 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use ::cid::multibase::Base;
-
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
 
 /// Number of leading [`block_paths`] that are named by CID. The rest are named by multihash.
 pub(crate) const CID_PATH_COUNT: usize = 3;

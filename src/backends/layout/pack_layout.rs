@@ -4,10 +4,10 @@ use std::any::Any;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 
 use super::second_copies::SecondCopies;
-use crate::backends::error::Result;
-use crate::types::{Block, Cid};
+use crate::error::Result;
 
 /// The index, grouped reads and maintenance of a backend that stores blocks in packs.
 ///

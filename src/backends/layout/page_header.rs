@@ -35,7 +35,7 @@ const ENCODING: u64 = 2;
 
 /// The fields of an untrusted page header.
 #[derive(Default)]
-pub(crate) struct PageHeader {
+pub struct PageHeader {
     /// The length of the header itself.
     pub len: usize,
     /// The page's type and its values' encoding. Both are 0 for a plain data page.

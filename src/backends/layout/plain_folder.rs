@@ -9,11 +9,11 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::backends::error::Result;
+use crate::error::Result;
 
 /// Ordinary files at a backend's address. Paths are relative to it and have the form `FOLDER/NAME`.
 #[async_trait]
-pub(crate) trait PlainFolder: Send + Sync {
+pub trait PlainFolder: Send + Sync {
     /// Returns the names of the files in `folder`, and none if it does not exist.
     async fn list(&self, folder: &str) -> Result<Vec<String>>;
 

@@ -5,9 +5,9 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 
-use crate::backends::error::Result;
-use crate::types::{Block, Cid};
+use crate::error::Result;
 
 /// The result of reading every copy of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]

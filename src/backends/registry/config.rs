@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::layout::plain_folder::PlainFolderSlot;
-use crate::backends::settings::PlaceOptions;
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::layout::plain_folder::PlainFolderSlot;
+use crate::settings::PlaceOptions;
 
 /// The address and kind-specific settings of one backend.
 ///
@@ -55,7 +55,7 @@ pub trait BackendConfig: Any {
 
     /// Returns the reason why anyone may be able to read the stored blocks, or `None` if they are
     /// private. Cairn writes no plaintext there unless the URL has `public=1`, so such a kind must
-    /// declare [`Setting::PUBLIC`](crate::backends::Setting::PUBLIC).
+    /// declare [`Setting::PUBLIC`](crate::Setting::PUBLIC).
     fn exposure(&self) -> Option<&'static str> {
         None
     }
@@ -89,6 +89,7 @@ pub struct OpenContext<'a> {
     /// A file in which the storage below the pack layout may cache its listing.
     pub(crate) listing_cache: Option<&'a Path>,
     /// The time limit for the requests that open the backend.
-    pub(crate) deadline: Duration,
+    #[doc(hidden)]
+    pub deadline: Duration,
     pub(crate) plain_folder: Option<&'a PlainFolderSlot>,
 }

@@ -6,48 +6,62 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::input::word::closest;
+use cairnfs_base::types::printable;
 use url::Url;
 
 use super::config::BackendConfig;
 use super::setting::{GENERAL, POLICY, Setting};
-use crate::types::input::word::closest;
-use crate::types::printable;
 
 /// Parses the part of a URL before the query. The error says what to write instead.
 pub type UrlParser = fn(&Url) -> Result<Box<dyn BackendConfig>, String>;
 
 /// Describes a kind of backend: its URLs, its settings and how to open it.
 ///
-/// Build one in a `static` and pass it to [`register`](crate::backends::register).
+/// Build one in a `static` and pass it to [`register`](crate::register).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct BackendKind {
     // These fields are described at `new` and at the `with_*` methods that set them.
-    pub(crate) name: &'static str,
-    pub(crate) schemes: &'static [(&'static str, &'static str)],
+    #[doc(hidden)]
+    pub name: &'static str,
+    #[doc(hidden)]
+    pub schemes: &'static [(&'static str, &'static str)],
     pub(crate) url_form: &'static str,
-    pub(crate) parse: UrlParser,
-    pub(crate) title: &'static str,
-    pub(crate) summary: &'static str,
-    pub(crate) address_label: &'static str,
-    pub(crate) address_example: &'static str,
-    pub(crate) settings: &'static [Setting],
-    pub(crate) auth_help: &'static str,
+    #[doc(hidden)]
+    pub parse: UrlParser,
+    #[doc(hidden)]
+    pub title: &'static str,
+    #[doc(hidden)]
+    pub summary: &'static str,
+    #[doc(hidden)]
+    pub address_label: &'static str,
+    #[doc(hidden)]
+    pub address_example: &'static str,
+    #[doc(hidden)]
+    pub settings: &'static [Setting],
+    #[doc(hidden)]
+    pub auth_help: &'static str,
     /// Whether the host of a URL is the server that receives the credentials, and not a bucket or
     /// a folder.
     pub(crate) has_host: bool,
     /// Whether a public IPFS gateway can serve the stored blocks.
-    pub(crate) is_on_ipfs: bool,
+    #[doc(hidden)]
+    pub is_on_ipfs: bool,
     /// Whether the probe writes nothing and renews credentials, so that it also runs while the
     /// volume is idle.
-    pub(crate) has_read_only_probe: bool,
+    #[doc(hidden)]
+    pub has_read_only_probe: bool,
     /// The default for `gather=`: how long small uploads wait so that they can share a request. It
     /// applies only if [`BackendConfig::delays_small_uploads`] is true.
-    pub(crate) gather: Duration,
+    #[doc(hidden)]
+    pub gather: Duration,
     /// The time that a write may wait for a confirmation, in addition to its transfer.
-    pub(crate) confirmation_time: Duration,
+    #[doc(hidden)]
+    pub confirmation_time: Duration,
     /// The notice about fees that `cairn backend add` shows.
-    pub(crate) fees: Option<&'static str>,
+    #[doc(hidden)]
+    pub fees: Option<&'static str>,
     /// The time allowed for opening a backend. It applies only if it exceeds the usual one.
     open_deadline: Duration,
     /// Like `open_deadline`, for creating a backend.
@@ -57,7 +71,7 @@ pub struct BackendKind {
 impl BackendKind {
     /// Creates a descriptor without settings of its own.
     ///
-    /// - `name` must equal [`Backend::kind`](crate::backends::Backend::kind) of the opened backend.
+    /// - `name` must equal [`Backend::kind`](crate::Backend::kind) of the opened backend.
     /// - `schemes` pairs each URL scheme, in lower case, with a label. If there are several, the
     ///   dashboard offers a choice between the labels and preselects the first.
     /// - `url_form` is shown in help and error messages, for example `s3://BUCKET/PREFIX`.
@@ -144,7 +158,8 @@ impl BackendKind {
         Self { open_deadline: open, create_deadline: create, ..self }
     }
 
-    pub(crate) fn open_deadline(&self, create: bool) -> Duration {
+    #[doc(hidden)]
+    pub fn open_deadline(&self, create: bool) -> Duration {
         if create { self.create_deadline } else { self.open_deadline }
     }
 
@@ -153,12 +168,14 @@ impl BackendKind {
     }
 
     /// Returns the scheme that forms and messages use by default.
-    pub(crate) fn default_scheme(&self) -> &'static str {
+    #[doc(hidden)]
+    pub fn default_scheme(&self) -> &'static str {
         self.schemes.first().map_or("", |(scheme, _)| scheme)
     }
 
     /// Returns the kind-specific setting with this key.
-    pub(crate) fn setting(&self, key: &str) -> Option<&'static Setting> {
+    #[doc(hidden)]
+    pub fn setting(&self, key: &str) -> Option<&'static Setting> {
         self.settings.iter().find(|setting| setting.key == key)
     }
 

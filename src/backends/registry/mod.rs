@@ -10,4 +10,4 @@ pub(super) mod setting;
 pub(super) mod table;
 #[cfg(test)]
 mod tests;
-pub(crate) mod url_secrets;
+pub mod url_secrets;

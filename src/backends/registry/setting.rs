@@ -6,7 +6,7 @@
 
 /// The treatment of a setting when a URL is copied between machines or addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SettingRole {
+pub enum SettingRole {
     /// The setting is copied unchanged.
     Ordinary,
     /// See [`Setting::connection`].
@@ -19,12 +19,18 @@ pub(crate) enum SettingRole {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Setting {
-    pub(crate) key: &'static str,
-    pub(crate) label: &'static str,
-    pub(crate) example: &'static str,
-    pub(crate) help: &'static str,
-    pub(crate) is_expert: bool,
-    pub(crate) role: SettingRole,
+    #[doc(hidden)]
+    pub key: &'static str,
+    #[doc(hidden)]
+    pub label: &'static str,
+    #[doc(hidden)]
+    pub example: &'static str,
+    #[doc(hidden)]
+    pub help: &'static str,
+    #[doc(hidden)]
+    pub is_expert: bool,
+    #[doc(hidden)]
+    pub role: SettingRole,
     /// Whether the setting's value can decide which server receives the credentials.
     pub(crate) names_server: bool,
 }
@@ -63,7 +69,9 @@ impl Setting {
     }
 
     /// Marks a part of the backend's address that selects a server.
-    pub(crate) const fn server(self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn server(self) -> Self {
         Self { names_server: true, ..self }
     }
 
@@ -106,11 +114,13 @@ impl Setting {
         .with_help("Target size of a pack, from 1MiB to 64MiB.")
         .expert();
 
-    pub(crate) const ENCRYPT: Self = Self::new("encrypt", "Encrypt", "1")
+    #[doc(hidden)]
+    pub const ENCRYPT: Self = Self::new("encrypt", "Encrypt", "1")
         .with_help("Set to 1 to encrypt everything. Create the keys first, with `cairn key add`.");
 
     /// The form of [`Self::ENCRYPT`] for the kinds that do not declare it.
-    pub(crate) const PLAINTEXT: Self = Self::new("encrypt", "Encrypt", "0")
+    #[doc(hidden)]
+    pub const PLAINTEXT: Self = Self::new("encrypt", "Encrypt", "0")
         .with_help("Set to 0 to accept plaintext. This kind of backend cannot be encrypted.");
 
     pub(crate) const COMPRESS: Self = Self::new("compress", "Compression", "zstd")
@@ -130,12 +140,13 @@ impl Setting {
             .credential();
 
     /// `public=1`: the user accepts that the blocks are public. Cairn handles it without calling
-    /// [`BackendConfig::set`](crate::backends::BackendConfig::set).
+    /// [`BackendConfig::set`](crate::BackendConfig::set).
     pub const PUBLIC: Self = Self::new("public", "Accept public access", "1")
         .with_help("Set to 1 to accept that anyone can read the files, or if the node is private.");
 
     /// Returns the setting with this key that all kinds accept.
-    pub(crate) fn common(key: &str) -> Option<&'static Self> {
+    #[doc(hidden)]
+    pub fn common(key: &str) -> Option<&'static Self> {
         GENERAL.iter().chain(POLICY).find(|setting| setting.key == key)
     }
 }

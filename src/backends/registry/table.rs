@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 
 use super::kind::{BackendKind, alternatives};
 use super::setting::Setting;
-use crate::backends::kinds::{BUILT_IN, FEATURES};
+use crate::kinds::{BUILT_IN, FEATURES};
 
 /// The kinds added with [`register`], in order of registration.
 static REGISTERED: RwLock<Vec<&'static BackendKind>> = RwLock::new(Vec::new());
@@ -41,10 +41,11 @@ pub enum RegisterError {
 /// complete program.
 ///
 /// ```
+/// # mod cairnfs { pub use cairnfs_backends as backends; }
 /// use std::sync::Arc;
 ///
 /// use cairnfs::backends::{
-///     self, Backend, BackendConfig, BackendError, BackendKind, MemoryBackend, OpenContext,
+///     self, Backend, BackendConfig, BackendError, BackendKind, DirBackend, OpenContext,
 /// };
 ///
 /// struct Scratch {
@@ -61,13 +62,14 @@ pub enum RegisterError {
 ///     fn remote_host(&self) -> Option<String> {
 ///         None
 ///     }
-///     fn open(self: Box<Self>, _: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-///         Ok(Arc::new(MemoryBackend::new(&self.name)))
+///     fn open(self: Box<Self>, cx: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
+///         let folder = std::env::temp_dir().join(&self.name);
+///         Ok(Arc::new(DirBackend::open(&folder, cx.options, cx.create)?))
 ///     }
 /// }
 ///
 /// static KIND: BackendKind =
-///     BackendKind::new("memory", &[("scratch", "Scratch")], "scratch://NAME", |url| {
+///     BackendKind::new("scratch", &[("scratch", "Scratch")], "scratch://NAME", |url| {
 ///         let name = url.host_str().ok_or("write scratch://NAME")?.to_owned();
 ///         Ok(Box::new(Scratch { name }))
 ///     });
@@ -124,7 +126,7 @@ pub(super) fn validate(kind: &BackendKind) -> Result<(), RegisterError> {
 }
 
 /// Returns the built-in kinds, followed by the registered ones.
-pub(crate) fn all_kinds() -> Vec<&'static BackendKind> {
+pub fn all_kinds() -> Vec<&'static BackendKind> {
     [BUILT_IN, REGISTERED.read().as_slice()].concat()
 }
 
@@ -138,7 +140,7 @@ pub(crate) fn kind_for_scheme(scheme: &str) -> Option<&'static BackendKind> {
 }
 
 /// Returns the kind whose backends report `name` as their `Backend::kind`.
-pub(crate) fn kind_named(name: &str) -> Option<&'static BackendKind> {
+pub fn kind_named(name: &str) -> Option<&'static BackendKind> {
     find(|kind| kind.name == name)
 }
 
@@ -148,7 +150,7 @@ pub(super) fn feature_for_scheme(scheme: &str) -> Option<&'static str> {
 }
 
 /// Lists the URL form of every kind, for help and error messages.
-pub(crate) fn url_forms() -> String {
+pub fn url_forms() -> String {
     alternatives(all_kinds().iter().map(|kind| kind.url_form))
 }
 

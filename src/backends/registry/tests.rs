@@ -6,8 +6,8 @@ use url::Url;
 
 use super::setting::{GENERAL, POLICY, Setting, SettingRole};
 use super::table;
-use crate::backends::kinds::{BUILT_IN, FEATURES};
-use crate::backends::spec::BackendSpec;
+use crate::kinds::{BUILT_IN, FEATURES};
+use crate::spec::BackendSpec;
 
 #[test]
 fn built_in_kinds_are_valid_and_distinct() {
@@ -75,7 +75,7 @@ fn built_in_access_settings_keep_their_roles() {
 #[test]
 fn disabled_kind_names_its_feature() {
     for (feature, schemes) in FEATURES {
-        assert!(include_str!("../../../Cargo.toml").contains(&format!("\n{feature} = [")));
+        assert!(include_str!("../Cargo.toml").contains(&format!("\n{feature} = [")));
         for scheme in *schemes {
             let message = table::unknown_scheme_error(scheme);
             assert!(message.contains(&format!("cargo feature `{feature}`")), "{message}");

@@ -7,12 +7,12 @@
 
 use std::borrow::Cow;
 
+use cairnfs_base::runtime::{SecretSource, is_secret_name};
+use cairnfs_base::types::input::word::keyword;
 use url::Url;
 
 use super::table::{kind_for_scheme, unknown_scheme_error};
-use crate::backends::http::client::secret_in_url_error;
-use crate::runtime::{SecretSource, is_secret_name};
-use crate::types::input::word::keyword;
+use crate::http::client::secret_in_url_error;
 
 const SCHEME_END: &str = "://";
 
@@ -112,12 +112,12 @@ impl<'t> FoundUrl<'t> {
 }
 
 /// Returns whether `text` is a URL with a password, or has one as a value.
-pub(crate) fn has_password(text: &str) -> bool {
+pub fn has_password(text: &str) -> bool {
     urls_in(text).any(|url| url.has_password())
 }
 
 /// Returns whether `text` is a URL with a password that a URL parser would not recognise as one.
-pub(crate) fn has_unescaped_password(text: &str) -> bool {
+pub fn has_unescaped_password(text: &str) -> bool {
     urls_in(text).next().is_some_and(|url| {
         url.has_password() && !Url::parse(text).is_ok_and(|url| url.password().is_some())
     })
@@ -144,7 +144,7 @@ fn password_error(text: &str) -> String {
 
 /// Fails with the reason if the backend URL `text` has a password, for itself or in the URL of a
 /// setting.
-pub(in crate::backends) fn refuse_password(text: &str) -> Result<(), String> {
+pub(crate) fn refuse_password(text: &str) -> Result<(), String> {
     let query = text.split_once('?').map_or("", |(_, query)| query);
     let mut values = url::form_urlencoded::parse(query.as_bytes()).map(|(_, value)| value);
     if !has_password(text) && !values.any(|value| has_password(&value)) {
@@ -159,7 +159,7 @@ pub(in crate::backends) fn refuse_password(text: &str) -> Result<(), String> {
 }
 
 /// Returns the error for an argument of a command that has, or may have, a secret in a URL.
-pub(crate) fn secret_in_argument(argument: &str) -> Option<String> {
+pub fn secret_in_argument(argument: &str) -> Option<String> {
     let error = |url: &str| format!("`{}`: {}", without_secrets(url), password_error(argument));
     if let Some(url) = urls_in(argument).find(FoundUrl::has_password) {
         return Some(error(&url.without_login()));
@@ -174,7 +174,7 @@ pub(crate) fn secret_in_argument(argument: &str) -> Option<String> {
 }
 
 /// Replaces the user of the URL in `argument`, which may be a token, wherever `message` repeats it.
-pub(crate) fn hide_user_of(argument: &str, message: String) -> String {
+pub fn hide_user_of(argument: &str, message: String) -> String {
     // The user of SSH is part of the address, which advice must be able to repeat.
     let url = urls_in(argument).next().filter(|url| url.scheme != "sftp");
     match url.and_then(|url| url.authority().rsplit_once('@')) {
@@ -185,7 +185,7 @@ pub(crate) fn hide_user_of(argument: &str, message: String) -> String {
 
 /// Redacts `user:password@` and query values that may be secrets: those containing `@`, and those
 /// with a secret-like key unless the value only names a secret source.
-pub(crate) fn without_secrets(text: &str) -> String {
+pub fn without_secrets(text: &str) -> String {
     let text = match urls_in(text).find(FoundUrl::has_password) {
         Some(url) => format!("{}{}", &text[..url.start], url.without_login()),
         None => text.to_owned(),
@@ -244,7 +244,7 @@ fn redact_parameter(pair: &str) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::BackendSpec;
+    use crate::BackendSpec;
 
     #[test]
     fn passphrase_and_encoded_key_are_hidden() {

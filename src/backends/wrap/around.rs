@@ -10,16 +10,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use futures_util::future::BoxFuture;
 use uuid::Uuid;
 
-use crate::backends::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Usage};
-use crate::backends::error::Result;
-use crate::backends::journal::JournalStore;
-use crate::backends::layout::pack_layout::PackLayout;
-use crate::backends::leaves::Leaves;
-use crate::backends::operation::Operation;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Usage};
+use crate::error::Result;
+use crate::journal::JournalStore;
+use crate::layout::pack_layout::PackLayout;
+use crate::leaves::Leaves;
+use crate::operation::Operation;
 
 /// The size of a call that transfers no block data.
 pub(super) const NO_DATA: u64 = 0;

@@ -9,12 +9,12 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cairnfs_base::types::Cid;
 
 use super::around::{Around, Attempt};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, Condition, ErrorKind};
-use crate::backends::operation::Operation;
-use crate::types::Cid;
+use crate::backend::Backend;
+use crate::error::{BackendError, Condition, ErrorKind};
+use crate::operation::Operation;
 
 /// A prefix that matches no name, so listing it is the cheapest authenticated read.
 const NO_NAMES: &str = "access-check/";
@@ -55,7 +55,7 @@ impl Around for CredentialCheck {
 
 /// Deletes a damaged block before it is uploaded again. If the credentials allow no deletions,
 /// this succeeds anyway, and the upload overwrites the block.
-pub(crate) async fn discard_damaged(backend: &dyn Backend, cid: &Cid) -> Result<(), BackendError> {
+pub async fn discard_damaged(backend: &dyn Backend, cid: &Cid) -> Result<(), BackendError> {
     match backend.delete(cid).await {
         Err(error) if Condition::DeletionRefused.is_cause_of(&error) => Ok(()),
         deleted => deleted,
@@ -64,10 +64,11 @@ pub(crate) async fn discard_damaged(backend: &dyn Backend, cid: &Cid) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Block;
+
     use super::*;
-    use crate::backends::kinds::memory::MemoryBackend;
-    use crate::backends::wrap::around::Wrapped;
-    use crate::types::Block;
+    use crate::kinds::memory::MemoryBackend;
+    use crate::wrap::around::Wrapped;
 
     #[tokio::test]
     async fn denied_reads_mean_unreachable() {

@@ -9,14 +9,14 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::progress;
+use cairnfs_base::types::input::timetable::Timetable;
 use tokio::sync::Semaphore;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::BackendError;
-use crate::backends::operation::Operation;
-use crate::backends::pacing::{DownloadRate, Rate, with_download_rate};
-use crate::runtime::progress;
-use crate::types::input::timetable::Timetable;
+use crate::error::BackendError;
+use crate::operation::Operation;
+use crate::pacing::{DownloadRate, Rate, with_download_rate};
 
 /// Maximum number of concurrent reads from a backend that does not use HTTP. Such a read is charged
 /// only when it ends, so this bounds by how much the rate can be exceeded.
@@ -74,12 +74,12 @@ impl Around for DownloadLimit {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Block;
     use tokio::time::Instant;
 
     use super::*;
-    use crate::backends::wrap::Wrapped;
-    use crate::backends::{Backend, MemoryBackend};
-    use crate::types::Block;
+    use crate::wrap::Wrapped;
+    use crate::{Backend, MemoryBackend};
 
     #[tokio::test(start_paused = true)]
     async fn http_responses_of_any_call_wait_for_the_limit_once() {
@@ -87,7 +87,7 @@ mod tests {
         let download = || -> futures_util::future::BoxFuture<'_, Result<(), BackendError>> {
             Box::pin(async {
                 for _ in 0..=10 {
-                    crate::backends::pacing::admit_download(1 << 20).await;
+                    crate::pacing::admit_download(1 << 20).await;
                 }
                 Ok(())
             })

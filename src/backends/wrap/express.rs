@@ -5,13 +5,13 @@
 use async_trait::async_trait;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::BackendError;
-use crate::backends::operation::Operation;
-use crate::backends::pacing::as_express;
+use crate::error::BackendError;
+use crate::operation::Operation;
+use crate::pacing::as_express;
 
 /// Middleware whose uploads bypass the pack layout's upload permits. The caller must keep them few
 /// and small.
-pub(crate) struct Express;
+pub struct Express;
 
 #[async_trait]
 impl Around for Express {

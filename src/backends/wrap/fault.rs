@@ -7,9 +7,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::around::{Around, Attempt};
-use crate::backends::backend::ListPage;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::operation::Operation;
+use crate::backend::ListPage;
+use crate::error::{BackendError, ErrorKind};
+use crate::operation::Operation;
 
 /// Probability of each fault, as a percentage of calls.
 #[derive(Debug, Clone, Copy, Default)]

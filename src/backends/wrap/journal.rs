@@ -7,10 +7,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::around::{Around, Wrapped};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::journal::vote::Voter;
-use crate::backends::journal::{JournalMode, JournalStore, RecordCipher};
-use crate::backends::operation::Operation;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::journal::vote::Voter;
+use crate::journal::{JournalMode, JournalStore, RecordCipher};
+use crate::operation::Operation;
 
 impl<A> Wrapped<A> {
     fn inner_journal(&self) -> Result<&dyn JournalStore> {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::progress;
 use tokio::sync::Semaphore;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::operation::Operation;
-use crate::backends::pacing::{Priority, Rate, RequestRate, with_request_rate};
-use crate::runtime::progress;
+use crate::error::{BackendError, ErrorKind};
+use crate::operation::Operation;
+use crate::pacing::{Priority, Rate, RequestRate, with_request_rate};
 
 /// Limits concurrent calls, requests per second and bytes per second. Excess calls wait in FIFO
 /// order.

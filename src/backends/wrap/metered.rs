@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::telemetry;
 use parking_lot::Mutex;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::BackendError;
-use crate::backends::operation::Operation;
-use crate::telemetry;
+use crate::error::BackendError;
+use crate::operation::Operation;
 
 /// The metrics labels for the outcome of a call. A failed call has the name of its error kind.
 const OUTCOME_OK: &str = "ok";

@@ -7,6 +7,7 @@ mod around;
 mod credentials;
 mod download_limit;
 mod express;
+#[cfg(any(test, feature = "testing"))]
 mod fault;
 mod journal;
 mod limit;
@@ -21,17 +22,18 @@ mod standard;
 mod timeout;
 
 pub use self::around::{Around, Attempt, Wrapped};
-pub(crate) use self::credentials::discard_damaged;
-pub(crate) use self::express::Express;
+pub use self::credentials::discard_damaged;
+pub use self::express::Express;
+#[cfg(any(test, feature = "testing"))]
 pub use self::fault::{Fault, FaultPlan};
 pub use self::limit::Limit;
 pub use self::metered::{Metered, OperationStats};
 pub use self::read_only::ReadOnly;
-pub(crate) use self::reserve::Reserve;
+pub use self::reserve::Reserve;
 pub use self::retry::Retry;
 pub use self::spending::{Meter, Spending};
-pub(crate) use self::standard::for_spec;
+pub use self::standard::for_spec;
 pub use self::standard::standard;
 pub use self::timeout::Timeout;
 pub use super::operation::Operation;
-pub(crate) use super::pacing::{VariableRate, is_express};
+pub use super::pacing::{VariableRate, is_express};

@@ -4,13 +4,13 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 
 use super::around::{Around, NO_DATA, Wrapped};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack_layout::PackLayout;
-use crate::backends::layout::second_copies::SecondCopies;
-use crate::backends::operation::Operation;
-use crate::types::{Block, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack_layout::PackLayout;
+use crate::layout::second_copies::SecondCopies;
+use crate::operation::Operation;
 
 /// The size that the middleware is given for a `get_neighbours` response, which has many blocks.
 const NEIGHBOURS_BYTES: u64 = 2 * Block::MAX_LEN as u64;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::operation::Operation;
+use crate::error::{BackendError, ErrorKind};
+use crate::operation::Operation;
 
 /// Rejects writes and deletes while its flag is set, including further calls from batches already
 /// in progress.
@@ -44,11 +44,12 @@ impl Around for ReadOnly {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Block;
+
     use super::*;
-    use crate::backends::backend::Backend;
-    use crate::backends::kinds::memory::MemoryBackend;
-    use crate::backends::wrap::around::Wrapped;
-    use crate::types::Block;
+    use crate::backend::Backend;
+    use crate::kinds::memory::MemoryBackend;
+    use crate::wrap::around::Wrapped;
 
     #[tokio::test]
     async fn read_only_wrapper_rejects_writes_and_deletes() {

@@ -6,12 +6,12 @@
 use async_trait::async_trait;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::BackendError;
-use crate::backends::operation::{Operation, with_reserve};
+use crate::error::BackendError;
+use crate::operation::{Operation, with_reserve};
 
 /// Middleware whose calls may exceed the backend's capacity. The caller must free more space than
 /// it writes.
-pub(crate) struct Reserve;
+pub struct Reserve;
 
 #[async_trait]
 impl Around for Reserve {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::operation::Operation;
+use crate::error::{BackendError, ErrorKind};
+use crate::operation::Operation;
 
 /// The most times that the bound on the delay doubles, which keeps the shift from overflowing.
 const MAX_DOUBLINGS: u32 = 16;

@@ -4,12 +4,12 @@
 //! [`Operation`] has no variants for these calls, so each is presented as the most similar one.
 
 use async_trait::async_trait;
+use cairnfs_base::types::{Block, Cid};
 
 use super::around::{Around, Wrapped};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::second_copies::{Copies, ScrubStep, SecondCopies};
-use crate::backends::operation::Operation;
-use crate::types::{Block, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::second_copies::{Copies, ScrubStep, SecondCopies};
+use crate::operation::Operation;
 
 impl<A> Wrapped<A> {
     fn inner_copies(&self) -> Result<&dyn SecondCopies> {

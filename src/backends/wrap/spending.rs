@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::Cid;
 
 use super::around::{Around, Attempt};
-use crate::backends::error::BackendError;
-use crate::backends::operation::Operation;
-use crate::backends::pacing::{BillableUsage, with_usage};
-use crate::types::Cid;
+use crate::error::BackendError;
+use crate::operation::Operation;
+use crate::pacing::{BillableUsage, with_usage};
 
 /// Billable usage accumulated since the last [`Meter::take`].
 #[derive(Debug, Default)]
@@ -74,11 +74,12 @@ impl Around for Spending {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Block;
+
     use super::*;
-    use crate::backends::backend::Backend;
-    use crate::backends::kinds::memory::MemoryBackend;
-    use crate::backends::wrap::around::Wrapped;
-    use crate::types::Block;
+    use crate::backend::Backend;
+    use crate::kinds::memory::MemoryBackend;
+    use crate::wrap::around::Wrapped;
 
     #[tokio::test]
     async fn requests_are_counted_by_block_and_bytes_as_they_are_read() {

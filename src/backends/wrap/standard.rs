@@ -9,17 +9,17 @@ use super::limit::Limit;
 use super::metered::Metered;
 use super::retry::Retry;
 use super::timeout::Timeout;
-use crate::backends::backend::Backend;
-use crate::backends::registry::table::kind_named;
-use crate::backends::settings::PlaceSettings;
-use crate::backends::spec::BackendSpec;
+use crate::backend::Backend;
+use crate::registry::table::kind_named;
+use crate::settings::PlaceSettings;
+use crate::spec::BackendSpec;
 
 /// How many writes of journal records and names may run in addition to the usual limit, so that
 /// they do not queue behind transfers.
 const URGENT_CALLS: usize = 2;
 
 /// Like [`standard`], with the download limit of the URL.
-pub(crate) fn for_spec(
+pub fn for_spec(
     inner: Arc<dyn Backend>,
     call_deadline: std::time::Duration,
     spec: &BackendSpec,

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairnfs_base::runtime::progress::{SharedProgress, unless_stalled};
 
 use super::around::{Around, Attempt};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::operation::Operation;
-use crate::runtime::progress::{SharedProgress, unless_stalled};
+use crate::error::{BackendError, ErrorKind};
+use crate::operation::Operation;
 
 /// The slowest rate for the part of a transfer that reports no progress, such as a disk write.
 const MIN_BYTES_PER_SECOND: u64 = 256 * 1024;

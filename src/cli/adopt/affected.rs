@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
-use crate::admin::adopt::report::Findings;
-use crate::runtime::{Mount, other_mount_tables, uses_below, watchers_of};
-use crate::types::error::{Result, failed};
-use crate::types::printable;
+use cairnfs_admin::adopt::report::Findings;
+use cairnfs_base::runtime::{Mount, other_mount_tables, uses_below, watchers_of};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::printable;
 
 /// Returns the line of a plan about the programs that use the folder, if there are any.
 pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {

@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::{Medium, is_usb_disk};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_replication::Policy;
+use cairnfs_volume::config::LocalRole;
 use url::Url;
-
-use crate::backends::BackendSpec;
-use crate::config::LocalRole;
-use crate::replication::Policy;
-use crate::runtime::{Medium, is_usb_disk};
-use crate::types::error::{Result, failed, usage};
 
 /// Returns `path`, or its nearest ancestor that exists.
 pub(super) fn nearest_existing(path: &Path) -> &Path {

@@ -7,26 +7,27 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::admin::adopt::aside::SET_ASIDE;
-use crate::admin::adopt::folder::WORK_DIRECTORY;
-use crate::admin::adopt::report::Moved;
+use cairnfs_admin::adopt::aside::SET_ASIDE;
+use cairnfs_admin::adopt::folder::WORK_DIRECTORY;
+use cairnfs_admin::adopt::report::Moved;
+use cairnfs_base::runtime::{Directory, Worker, raise_descriptor_limit};
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{Result, failed, not_found, usage};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::Progress;
+use cairnfs_volume::startup::Intent;
+
 use crate::cli::args::path::expand_home;
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::exit::on_termination;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr, shown};
 use crate::daemon::has_joined;
-use crate::protocol::handler::Progress;
-use crate::runtime::{Directory, Worker, raise_descriptor_limit};
-use crate::types::Suggestion;
-use crate::types::error::{Result, failed, not_found, usage};
-use crate::volume::Volume;
-use crate::volume::startup::Intent;
 
 /// Returns the canonical path of the folder, after detaching a dead mount from it.
 pub(super) fn resolve_folder(argument: &Path) -> Result<PathBuf> {
     let path =
         std::path::absolute(expand_home(argument.to_owned()).map_err(usage)?).map_err(failed)?;
-    crate::fuse::clear_dead(&path).map_err(failed)?;
+    cairnfs_vfs::fuse::clear_dead(&path).map_err(failed)?;
     match Directory::open(&path).and_then(|folder| folder.canonical_path()) {
         Ok(folder) => Ok(folder),
         Err(error) if error.kind() == ErrorKind::NotADirectory => {

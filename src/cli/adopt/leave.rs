@@ -8,6 +8,14 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_admin::adopt::move_out;
+use cairnfs_admin::adopt::report::Moved;
+use cairnfs_base::types::error::{ErrorCode, Result, failed, not_found};
+use cairnfs_base::types::{ByteSize, Suggestion, counted, named_path};
+use cairnfs_volume::mountpoint::memory::{forget, remember, remembered, with_same_owner};
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::startup::Intent;
 use clap::Args;
 use serde::Serialize;
 
@@ -16,19 +24,11 @@ use super::dialogue::{
     confirm, mounted_at, refuse_shared, refuse_unknown_move, report_exceptions, resolve_folder,
     stop_on_signal, with_volume,
 };
-use crate::admin::adopt::move_out;
-use crate::admin::adopt::report::Moved;
 use crate::cli::client::Target;
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
 use crate::cli::mount::unit::Unit;
 use crate::cli::mount::unmount::unmount_volume;
 use crate::cli::output::{Output, shown};
-use crate::protocol::operations::status::report::GetStatus;
-use crate::types::error::{ErrorCode, Result, failed, not_found};
-use crate::types::{ByteSize, Suggestion, counted, named_path};
-use crate::volume::mountpoint::memory::{forget, remember, remembered, with_same_owner};
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::startup::Intent;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -3,17 +3,18 @@
 
 use std::path::Path;
 
-use crate::admin::schedule::daily::{self, RETENTION_DAYS};
-use crate::archive::backup::schedule::ScheduleTask;
+use cairnfs_admin::schedule::daily::{self, RETENTION_DAYS};
+use cairnfs_archive::backup::schedule::ScheduleTask;
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::mountpoint::memory::remember;
+use cairnfs_volume::protocol::operations::schedule::SetSchedule;
+use cairnfs_volume::settings::protections::Protections;
+
 use crate::cli::client::Target;
 use crate::cli::mount::unit::{Unit, boot_or_login, check_program, has_systemd};
 use crate::cli::output::{Output, propose};
-use crate::config::Settings;
-use crate::protocol::operations::schedule::SetSchedule;
-use crate::types::Suggestion;
-use crate::types::error::{Error, Result, failed};
-use crate::volume::mountpoint::memory::remember;
-use crate::volume::settings::protections::Protections;
 
 fn autostart_error(error: std::io::Error) -> Error {
     failed(format!("cannot set up the mount at {}: {error}", boot_or_login()))

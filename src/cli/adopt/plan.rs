@@ -10,33 +10,36 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_admin::adopt::folder::{RESERVE_BYTES, spare_bytes};
+use cairnfs_admin::adopt::readoption::Overlap;
+use cairnfs_admin::adopt::survey::Survey;
+use cairnfs_backends::open::open_plain;
+use cairnfs_backends::{BackendSpec, overlaps};
+use cairnfs_base::runtime::{
+    DiskSpace, base_directory, encryption_of, free_inodes, is_replaceable,
+};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{ByteSize, Suggestion, counted, printable, readable_url};
+use cairnfs_replication::Policy;
+use cairnfs_volume::config::{Config, LocalChange, LocalRole, Settings};
+use cairnfs_volume::folder_check::check_folder;
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::mountpoint::beside;
+use cairnfs_volume::mountpoint::memory::{remembered, with_same_owner};
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::owner::own_volume;
+use cairnfs_volume::recovery::existing_volumes;
+use cairnfs_volume::startup::Intent;
+
 use super::affected::{describe_bind_mounts, describe_users};
 use super::backends::{
     attainable_policy, device_of, nearest_existing, new_backends, with_defaults,
 };
 use super::dialogue::{refuse_shared, refuse_unknown_move, with_volume};
 use super::refusals::refuse_files_needed_to_mount;
-use crate::admin::adopt::folder::{RESERVE_BYTES, spare_bytes};
-use crate::admin::adopt::readoption::Overlap;
-use crate::admin::adopt::survey::Survey;
-use crate::backends::open::open_plain;
-use crate::backends::{BackendSpec, overlaps};
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, shown};
-use crate::config::{Config, LocalChange, LocalRole, Settings};
-use crate::replication::Policy;
-use crate::runtime::{DiskSpace, base_directory, encryption_of, free_inodes, is_replaceable};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{ByteSize, Suggestion, counted, printable, readable_url};
-use crate::volume::folder_check::check_folder;
-use crate::volume::identity::Identity;
-use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::beside;
-use crate::volume::mountpoint::memory::{remembered, with_same_owner};
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::owner::own_volume;
-use crate::volume::recovery::existing_volumes;
-use crate::volume::startup::Intent;
 
 /// The inodes that a new volume needs to start with, for its directories, tables and segments.
 const VOLUME_INODES: u64 = 1024;
@@ -261,7 +264,7 @@ impl Plan {
         mut local: LocalChange,
         output: &Output,
     ) -> Result<Self> {
-        crate::fuse::check_support()
+        cairnfs_vfs::fuse::check_support()
             .map_err(|missing| failed(format!("{}; {}", missing.cause, missing.fix)))?;
         check_folder(&volume)?;
         refuse_shared(&volume)?;
@@ -313,7 +316,7 @@ impl Plan {
         let needed_bytes = space_needed(&folder, &volume, role, &survey)?;
 
         let folder_error = |error| failed(format!("{}: {error}", shown(&folder)));
-        let mount_flags = crate::fuse::restrictions_of(&folder).map_err(folder_error)?;
+        let mount_flags = cairnfs_vfs::fuse::restrictions_of(&folder).map_err(folder_error)?;
         let encryption = encryption_of(&folder).map_err(folder_error)?;
         let encryption = encryption.or(survey.encrypted.as_ref().map(|_| "fscrypt"));
         let plan = Self {

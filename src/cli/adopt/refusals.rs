@@ -8,19 +8,19 @@ use std::fs::{File, FileTimes};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::program_path;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::mountpoint::memory::{remembered, remembered_volumes, state_directory};
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
 use rustix::fs::Access;
 use rustix::io::Errno;
 
 use super::backends::resolve_existing_part;
-use crate::backends::BackendSpec;
 use crate::cli::client::{Target, is_same_directory};
 use crate::cli::output::{Output, shown};
-use crate::protocol::operations::status::report::GetStatus;
-use crate::runtime::program_path;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::identity::Identity;
-use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::memory::{remembered, remembered_volumes, state_directory};
 
 /// For each URL scheme, where in the home directory its client looks for credentials.
 const USUAL_CREDENTIALS: [(&str, &str); 5] = [
@@ -179,7 +179,7 @@ pub(super) fn check_mountable(folder: &Path) -> Result<()> {
 /// could not be created, so nothing was tried. The inner result is the outcome of the trial.
 fn trial_mount_in(parent: &Path) -> io::Result<io::Result<()>> {
     let directory = tempfile::Builder::new().prefix(".cairn-trial-").tempdir_in(parent)?.keep();
-    let mounted = crate::fuse::rehearse_mount(&directory);
+    let mounted = cairnfs_vfs::fuse::rehearse_mount(&directory);
     // The removal is not recursive, so it spares anything that another program has put there.
     Ok(mounted.and(std::fs::remove_dir(&directory)))
 }

@@ -1,9 +1,8 @@
 //! `--local-role` and `--cache-size` of `cairn init`, `mount` and `recover`.
 
+use cairnfs_base::types::ByteSize;
+use cairnfs_volume::config::{LocalChange, LocalRole};
 use clap::Args;
-
-use crate::config::{LocalChange, LocalRole};
-use crate::types::ByteSize;
 
 /// Role and size of the local store.
 #[derive(Debug, Default, Args)]

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairnfs_base::types::input::duration::parse_seconds;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
 use clap::Args;
 
 use super::local_store::Local;
 use crate::cli::http::Http;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::input::duration::parse_seconds;
 
 const SHARING: &str = "Several machines";
 

@@ -7,8 +7,8 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-use crate::types::error::{Result, usage};
-use crate::types::input::path::parse_path;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::path::parse_path;
 
 /// Replaces a leading `~` with the home directory, and drops spaces before a leading `/` or `~`.
 ///

@@ -5,9 +5,9 @@
 
 use std::ffi::OsString;
 
-use crate::backends::url_secrets::{hide_user_of, secret_in_argument};
-use crate::types::error::{Result, usage};
-use crate::types::printable;
+use cairnfs_backends::url_secrets::{hide_user_of, secret_in_argument};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::printable;
 
 /// Fails if one of the `arguments` has a URL with a password or a secret setting.
 pub(in crate::cli) fn refuse_secrets(arguments: &[OsString]) -> Result<()> {

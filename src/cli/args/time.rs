@@ -2,15 +2,15 @@
 
 use std::time::SystemTime;
 
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::{civil_time, local_time, rfc3339};
+use cairnfs_base::types::input::zoneless::ZonelessTime;
+use cairnfs_volume::protocol::operations::past::ResolveTime;
 use jiff::tz::TimeZone;
 
 use crate::cli::client::Target;
 use crate::cli::output::{Output, print_stderr};
-use crate::protocol::operations::past::ResolveTime;
-use crate::types::Timestamp;
-use crate::types::error::{Result, usage};
-use crate::types::input::time::{civil_time, local_time, rfc3339};
-use crate::types::input::zoneless::ZonelessTime;
 
 /// Compares the two readings of a time without a zone: as UTC, and in the local `zone`.
 ///

@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::Error;
 use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches};
 
@@ -13,7 +14,6 @@ use super::path::expand_home;
 use super::target::MOUNT_HELP;
 use crate::cli::client::Target;
 use crate::cli::verbs::Arguments;
-use crate::types::error::Error;
 
 /// Command names that are accepted in place of each other.
 const SYNONYMS: [[&str; 2]; 3] = [["ls", "list"], ["rm", "remove"], ["umount", "unmount"]];

@@ -8,13 +8,26 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::{BackendSpec, Removable};
+use cairnfs_base::types::error::{Result, damaged, failed, usage};
+use cairnfs_base::types::{BackendId, counted, printable};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::lookup::unknown_backend;
+use cairnfs_volume::protocol::operations::archive::ExportBackend;
+use cairnfs_volume::protocol::operations::backend::membership::{
+    AddBackend, AddedBackend, EjectBackend, ImportBackend, RecoverBackend, RemoveBackend,
+    SetBackend, SetReadOnly,
+};
+use cairnfs_volume::protocol::operations::backend::migration::{
+    DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
+};
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, ListBackends};
 use clap::Subcommand;
 use url::Url;
 
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
 use super::table::{detail_lines, print_table};
 use super::text;
-use crate::backends::{BackendSpec, Removable};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, warn_of_import_limit};
 use crate::cli::client::{Target, TargetPath};
@@ -22,19 +35,6 @@ use crate::cli::key::plaintext::choose_encryption_of;
 use crate::cli::key::setup::ensure_keys_of;
 use crate::cli::output::Output;
 use crate::cli::output::file::OutputFile;
-use crate::config::Settings;
-use crate::protocol::operations::archive::ExportBackend;
-use crate::protocol::operations::backend::membership::{
-    AddBackend, AddedBackend, EjectBackend, ImportBackend, RecoverBackend, RemoveBackend,
-    SetBackend, SetReadOnly,
-};
-use crate::protocol::operations::backend::migration::{
-    DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
-};
-use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-use crate::types::error::{Result, damaged, failed, usage};
-use crate::types::{BackendId, counted, printable};
-use crate::volume::lookup::unknown_backend;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendVerb {
@@ -43,7 +43,7 @@ pub(crate) enum BackendVerb {
         after_help = "Examples:\n  cairn backend add /mnt/b/cairn ~/data --id disk-b\n  cairn backend add 's3://backups/cairn?region=eu-central-1&profile=work' ~/data\n  cairn backend add 's3://backups/cairn?endpoint=http://nas:9000&auth=file:/home/me/keys'\n  cairn backend add 'ipfs://127.0.0.1:5001?encrypt=1'\n  cairn backend add sftp://me@nas/srv/cairn\n\nCredentials never belong in the URL: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or use profile= or auth=file:PATH (a file with mode 0600 that contains both). The bucket must exist.\nA backend that publishes (IPFS, Filecoin) needs encrypt=1 or public=1. In a volume with an encrypted backend, every new one needs encrypt=1 or encrypt=0.\nAll settings are in the manual: reference/backends."
     )]
     Add {
-        #[arg(help = format!("Backend path or URL: {}", crate::backends::url_forms()))]
+        #[arg(help = format!("Backend path or URL: {}", cairnfs_backends::url_forms()))]
         url: String,
         /// ID of the new backend, such as `usb` or `nas` (default: its directory or bucket name).
         #[arg(long, value_name = "NAME")]

@@ -8,20 +8,20 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::Mount;
+use cairnfs_base::types::error::{ErrorCode, Result, failed, usage};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use serde::Serialize;
 
 use super::text;
-use crate::backends::BackendSpec;
 use crate::cli::client::{Target, is_same_directory};
 use crate::cli::folders::{Folder, own_folders};
 use crate::cli::output::{Output, shown};
-use crate::config::Settings;
-use crate::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::replication::BackendState;
-use crate::runtime::Mount;
-use crate::types::error::{ErrorCode, Result, failed, usage};
-use crate::types::{Suggestion, printable};
 
 /// The output of `cairn backend eject`.
 #[derive(Serialize)]

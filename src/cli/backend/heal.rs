@@ -5,6 +5,9 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::{ByteSize, printable, printable_path};
+use cairnfs_volume::protocol::operations::backend::heal::{self, HealReport, Trim};
 use clap::Args;
 
 use super::text::time_left;
@@ -12,9 +15,6 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::output::Output;
 use crate::cli::pins::select::{Scope, resolve_scope};
 use crate::cli::pins::text::files;
-use crate::protocol::operations::backend::heal::{self, HealReport, Trim};
-use crate::types::error::Result;
-use crate::types::{ByteSize, printable, printable_path};
 
 /// Runs `cairn heal`.
 pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {

@@ -3,12 +3,12 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
+use cairnfs_backends::{BackendSpec, DriveLogin, ErrorKind};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::input::path::parse_path;
 use serde::Serialize;
 
-use crate::backends::{BackendSpec, DriveLogin, ErrorKind};
 use crate::cli::output::Output;
-use crate::types::error::{Result, failed, usage};
-use crate::types::input::path::parse_path;
 
 const OAUTH_CLIENT_STEPS: &str = "\
 Cairn signs in with an OAuth client of your own. To create one:

@@ -7,6 +7,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::{BackendId, ByteSize, counted, grouped, printable};
+use cairnfs_volume::protocol::operations::backend::heal::{
+    self, HealEstimate, LossReport, LossTally,
+};
+use cairnfs_volume::protocol::operations::pins::BackendTotals;
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use clap::Args;
 
 use super::command::volume_named_by;
@@ -15,12 +23,6 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::pins::text::{copies, files};
 use crate::cli::table::Table;
-use crate::protocol::operations::backend::heal::{self, HealEstimate, LossReport, LossTally};
-use crate::protocol::operations::pins::BackendTotals;
-use crate::protocol::operations::status::report::ListBackends;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::format_duration;
-use crate::types::{BackendId, ByteSize, counted, grouped, printable};
 
 /// Runs `cairn simulate-loss`. The last of the backend arguments may name the volume instead.
 pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<()> {

@@ -5,16 +5,18 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::{ByteSize, counted};
+use cairnfs_replication::machine::plain_reason;
+use cairnfs_volume::protocol::operations::backend::migration::{
+    self, MigrationReport, RebalanceReport,
+};
 use clap::Args;
 
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::cli::pins::select::{Scope, resolve_scope};
 use crate::cli::pins::text::copies;
-use crate::protocol::operations::backend::migration::{self, MigrationReport, RebalanceReport};
-use crate::replication::machine::plain_reason;
-use crate::types::error::Result;
-use crate::types::{ByteSize, counted};
 
 /// Describes the state of a move as a sentence.
 fn summary(report: &MigrationReport) -> String {

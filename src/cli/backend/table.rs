@@ -3,14 +3,15 @@
 //! A location is a backend or the local store. Only a backend has modes such as draining or
 //! paused, so the predicates for them are false for the local store.
 
-use crate::backends::Removable;
-use crate::backends::encryption::state::EncryptionState;
+use cairnfs_backends::Removable;
+use cairnfs_backends::encryption::state::EncryptionState;
+use cairnfs_base::types::{ByteSize, grouped, printable, readable_url};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::protocol::operations::pins::BackendTotals;
+use cairnfs_volume::protocol::operations::status::volume::Location;
+
 use crate::cli::output::{line, or_dash};
 use crate::cli::table::Table;
-use crate::protocol::operations::pins::BackendTotals;
-use crate::protocol::operations::status::volume::Location;
-use crate::replication::BackendState;
-use crate::types::{ByteSize, grouped, printable, readable_url};
 
 /// Width of the label column of `cairn backend show`.
 const LABEL_WIDTH: usize = 16;

@@ -2,16 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_admin::backend::self_test::self_test;
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_volume::lookup::unknown_backend;
+use cairnfs_volume::protocol::operations::backend::membership::{BackendTestReport, TestBackend};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+
 use super::table::shown_url;
-use crate::admin::backend::self_test::self_test;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
-use crate::protocol::operations::backend::membership::{BackendTestReport, TestBackend};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::types::BackendId;
-use crate::types::error::{Result, usage};
-use crate::volume::lookup::unknown_backend;
 
 /// Runs the self-test on `backend`, which is an ID, a path or a URL, and prints the time of each
 /// step. `make` sets up a new location first.

@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
-use super::table::{shown_url, totals_lines};
-use crate::cli::pins::text::{copies, files};
-use crate::protocol::operations::backend::membership::{
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::{ByteSize, counted, grouped, printable};
+use cairnfs_volume::protocol::operations::backend::membership::{
     AddedBackend, AdoptionReport, ChangedBackend, EjectedBackend, ReadOnlyState, RecoveredBackend,
     RemovedBackend,
 };
-use crate::protocol::operations::backend::migration::{DrainPreview, DrainReport};
-use crate::types::input::duration::format_duration;
-use crate::types::{ByteSize, counted, grouped, printable};
+use cairnfs_volume::protocol::operations::backend::migration::{DrainPreview, DrainReport};
+
+use super::table::{shown_url, totals_lines};
+use crate::cli::pins::text::{copies, files};
 
 /// Formats an estimate as the end of a sentence, or as nothing if no time is left or known.
 pub(super) fn time_left(eta_s: Option<u64>) -> String {

@@ -8,20 +8,20 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_archive::backup::check::parse_sample;
+use cairnfs_archive::backup::keys::Credentials;
+use cairnfs_archive::backup::patterns::{Patterns, SourcePaths};
+use cairnfs_archive::backup::repository::{Access, Repository};
+use cairnfs_archive::backup::restore::OnConflict;
+use cairnfs_archive::backup::retention::{Retention, parse_within};
+use cairnfs_archive::backup::{Compression, Location};
+use cairnfs_backends::encryption::passphrase::starts_with_comment;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{ByteSize, counted, printable};
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::archive::backup::check::parse_sample;
-use crate::archive::backup::keys::Credentials;
-use crate::archive::backup::patterns::{Patterns, SourcePaths};
-use crate::archive::backup::repository::{Access, Repository};
-use crate::archive::backup::restore::OnConflict;
-use crate::archive::backup::retention::{Retention, parse_within};
-use crate::archive::backup::{Compression, Location};
-use crate::backends::encryption::passphrase::starts_with_comment;
 use crate::cli::output::Output;
 use crate::cli::owner;
-use crate::types::error::{Result, usage};
-use crate::types::{ByteSize, counted, printable};
 
 pub(crate) const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
 

@@ -11,42 +11,42 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_admin::backup::damage::{self, DamageRecord, Evidence};
+use cairnfs_admin::backup::locks::{self, LockedTargets};
+use cairnfs_admin::backup::log::BackupLog;
+use cairnfs_archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
+use cairnfs_archive::backup::create::plaintext::PlannedTarget;
+use cairnfs_archive::backup::error::BackupError;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_archive::backup::restore::graft::Grafter;
+use cairnfs_archive::backup::restore::{Restored, drill};
+use cairnfs_archive::backup::{Location, Progress, check, create, prune, restore};
+use cairnfs_backends::EncryptionChoice;
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::{ByteSize, counted, printable, printable_path};
+use cairnfs_metadata::QuotaLimits;
+use cairnfs_volume::identity::{Identity, default_volume};
+use cairnfs_volume::lookup::unknown_backend;
+use cairnfs_volume::mountpoint::memory::remembered_volumes;
+use cairnfs_volume::owner::own_volume;
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::operations::backup::{
+    BackupChange, BackupRecord, ChangedBackup, CreateBackup,
+};
+use cairnfs_volume::protocol::operations::pins::{ReplicatePins, What};
+use cairnfs_volume::protocol::operations::quota::SetQuota;
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use serde::Serialize;
 
 use super::args::{BackupVerb, Create, OneBackup, Prune, Restore, path_in_backup};
 use super::mount::Mount;
 use super::plaintext::{prompt_for_credentials, wants_encryption, warn_of_unused_passphrase};
 use super::text;
-use crate::admin::backup::damage::{self, DamageRecord, Evidence};
-use crate::admin::backup::locks::{self, LockedTargets};
-use crate::admin::backup::log::BackupLog;
-use crate::archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
-use crate::archive::backup::create::plaintext::PlannedTarget;
-use crate::archive::backup::error::BackupError;
-use crate::archive::backup::repository::Repository;
-use crate::archive::backup::restore::graft::Grafter;
-use crate::archive::backup::restore::{Restored, drill};
-use crate::archive::backup::{Location, Progress, check, create, prune, restore};
-use crate::backends::EncryptionChoice;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::{Target, TargetPath, mount_containing, mounts};
 use crate::cli::exit::{require_attributes, termination_flag};
 use crate::cli::output::{Output, shown};
-use crate::metadata::QuotaLimits;
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::operations::backup::{
-    BackupChange, BackupRecord, ChangedBackup, CreateBackup,
-};
-use crate::protocol::operations::pins::{ReplicatePins, What};
-use crate::protocol::operations::quota::SetQuota;
-use crate::protocol::operations::status::report::ListBackends;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::{ByteSize, counted, printable, printable_path};
-use crate::volume::identity::{Identity, default_volume};
-use crate::volume::lookup::unknown_backend;
-use crate::volume::mountpoint::memory::remembered_volumes;
-use crate::volume::owner::own_volume;
 
 /// Number of steps between updates of the progress display.
 const PROGRESS_EVERY: u64 = 16;

@@ -10,20 +10,20 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use bytes::Bytes;
+use cairnfs_archive::backup::error::{BackupError, catch_damage};
+use cairnfs_archive::backup::restore::graft::{Graft, GraftFailure, Grafter};
+use cairnfs_base::content::Profile;
+use cairnfs_base::runtime::side_by_side;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::owner::own_volume;
+use cairnfs_volume::protocol::block_pipe::serve_blocks;
+use cairnfs_volume::protocol::operations::backup::MakeGrafts;
+use cairnfs_volume::protocol::operations::files::SyncPath;
 
-use crate::archive::backup::error::{BackupError, catch_damage};
-use crate::archive::backup::restore::graft::{Graft, GraftFailure, Grafter};
 use crate::cli::client::{Target, mount_containing_literal};
 use crate::cli::output::Output;
-use crate::content::Profile;
-use crate::protocol::block_pipe::serve_blocks;
-use crate::protocol::operations::backup::MakeGrafts;
-use crate::protocol::operations::files::SyncPath;
-use crate::runtime::side_by_side;
-use crate::types::Cid;
-use crate::types::error::{Result, failed};
-use crate::volume::identity::Identity;
-use crate::volume::owner::own_volume;
 
 const FOREIGN_MOUNT: &str = "the mount belongs to another user";
 

@@ -3,18 +3,19 @@
 //! The volume decides whether the target may get plaintext. Only a command knows whether it has a
 //! terminal, and which variables the user has set.
 
+use cairnfs_archive::backup::create::plaintext::PlannedTarget;
+use cairnfs_archive::backup::keys::Credentials;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_backends::encryption::passphrase::BACKEND_VARIABLES;
+use cairnfs_backends::{Clearance, EncryptionChoice};
+use cairnfs_base::types::error::{Result, usage};
+
 use super::args::PASSPHRASE_VARIABLE;
-use crate::archive::backup::create::plaintext::PlannedTarget;
-use crate::archive::backup::keys::Credentials;
-use crate::archive::backup::repository::Repository;
-use crate::backends::encryption::passphrase::BACKEND_VARIABLES;
-use crate::backends::{Clearance, EncryptionChoice};
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::prompt_for_new;
 use crate::cli::key::plaintext::{backends_of, propose_encryption};
 use crate::cli::output::{Output, is_interactive, print_stderr};
 use crate::cli::owner::was_set;
-use crate::types::error::{Result, usage};
 
 /// Proposes encryption for a new target off this machine, if there is a terminal. Returns whether
 /// the user agrees.

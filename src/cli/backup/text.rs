@@ -8,17 +8,18 @@
 
 use std::path::Path;
 
-use crate::archive::backup::Location;
-use crate::archive::backup::browse::{BackupFile, ListedBackups};
-use crate::archive::backup::check::Verified;
-use crate::archive::backup::create::Created;
-use crate::archive::backup::manifest::{Manifest, Problems};
-use crate::archive::backup::prune::Pruned;
-use crate::archive::backup::restore::Restored;
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::browse::{BackupFile, ListedBackups};
+use cairnfs_archive::backup::check::Verified;
+use cairnfs_archive::backup::create::Created;
+use cairnfs_archive::backup::manifest::{Manifest, Problems};
+use cairnfs_archive::backup::prune::Pruned;
+use cairnfs_archive::backup::restore::Restored;
+use cairnfs_base::types::input::time::{local_time, rfc3339};
+use cairnfs_base::types::{ByteSize, counted, grouped, printable};
+
 use crate::cli::output::{or_dash, shown};
 use crate::cli::table::Table;
-use crate::types::input::time::{local_time, rfc3339};
-use crate::types::{ByteSize, counted, grouped, printable};
 
 /// Number of paths that the text shows per list. JSON has more.
 const SHOWN_PATHS: usize = 20;

@@ -11,19 +11,21 @@ use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::import_warning;
+use cairnfs_archive::pieces::write::{MANIFEST_NAME, check_piece_size};
+use cairnfs_base::runtime::Directory;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{ByteSize, counted};
+use cairnfs_volume::config::MountConfig;
+use cairnfs_volume::protocol::operations::archive::{
+    Export, ExportPieces, ExportedBackend, MetadataLayout,
+};
 use clap::Args;
 
 use super::files::{cid_line, salvage_outcome};
-use crate::archive::import_warning;
-use crate::archive::pieces::write::{MANIFEST_NAME, check_piece_size};
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::file::{OutputFile, failure, open_parent};
 use crate::cli::output::{Output, shown};
-use crate::config::MountConfig;
-use crate::protocol::operations::archive::{Export, ExportPieces, ExportedBackend, MetadataLayout};
-use crate::runtime::Directory;
-use crate::types::error::{Result, usage};
-use crate::types::{ByteSize, counted};
 
 const DEFAULT_PIECE_SIZE: ByteSize = ByteSize(32 << 30);
 

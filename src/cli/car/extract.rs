@@ -5,20 +5,20 @@
 
 use std::path::PathBuf;
 
+use cairnfs_archive::extract::{self, Options};
+use cairnfs_archive::{Archive, Step, Tolerance, Tree};
+use cairnfs_base::types::error::{Error, Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::{ByteSize, FileKind, counted, printable, printable_path};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde::Serialize;
 
 use super::files::{print_problems, salvage_outcome};
 use super::read::Inputs;
-use crate::archive::extract::{self, Options};
-use crate::archive::{Archive, Step, Tolerance, Tree};
 use crate::cli::args::path::expand_home;
 use crate::cli::backup::args::path_in_backup;
 use crate::cli::backup::command::with_progress;
 use crate::cli::exit::{require_attributes, termination_flag};
 use crate::cli::output::{Output, line, print_stderr, shown};
-use crate::types::error::{Error, Result, damaged, failed, not_found, usage};
-use crate::types::{ByteSize, FileKind, counted, printable, printable_path};
 
 #[derive(Debug, Args)]
 #[command(

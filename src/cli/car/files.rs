@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::archive::ArchiveError;
-use crate::archive::backup::manifest::Problems;
+use cairnfs_archive::ArchiveError;
+use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, not_found};
+use cairnfs_base::types::{counted, grouped, printable};
+
 use crate::cli::output::file::failure;
 use crate::cli::output::{Output, print_stderr, shown};
-use crate::types::error::{Error, ErrorCode, Result, damaged, not_found};
-use crate::types::{counted, grouped, printable};
 
 const ARCHIVE_SUFFIXES: [&str; 4] = [".car", ".car.zst", ".car.zstd", ".car.gz"];
 

@@ -10,6 +10,11 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::own_mount::copy_through_memory;
+use cairnfs_base::runtime::{Mount, Worker};
+use cairnfs_base::types::error::{ErrorCode, Result, failed, usage};
+use cairnfs_base::types::{counted, printable};
+use cairnfs_volume::protocol::operations::archive::Import;
 use clap::Args;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
@@ -17,11 +22,6 @@ use super::files::{archives_in, salvage_outcome};
 use crate::cli::client::{Target, TargetPath, is_same_directory};
 use crate::cli::output::file::failure;
 use crate::cli::output::{Output, print_stderr, shown};
-use crate::protocol::operations::archive::Import;
-use crate::runtime::own_mount::copy_through_memory;
-use crate::runtime::{Mount, Worker};
-use crate::types::error::{ErrorCode, Result, failed, usage};
-use crate::types::{counted, printable};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -5,18 +5,18 @@
 use std::io::{BufWriter, IsTerminal, Seek, Write};
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::{Decompressed, Tolerance};
+use cairnfs_base::content::car::CarReader;
+use cairnfs_base::types::counted;
+use cairnfs_base::types::error::{Result, failed, usage};
 use clap::Subcommand;
 use serde::Serialize;
 
 use super::extract::{ExtractArguments, extract, list_paths};
 use super::files::archive_failure;
 use super::read::{Inputs, open};
-use crate::archive::{Decompressed, Tolerance};
 use crate::cli::output::Output;
 use crate::cli::output::file::failure;
-use crate::content::car::CarReader;
-use crate::types::counted;
-use crate::types::error::{Result, failed, usage};
 
 /// Size in bytes above which a listing spills to a temporary file.
 const MAX_LISTING_MEMORY_BYTES: usize = 16 << 20;

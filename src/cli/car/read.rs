@@ -7,16 +7,16 @@ use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::{Allowance, Archive, ArchiveError, Rereadable, Roots, Scanner, Tolerance};
+use cairnfs_base::runtime::raise_descriptor_limit;
+use cairnfs_base::types::error::{Error, Result, usage};
+use cairnfs_base::types::input::cid::parse_cid;
+use cairnfs_volume::protocol::handler::ProgressReport;
 use tempfile::TempDir;
 
 use super::files::{archive_failure, archives_in};
-use crate::archive::{Allowance, Archive, ArchiveError, Rereadable, Roots, Scanner, Tolerance};
 use crate::cli::output::file::{failure, private_temporary_directory};
 use crate::cli::output::{Output, Progress};
-use crate::protocol::handler::ProgressReport;
-use crate::runtime::raise_descriptor_limit;
-use crate::types::error::{Error, Result, usage};
-use crate::types::input::cid::parse_cid;
 
 const READ_BUFFER_BYTES: usize = 1 << 20;
 

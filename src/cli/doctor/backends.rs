@@ -8,20 +8,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::open::open_with_keys;
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_backends::{BackendError, BackendSpec, ErrorKind, Usage, Withheld};
+use cairnfs_base::runtime::progress::unless_stalled_blocking;
+use cairnfs_base::runtime::{Bridge, in_parallel};
+use cairnfs_base::types::error::failed;
+use cairnfs_base::types::{ByteSize, Suggestion};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::protocol::operations::status::safety::Safety;
+use cairnfs_volume::protocol::operations::status::volume::Location;
+
 use super::directory::is_low;
 use super::finding::{Check, Finding};
 use super::host::CLOCK_FIX;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::open::open_with_keys;
-use crate::backends::peer::members::node_of;
-use crate::backends::{BackendError, BackendSpec, ErrorKind, Usage, Withheld};
-use crate::protocol::operations::status::safety::Safety;
-use crate::protocol::operations::status::volume::Location;
-use crate::replication::BackendState;
-use crate::runtime::progress::unless_stalled_blocking;
-use crate::runtime::{Bridge, in_parallel};
-use crate::types::error::failed;
-use crate::types::{ByteSize, Suggestion};
 
 /// Deadline for opening and probing one backend.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,27 +6,29 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{ErrorCode, Result, failed};
+use cairnfs_base::types::{Suggestion, Timestamp, counted};
+use cairnfs_replication::newest_local_head;
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::protocol::operations::status::cluster::{
+    ClusterRole, ClusterStatus, GetCluster,
+};
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, VolumeState};
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
 use clap::Args;
 use serde::Serialize;
 
 use super::finding::{Check, Finding, Outcome};
 use super::{backends, directory, host};
-use crate::backends::BackendSpec;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::peer::members::node_of;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::config::Settings;
-use crate::protocol::operations::status::cluster::{ClusterRole, ClusterStatus, GetCluster};
-use crate::protocol::operations::status::report::{GetStatus, VolumeState};
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::replication::newest_local_head;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{ErrorCode, Result, failed};
-use crate::types::{Suggestion, Timestamp, counted};
-use crate::volume::file_names::printable_once;
-use crate::volume::identity::Lock;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  cairn doctor\n  cairn doctor ~/data\n\n\

@@ -3,15 +3,15 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use cairnfs_base::types::{ByteSize, Suggestion};
+use cairnfs_volume::folder_check::check_folder;
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::mountpoint::hidden::HiddenFiles;
 use rustix::fs::Access;
 
 use super::finding::{Check, Finding};
 use crate::cli::client::{is_same_directory, mounts};
 use crate::cli::mount::warnings::{foreign_owner, foreign_owner_advice};
-use crate::types::{ByteSize, Suggestion};
-use crate::volume::folder_check::check_folder;
-use crate::volume::identity::Lock;
-use crate::volume::mountpoint::hidden::HiddenFiles;
 
 /// Free space below which writes fail, or are about to: the local store keeps 80 MiB in reserve.
 const EXHAUSTED_BYTES: u64 = 96 << 20;
@@ -112,7 +112,7 @@ pub(super) fn mount(dir: &Path) -> Finding {
         return check.ok(format!("mounted at {mountpoint}"));
     }
 
-    let log = crate::types::named_path(dir).join("daemon.log");
+    let log = cairnfs_base::types::named_path(dir).join("daemon.log");
     check.problem(
         format!("{mountpoint} is mounted, but its daemon has exited; see {}", log.display()),
         format!("run {}", Suggestion::cairn("mount").path(&mount.mountpoint).on(dir)),

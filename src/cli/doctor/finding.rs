@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::error::Error;
+use cairnfs_base::types::name_volume;
 use serde::Serialize;
-
-use crate::types::error::Error;
-use crate::types::name_volume;
 
 /// How serious a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]

@@ -3,10 +3,11 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use cairnfs_base::runtime::within;
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::input::duration::format_duration;
+
 use super::finding::{Check, Finding};
-use crate::runtime::within;
-use crate::types::Timestamp;
-use crate::types::input::duration::format_duration;
 
 /// 2026-01-01T00:00:00Z. An earlier clock predates this program, so it was never set.
 const EARLIEST_TIME_S: i64 = 1_767_225_600;
@@ -19,7 +20,7 @@ pub(super) const CLOCK_FIX: &str =
 
 /// Checks that this user can mount a FUSE filesystem.
 pub(super) fn fuse() -> Finding {
-    match crate::fuse::check_support() {
+    match cairnfs_vfs::fuse::check_support() {
         Ok(()) => Check("FUSE").ok("this user can mount"),
         Err(missing) => Check("FUSE").problem(missing.cause, missing.fix),
     }

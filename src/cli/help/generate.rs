@@ -4,13 +4,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use cairnfs_base::runtime::{Directory, if_exists, is_replaceable};
+use cairnfs_base::types::error::{Result, failed};
 use clap_complete::Shell;
 use serde::Serialize;
 
 use crate::cli::output::{Output, shown};
-use crate::runtime::{Directory, if_exists, is_replaceable};
-use crate::types::error::{Result, failed};
-use crate::types::version::{COMMIT, VERSION, VERSION_AND_COMMIT};
+use crate::version::{COMMIT, VERSION, VERSION_AND_COMMIT};
 
 /// The output of `cairn version`.
 #[derive(Serialize)]

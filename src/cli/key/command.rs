@@ -11,25 +11,27 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_admin::backend::encryption::remembered_states;
+use cairnfs_backends::encryption::key_store::{KeyEdit, KeyStore, no_keys};
+use cairnfs_backends::encryption::keyring::{Keyring, NewSlot, Slot, SlotKind};
+use cairnfs_backends::encryption::state::EncryptionState;
+use cairnfs_backends::{BackendSpec, is_public};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::{Timestamp, printable};
+use cairnfs_volume::backend::keys::{self, key_failure};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::protocol::operations::backend::keys::{
+    EncryptedBackend, ListEncrypted, SyncKeys,
+};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use super::passphrase::{PassphraseOptions, UnlockOptions};
 use super::setup::{KeyChange, edit_keys, first_keys, refuse_second_keyring};
-use crate::admin::backend::encryption::remembered_states;
-use crate::backends::encryption::key_store::{KeyEdit, KeyStore, no_keys};
-use crate::backends::encryption::keyring::{Keyring, NewSlot, Slot, SlotKind};
-use crate::backends::encryption::state::EncryptionState;
-use crate::backends::{BackendSpec, is_public};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, line, print_stderr, shown};
 use crate::cli::table::Table;
-use crate::config::Settings;
 use crate::daemon::has_joined;
-use crate::protocol::operations::backend::keys::{EncryptedBackend, ListEncrypted, SyncKeys};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::{Timestamp, printable};
-use crate::volume::backend::keys::{self, key_failure};
 
 /// Number of characters of a public key that are shown for a slot without a label.
 const SHOWN_KEY_CHARS: usize = 62;

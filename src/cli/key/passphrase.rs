@@ -7,14 +7,14 @@ use std::cell::OnceCell;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 
+use cairnfs_backends::encryption::credential::Credential;
+use cairnfs_backends::encryption::passphrase::Passphrase;
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, failed, usage};
 use clap::Args;
 
-use crate::backends::encryption::credential::Credential;
-use crate::backends::encryption::passphrase::Passphrase;
 use crate::cli::output::print_stderr;
-use crate::runtime::SecretSource;
-use crate::types::Secret;
-use crate::types::error::{Result, failed, usage};
 
 const HEADING: &str = "Encryption";
 /// A typed passphrase with fewer characters gets a warning.

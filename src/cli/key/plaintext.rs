@@ -3,10 +3,11 @@
 
 use std::path::Path;
 
-use crate::backends::{BackendSpec, Clearance, Destination, check_new_backend};
+use cairnfs_backends::{BackendSpec, Clearance, Destination, check_new_backend};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_volume::config::Settings;
+
 use crate::cli::output::{ask_for_text, is_interactive, print_stderr};
-use crate::config::Settings;
-use crate::types::error::{Result, failed, usage};
 
 /// Returns the backends of a volume, or none if its settings cannot be read. The calling command
 /// reports that error.

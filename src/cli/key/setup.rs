@@ -2,20 +2,21 @@
 
 use std::path::Path;
 
+use cairnfs_backends::encryption::key_store::{KeyEdit, KeyStore};
+use cairnfs_backends::encryption::keyring::NewSlot;
+use cairnfs_backends::{BackendSpec, is_public};
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_volume::backend::keys::{key_failure, key_files};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::create::prepare_folder;
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::backend::keys::EditKeys;
+
 use super::passphrase::PassphraseOptions;
-use crate::backends::encryption::key_store::{KeyEdit, KeyStore};
-use crate::backends::encryption::keyring::NewSlot;
-use crate::backends::{BackendSpec, is_public};
 use crate::cli::client::Target;
 use crate::cli::output::{Output, print_stderr, shell_word};
-use crate::config::Settings;
 use crate::daemon::has_joined;
-use crate::protocol::operations::backend::keys::EditKeys;
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
-use crate::volume::backend::keys::{key_failure, key_files};
-use crate::volume::create::prepare_folder;
-use crate::volume::identity::Identity;
 
 /// Prints a recovery key to standard error, also in JSON mode.
 fn print_recovery_key(key: &Secret) {

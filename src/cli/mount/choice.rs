@@ -6,18 +6,19 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::is_closed;
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{Error, Result, not_found, usage};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::mountpoint::memory::{
+    remember, remembered, with_same_identity, with_same_owner,
+};
+
 use super::options::Options;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::is_same_directory;
 use crate::cli::output::shown;
 use crate::cli::volume::setup::volume_dir;
-use crate::runtime::is_closed;
-use crate::types::Suggestion;
-use crate::types::error::{Error, Result, not_found, usage};
-use crate::volume::identity::Identity;
-use crate::volume::mountpoint::memory::{
-    remember, remembered, with_same_identity, with_same_owner,
-};
 
 /// The volume that was chosen for a mount.
 pub(super) struct Choice {

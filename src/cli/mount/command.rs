@@ -13,6 +13,25 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use cairnfs_admin::backend::membership::add_to_unmounted;
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::encryption::passphrase::BACKEND_VARIABLE;
+use cairnfs_base::runtime::{Directory, Shutdown, Worker, program_path};
+use cairnfs_base::telemetry::{LogFormat, init_logging};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::named_path;
+use cairnfs_vfs::fuse::MountOptions;
+use cairnfs_volume::config::{Config, LocalChange, Settings};
+use cairnfs_volume::identity::{Identity, Lock};
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::mountpoint::hidden::HiddenFiles;
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::owner::{Ownership, ownership};
+use cairnfs_volume::protocol::operations::daemon::Remount;
+use cairnfs_volume::protocol::request::Message;
+use cairnfs_volume::protocol::socket::send;
+use cairnfs_volume::startup::{Intent, StartOptions};
+use cairnfs_volume::{Volume, VolumeMode, check_local};
 use serde::Serialize;
 
 use super::choice::Choice;
@@ -23,9 +42,6 @@ use super::warnings::{
     warn_if_not_empty, warn_of_foreign_owner, warn_of_shared_devices, warn_of_too_few_stores,
     warn_of_unmet_policy,
 };
-use crate::admin::backend::membership::add_to_unmounted;
-use crate::backends::BackendSpec;
-use crate::backends::encryption::passphrase::BACKEND_VARIABLE;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, mounts};
 use crate::cli::key::plaintext::choose_encryption;
@@ -34,23 +50,7 @@ use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::owner::enter_or_reserve;
 use crate::cli::volume::existing::{AfterWarning, warn_of_existing};
 use crate::cli::volume::setup::create_options;
-use crate::config::{Config, LocalChange, Settings};
 use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
-use crate::fuse::MountOptions;
-use crate::protocol::operations::daemon::Remount;
-use crate::protocol::request::Message;
-use crate::protocol::socket::send;
-use crate::runtime::{Directory, Shutdown, Worker, program_path};
-use crate::telemetry::{LogFormat, init_logging};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use crate::types::named_path;
-use crate::volume::identity::{Identity, Lock};
-use crate::volume::mountpoint::adopted::AdoptedFolder;
-use crate::volume::mountpoint::hidden::HiddenFiles;
-use crate::volume::mountpoint::transition::Transition;
-use crate::volume::owner::{Ownership, ownership};
-use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::{Volume, VolumeMode, check_local};
 
 /// Time for which a remount retries while files are open for writing.
 const REMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -146,7 +146,7 @@ fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Resu
         ..VolumeMode::default()
     };
 
-    crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
+    cairnfs_vfs::fuse::clear_dead(&mountpoint).map_err(failed)?;
     if request.mkdir {
         Directory::create_all(&mountpoint, 0o777).map_err(io_failure("create", &mountpoint))?;
     }
@@ -297,7 +297,7 @@ fn warn_of_setup(
 
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
 pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
-    if crate::backends::overlaps(volume, mountpoint).map_err(failed)? {
+    if cairnfs_backends::overlaps(volume, mountpoint).map_err(failed)? {
         return Err(usage(format!(
             "the volume directory {} and the mountpoint {} lie inside each other; choose separate \
              directories",
@@ -395,7 +395,7 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
 
     let mount_options = MountOptions {
         read_only: request.read_only || options.read_only,
-        kernel_options: crate::fuse::with_restrictions(&options.kernel, &required_flags),
+        kernel_options: cairnfs_vfs::fuse::with_restrictions(&options.kernel, &required_flags),
         ..MountOptions::default()
     };
     let notify_daemon = || {
@@ -424,7 +424,7 @@ fn remount_in_kernel(mountpoint: &Path, options: &MountOptions) -> Result<()> {
     let started = Instant::now();
     let pause = Shutdown::default();
     loop {
-        let Err(error) = crate::fuse::remount(mountpoint, options) else { return Ok(()) };
+        let Err(error) = cairnfs_vfs::fuse::remount(mountpoint, options) else { return Ok(()) };
 
         // The kernel counts a file as open until the daemon has received its close.
         let may_retry =
@@ -663,7 +663,7 @@ fn await_ready(
 
         // The pipe is polled once more after the daemon exits, to receive its last message.
         if let Some(status) = exit_status {
-            if let Err(error) = crate::fuse::clear_dead(mountpoint) {
+            if let Err(error) = cairnfs_vfs::fuse::clear_dead(mountpoint) {
                 print_stderr(format_args!("cairn: cannot remove the dead mount: {error}"));
             }
             return Err(failed(format!(

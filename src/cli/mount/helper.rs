@@ -10,14 +10,14 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::owner::{Ownership, ownership};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::command::{check_mountpoint, missing_volume, mounted_volume};
 use super::options::{Options, split};
 use crate::cli::output::print_stderr;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::volume::identity::Identity;
-use crate::volume::owner::{Ownership, ownership};
 
 const USAGE: &str =
     "usage: mount.cairn VOLUME MOUNTPOINT [-sfnvrw] [-N NAMESPACE] [-o OPTIONS] [-t TYPE]";
@@ -205,7 +205,8 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()>
     {
         Identity::load(volume)?;
         let invalid = |text: String| Error::new(ErrorCode::Usage, text);
-        let config = crate::config::Settings::load(volume).map_err(|e| invalid(e.to_string()))?;
+        let config =
+            cairnfs_volume::config::Settings::load(volume).map_err(|e| invalid(e.to_string()))?;
         let policy = config.policy().overridden_by(&options.policy.join(","));
         policy.map_err(|e| invalid(e.to_string()))?;
     }

@@ -6,10 +6,10 @@
 
 use std::path::PathBuf;
 
-use crate::config::RESTRICTIONS;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::AccessTimes;
-use crate::types::error::{Result, usage};
+use cairnfs_base::types::AccessTimes;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_volume::config::RESTRICTIONS;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
 
 /// Kernel mount flags, each paired with the option that clears it.
 const KERNEL_FLAGS: [(&str, &str); 8] = [

@@ -7,26 +7,26 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use cairnfs_backends::{BackendSpec, refuse_overlap};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, usage};
+use cairnfs_volume::RecoverOptions;
+use cairnfs_volume::config::{Config, LocalChange, LocalRole};
+use cairnfs_volume::follow::cluster::RememberedCluster;
+use cairnfs_volume::follow::create::{create_follower, set_credentials};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
+use cairnfs_volume::startup::StartOptions;
 use url::Url;
 
 use super::options::Options;
-use crate::backends::{BackendSpec, refuse_overlap};
 use crate::cli::args::mount::Mount;
 use crate::cli::args::path::expand_home;
 use crate::cli::client::mounts;
 use crate::cli::key::passphrase::UnlockOptions;
-use crate::config::{Config, LocalChange, LocalRole};
 use crate::daemon::Sharing;
 use crate::daemon::cluster::join::{
     ALONE_HINT, ClusterOptions, Joining, has_joined, needs_cluster,
 };
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::volume::RecoverOptions;
-use crate::volume::follow::cluster::RememberedCluster;
-use crate::volume::follow::create::{create_follower, set_credentials};
-use crate::volume::identity::Identity;
-use crate::volume::startup::StartOptions;
 
 /// Returns the URL of the backend to follow, from `--follow` or else from `-o follow=`.
 pub(super) fn followed_url<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {

@@ -9,19 +9,20 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::desktop;
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::mountpoint::memory::remembered;
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+
 use super::unit::{Unit, has_systemd};
-use crate::backends::BackendSpec;
 use crate::cli::args::mount::Mount;
 use crate::cli::client::{Target, is_same_directory, mounts};
 use crate::cli::output::Output;
-use crate::config::Settings;
-use crate::protocol::operations::status::report::ListBackends;
-use crate::replication::BackendState;
-use crate::runtime::desktop;
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{Suggestion, printable};
-use crate::volume::identity::Lock;
-use crate::volume::mountpoint::memory::remembered;
 
 /// For each URL scheme, the start of the variables in which its client looks for credentials.
 const CREDENTIAL_VARIABLES: [(&str, &str); 5] = [

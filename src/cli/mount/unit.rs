@@ -13,11 +13,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Shutdown, Worker, base_directory, is_replaceable, program_path};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_volume::mountpoint::memory::state_directory;
+
 use crate::cli::output::{print_stderr, shown};
-use crate::runtime::{Shutdown, Worker, base_directory, is_replaceable, program_path};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{Suggestion, printable};
-use crate::volume::mountpoint::memory::state_directory;
 
 const TEMPLATE: &str = include_str!("../../../scripts/packaging/cairn-folder@.service");
 /// The path of the program in the template.
@@ -168,7 +169,7 @@ impl Unit {
 
         fs::create_dir_all(self.directory.join(WANTS_DIRECTORY))?;
         let file = self.directory.join(&self.name);
-        crate::runtime::replace_file(&file, text.as_bytes(), 0o644)?;
+        cairnfs_base::runtime::replace_file(&file, text.as_bytes(), 0o644)?;
         if self.is_enabled() { Ok(()) } else { symlink(file, self.link()) }
     }
 

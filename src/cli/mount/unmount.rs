@@ -7,21 +7,21 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cairnfs_admin::adopt::report::Findings;
+use cairnfs_base::runtime::{Shutdown, uses_below};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found};
+use cairnfs_base::types::printable;
+use cairnfs_volume::identity::{Identity, Lock};
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
+use cairnfs_volume::protocol::operations::daemon::{Unmount, Unmounted};
+use cairnfs_volume::protocol::request::{Message, decode};
+use cairnfs_volume::protocol::socket::send_within;
 use serde::Serialize;
 
-use crate::admin::adopt::report::Findings;
 use crate::cli::client::{
     MountEntry, Target, is_same_directory, mount_containing, mounts, volume_not_found,
 };
 use crate::cli::output::{Output, shown};
-use crate::protocol::operations::daemon::{Unmount, Unmounted};
-use crate::protocol::request::{Message, decode};
-use crate::protocol::socket::send_within;
-use crate::runtime::{Shutdown, uses_below};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found};
-use crate::types::printable;
-use crate::volume::identity::{Identity, Lock};
-use crate::volume::mountpoint::adopted::AdoptedFolder;
 
 /// Time that an unmount waits for the daemon to exit.
 const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_mins(2);
@@ -136,7 +136,7 @@ fn detach_dead_mount(dir: &Path) -> Result<UnmountOutcome> {
     };
 
     let lazy = true;
-    crate::fuse::unmount(&dead_mount.mountpoint, lazy).map_err(failed)?;
+    cairnfs_vfs::fuse::unmount(&dead_mount.mountpoint, lazy).map_err(failed)?;
     let mountpoint = dead_mount.mountpoint.display().to_string();
     Ok(UnmountOutcome::Detached { mountpoint, pending: 0, checkpoint: None })
 }
@@ -173,7 +173,7 @@ pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<()> {
     }
 
     let lazy = false;
-    crate::fuse::unmount(mountpoint, lazy).map_err(|error| {
+    cairnfs_vfs::fuse::unmount(mountpoint, lazy).map_err(|error| {
         let mut users = Findings::default();
         for user in uses_below(mountpoint) {
             users.add(user);

@@ -6,19 +6,20 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use cairnfs_base::types::{BackendId, Suggestion, counted};
+use cairnfs_replication::voting::MIN_VOTERS;
+use cairnfs_vfs::fuse::FileOwner;
+use cairnfs_volume::config::{FORMER_OWNER_KEY, LocalRole, Settings};
+use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, ListBackends};
+use cairnfs_volume::protocol::operations::status::volume::{Location, VolumeStatus};
+use cairnfs_volume::protocol::request::{Message, Request, decode};
+use cairnfs_volume::protocol::socket::send;
 use rustix::fs::Access;
 use serde::de::DeserializeOwned;
 
 use crate::cli::client::is_same_directory;
 use crate::cli::output::{Output, print_stderr};
-use crate::config::{FORMER_OWNER_KEY, FileOwner, LocalRole, Settings};
-use crate::protocol::operations::status::report::{GetStatus, ListBackends};
-use crate::protocol::operations::status::volume::{Location, VolumeStatus};
-use crate::protocol::request::{Message, Request, decode};
-use crate::protocol::socket::send;
-use crate::replication::voting::MIN_VOTERS;
-use crate::types::{BackendId, Suggestion, counted};
-use crate::volume::mountpoint::transition::Transition;
 
 /// Warns that the mount will hide the files in `mountpoint`, if it has any.
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use crate::runtime::own_mount::copy_through_memory;
+use cairnfs_base::runtime::own_mount::copy_through_memory;
 
 /// The compression of an output file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

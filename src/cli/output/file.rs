@@ -14,14 +14,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{Directory, Mount, Worker, descriptor_path, if_exists, open_entry};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::TempDir;
 
 use super::compression::Compression;
 use super::shown;
 use crate::cli::args::path::expand_home;
-use crate::runtime::{Directory, Mount, Worker, descriptor_path, if_exists, open_entry};
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 
 /// The kernel's limit on the links in one path.
 const MAX_LINKS: u32 = 40;

@@ -16,10 +16,11 @@ use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::progress::Progress;
-use crate::telemetry::repeats::take_repeat_summaries;
-use crate::types::error::Error;
-pub(super) use crate::types::shell_word;
-use crate::types::{name_volume, named_path, printable};
+use cairnfs_base::telemetry::repeats::take_repeat_summaries;
+use cairnfs_base::types::error::Error;
+
+pub(super) use cairnfs_base::types::shell_word;
+use cairnfs_base::types::{name_volume, named_path, printable};
 
 /// Prints responses as text or JSON.
 pub(super) struct Output {

@@ -7,14 +7,13 @@ use std::io::IsTerminal;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Shutdown, Worker};
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::{ByteSize, grouped};
+use cairnfs_volume::protocol::handler::ProgressReport;
+use cairnfs_volume::protocol::progress_label::{action_on_bytes, is_waiting, split_pace};
 use indicatif::{ProgressBar, ProgressStyle, WeakProgressBar};
 use parking_lot::Mutex;
-
-use crate::protocol::handler::ProgressReport;
-use crate::protocol::progress_label::{action_on_bytes, is_waiting, split_pace};
-use crate::runtime::{Shutdown, Worker};
-use crate::types::input::duration::format_duration;
-use crate::types::{ByteSize, grouped};
 
 /// Time before the first line when standard error is not a terminal.
 const FIRST_INTERVAL: Duration = Duration::from_secs(10);

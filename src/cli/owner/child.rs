@@ -4,13 +4,13 @@
 use std::io;
 use std::os::fd::{AsFd, RawFd};
 
+use cairnfs_base::runtime::User;
+use cairnfs_base::types::error::{Result, failed};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use rustix::fs::FileType;
 use rustix::process::{DumpableBehavior, Signal};
 
 use super::USER_VARIABLE;
-use crate::runtime::User;
-use crate::types::error::{Result, failed};
 
 /// The group of a user who has no entry in the user database: `nogroup`. The group of the volume's
 /// directory may be one that the user is not in.

@@ -10,12 +10,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::Directory;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_volume::identity::Identity;
+
 use crate::cli::args::path::expand_home;
 use crate::cli::client::{self, is_same_directory, mount_containing_literal};
 use crate::cli::output::shown;
-use crate::runtime::Directory;
-use crate::types::error::{Result, failed, usage};
-use crate::volume::identity::Identity;
 
 /// Resolves `path` through only those links that root can trust. A link in the last component is
 /// followed only if it lies outside all Cairn mounts. If the parent directory does not exist, the

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 pub(super) use self::child::drop_privileges;
-use crate::types::error::Result;
-use crate::volume::folder_check::check_folder;
-use crate::volume::identity::Identity;
-use crate::volume::owner::{Ownership, foreign_volume, own_new_volume, ownership};
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::folder_check::check_folder;
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::owner::{Ownership, foreign_volume, own_new_volume, ownership};
 
 /// Holds the id of the user that the child becomes.
 const USER_VARIABLE: &str = "CAIRN_RUN_AS";

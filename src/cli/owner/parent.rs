@@ -15,15 +15,15 @@ use std::path::{Component, Path};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::runtime::{Worker, program_path};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_volume::owner::user_name;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{TERMINAL_VARIABLE, USER_VARIABLE, WITHHELD_VARIABLE};
 use crate::cli::exit::termination_flag;
 use crate::cli::output::{is_interactive, print_stderr, shown};
-use crate::runtime::{Worker, program_path};
-use crate::types::error::{Result, failed};
-use crate::volume::owner::user_name;
 
 /// The child's `PATH`, in place of root's.
 const SEARCH_PATH: &str = "/usr/local/bin:/usr/bin:/bin";

@@ -12,6 +12,13 @@ pub(super) mod text;
 use std::ffi::OsString;
 use std::time::SystemTime;
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::parse_time;
+use cairnfs_base::types::{ByteSize, Timestamp, grouped};
+use cairnfs_volume::protocol::operations::pins::{
+    GetPinStatus, ListPins, MapPins, PinListing, PinStatus, PinsReplicated, PinsUnpinned,
+    PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
+};
 use clap::Subcommand;
 
 use self::select::{
@@ -22,13 +29,6 @@ use super::args::target::MountOrVolume;
 use super::client::Target;
 use super::output::{Output, is_interactive, print_stderr};
 use super::policy::confirm_release;
-use crate::protocol::operations::pins::{
-    GetPinStatus, ListPins, MapPins, PinListing, PinStatus, PinsReplicated, PinsUnpinned,
-    PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
-};
-use crate::types::error::{Result, usage};
-use crate::types::input::time::parse_time;
-use crate::types::{ByteSize, Timestamp, grouped};
 
 /// Number of scanned pins after which a listing stops and prints a cursor.
 const MAX_SCANNED_PINS: u64 = 1_000_000;

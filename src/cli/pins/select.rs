@@ -8,13 +8,14 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::cid::is_cid_reference;
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::pins::What;
+use cairnfs_volume::protocol::request::Request;
+
 use crate::cli::client::{Target, TargetPath, mount_containing};
 use crate::cli::output::Output;
-use crate::protocol::operations::pins::What;
-use crate::protocol::request::Request;
-use crate::types::error::{Result, usage};
-use crate::types::input::cid::is_cid_reference;
-use crate::volume::identity::Identity;
 
 /// Total length of paths and CIDs, in bytes, at which a request is split.
 const MAX_REQUEST_BYTES: usize = 64 << 10;

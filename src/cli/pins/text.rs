@@ -4,17 +4,18 @@
 //! shown by one of its paths, with its CID beside it and the number of identical files. The
 //! functions return text and print nothing themselves.
 
-use crate::cli::backend::table::totals_lines as backend_totals_lines;
-use crate::cli::queue::eta;
-use crate::cli::table::Table;
-use crate::metadata::{PinState, VerifyMethod};
-use crate::protocol::operations::pins::{
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, counted, grouped, printable};
+use cairnfs_metadata::{PinState, VerifyMethod};
+use cairnfs_replication::CopyStatus;
+use cairnfs_volume::protocol::operations::pins::{
     Copy, DirectoryTotals, ListedPin, PinDetails, PinMap, PinTotals, PinsReplicated, PinsUnpinned,
     PinsVerified, SelectedPin,
 };
-use crate::replication::CopyStatus;
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, grouped, printable};
+
+use crate::cli::backend::table::totals_lines as backend_totals_lines;
+use crate::cli::queue::eta;
+use crate::cli::table::Table;
 
 /// Maximum number of paths that the result of unpinning lists.
 const MAX_UNPINNED_PATHS: usize = 20;

@@ -7,6 +7,13 @@
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::counted;
+use cairnfs_base::types::error::{Result, damaged, usage};
+use cairnfs_volume::RecoverOptions;
+use cairnfs_volume::config::LocalChange;
+use cairnfs_volume::protocol::operations::status::sql::WriteInventory;
+use cairnfs_volume::recovery::whole::Wanted;
+use cairnfs_volume::recovery::{Recovery, recover};
 use clap::Args;
 
 use super::save::TableFile;
@@ -15,13 +22,6 @@ use crate::cli::client::{Target, TargetPath, from_root};
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::Output;
 use crate::cli::output::file::private_temporary_directory;
-use crate::config::LocalChange;
-use crate::protocol::operations::status::sql::WriteInventory;
-use crate::types::counted;
-use crate::types::error::{Result, damaged, usage};
-use crate::volume::RecoverOptions;
-use crate::volume::recovery::whole::Wanted;
-use crate::volume::recovery::{Recovery, recover};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::counted;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::exact_local_time;
+use cairnfs_metadata::tabular::TableFormat;
+use cairnfs_volume::protocol::operations::status::sql::SavedTable;
+
 use crate::cli::output::file::OutputFile;
 use crate::cli::output::{Output, shown};
-use crate::metadata::tabular::TableFormat;
-use crate::protocol::operations::status::sql::SavedTable;
-use crate::types::counted;
-use crate::types::error::{Result, usage};
-use crate::types::input::time::exact_local_time;
 
 fn has_extension(path: &Path, expected: &str) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(expected))

@@ -2,6 +2,10 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::printable;
+use cairnfs_volume::protocol::operations::files::Found;
+use cairnfs_volume::protocol::operations::status::sql::{RunQuery, SaveQuery};
 use clap::Args;
 use serde_json::Value;
 
@@ -11,10 +15,6 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
-use crate::protocol::operations::files::Found;
-use crate::protocol::operations::status::sql::{RunQuery, SaveQuery};
-use crate::types::error::Result;
-use crate::types::printable;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

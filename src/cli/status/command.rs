@@ -10,6 +10,20 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::file_names::{paths_at_risk, printable_once};
+use cairnfs_volume::protocol::operations::backup::BackupRecord;
+use cairnfs_volume::protocol::operations::status::report::{
+    Alarm, VolumeState, suggests_new_backend,
+};
+use cairnfs_volume::protocol::operations::status::safety::{BackendCoverage, lag_text};
+use cairnfs_volume::protocol::operations::status::volume::{Location, VolumeStatus};
+use cairnfs_volume::safety::alarm_title;
+
 use super::folders::{has_folders, status_of_all};
 use super::query::{check_failure_code, query, state_label};
 use crate::cli::args::target::MountOrVolume;
@@ -21,17 +35,6 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
-use crate::protocol::operations::backup::BackupRecord;
-use crate::protocol::operations::status::report::{Alarm, VolumeState, suggests_new_backend};
-use crate::protocol::operations::status::safety::{BackendCoverage, lag_text};
-use crate::protocol::operations::status::volume::{Location, VolumeStatus};
-use crate::replication::BackendState;
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::input::duration::format_duration;
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
-use crate::volume::file_names::{paths_at_risk, printable_once};
-use crate::volume::safety::alarm_title;
 
 /// Width of the column of labels, including the gap after it.
 const LABEL_WIDTH: usize = 12;

@@ -8,19 +8,21 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_base::types::input::time::{local_time, parse_time};
+use cairnfs_base::types::input::word::keyword;
+use cairnfs_base::types::{Cid, Suggestion, Timestamp, counted, printable};
+use cairnfs_metadata::{EventKind, EventQuery, Severity};
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::protocol::operations::status::events::{
+    Event, EventsResponse, ListEvents, TestHooks,
+};
 use clap::{Args, Subcommand};
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
-use crate::metadata::{EventKind, EventQuery, Severity};
-use crate::protocol::operations::status::events::{Event, EventsResponse, ListEvents, TestHooks};
-use crate::types::error::{Error, ErrorCode, Result, usage};
-use crate::types::input::time::{local_time, parse_time};
-use crate::types::input::word::keyword;
-use crate::types::{Cid, Suggestion, Timestamp, counted, printable};
-use crate::volume::file_names::printable_once;
 
 /// Width of the backend column while following, when the ids to come are not known.
 const FOLLOW_BACKEND_WIDTH: usize = 10;
@@ -156,7 +158,7 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()>
         ]);
     }
 
-    let config = crate::types::named_path(target.volume()).join("cairn.toml");
+    let config = cairnfs_base::types::named_path(target.volume()).join("cairn.toml");
     if hooks.is_empty() {
         output.printed_json(&response);
         output.note(&format!("no hooks are configured; add [[hooks]] to {}", config.display()));

@@ -3,17 +3,17 @@
 //! A folder is a mountpoint of one of the user's volumes, or a directory that `cairn adopt` has
 //! turned into one, even if it is not mounted now. The mounted ones are queried in parallel.
 
+use cairnfs_base::runtime::in_parallel;
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_base::types::{ByteSize, Suggestion, counted, grouped, named_path};
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::mountpoint::transition::Transition;
 use serde::Serialize;
 
 use super::query::{check_failure_code, query, state_label};
 use crate::cli::folders::{Folder, own_folders};
 use crate::cli::output::{Output, shown};
 use crate::cli::table::Table;
-use crate::runtime::in_parallel;
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::{ByteSize, Suggestion, counted, grouped, named_path};
-use crate::volume::file_names::printable_once;
-use crate::volume::mountpoint::transition::Transition;
 
 /// The output of `cairn status --all`.
 #[derive(Serialize)]

@@ -3,6 +3,9 @@
 //! A mounted volume samples its metrics every minute. The text output reduces each series of
 //! samples to one table row, whereas `--json` prints the points of the series.
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::{ByteSize, grouped, printable};
+use cairnfs_volume::protocol::operations::status::history::{GetHistory, Series};
 use clap::Args;
 
 use super::events::parse_time_option;
@@ -11,9 +14,6 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, or_dash};
 use crate::cli::table::Table;
-use crate::protocol::operations::status::history::{GetHistory, Series};
-use crate::types::error::Result;
-use crate::types::{ByteSize, grouped, printable};
 
 /// The metrics and time range to show.
 #[derive(Debug, Args)]

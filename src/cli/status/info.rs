@@ -4,15 +4,16 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, Suggestion, counted, printable};
+use cairnfs_metadata::{PinState, VerifyMethod};
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::protocol::operations::info::{GetInfo, Info};
+
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::cli::table::Table;
-use crate::metadata::{PinState, VerifyMethod};
-use crate::protocol::operations::info::{GetInfo, Info};
-use crate::types::error::Result;
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Suggestion, counted, printable};
-use crate::volume::file_names::printable_once;
 
 pub(crate) fn info(path: &Path, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let TargetPath { target, path } = Target::of_path_in(path, volume)?;

@@ -5,12 +5,13 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{ErrorCode, Result};
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, VolumeState};
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+
 use crate::cli::client::Target;
 use crate::cli::output::{Output, shown};
-use crate::protocol::operations::status::report::{GetStatus, VolumeState};
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::types::Suggestion;
-use crate::types::error::{ErrorCode, Result};
 
 /// Requests the volume's status, and adds a dead mount to it if there is one.
 pub(super) fn query(target: &Target, output: &Output) -> Result<VolumeStatus> {

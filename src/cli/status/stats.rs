@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::Result;
+use cairnfs_volume::protocol::operations::status::history::GetStats;
+
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::operations::status::history::GetStats;
-use crate::types::error::Result;
 
 pub(crate) fn stats(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let metrics = Target::of_volume(volume)?.call(&GetStats {}, output)?;

@@ -1,11 +1,12 @@
 //! `cairn checkpoint`: waits for a metadata checkpoint, or writes one.
 
+use cairnfs_base::types::error::Result;
+use cairnfs_base::types::{BackendId, counted};
+use cairnfs_volume::protocol::operations::maintenance::WriteCheckpoint;
+
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
-use crate::protocol::operations::maintenance::WriteCheckpoint;
-use crate::types::error::Result;
-use crate::types::{BackendId, counted};
 
 pub(crate) fn checkpoint(
     target: MountOrVolume,

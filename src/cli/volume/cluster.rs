@@ -4,6 +4,15 @@
 //! election starts a new epoch. The subcommands are requests to the local node, except for `certs`,
 //! which has a module of its own.
 
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_base::types::printable;
+use cairnfs_volume::follow::cluster::RememberedCluster;
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::protocol::operations::status::cluster::{
+    ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode,
+};
+use cairnfs_volume::protocol::operations::status::report::VolumeState;
+use cairnfs_volume::protocol::operations::status::safety::lag_text;
 use clap::Subcommand;
 
 use crate::cli::args::target::MountOrVolume;
@@ -11,15 +20,6 @@ use crate::cli::client::Target;
 use crate::cli::output::{Output, or_dash};
 use crate::cli::table::Table;
 use crate::daemon::cluster::url::ClusterUrl;
-use crate::protocol::operations::status::cluster::{
-    ClusterStatus, GetCluster, LeaveCluster, Left, NodeState, PromoteNode,
-};
-use crate::protocol::operations::status::report::VolumeState;
-use crate::protocol::operations::status::safety::lag_text;
-use crate::types::error::{Error, ErrorCode, Result, usage};
-use crate::types::printable;
-use crate::volume::follow::cluster::RememberedCluster;
-use crate::volume::identity::Lock;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {

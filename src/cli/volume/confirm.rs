@@ -6,18 +6,18 @@
 //! wait for the user, because anyone who could write to the backend, or reach etcd, may have made
 //! them.
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::printable;
+use cairnfs_volume::protocol::operations::backend::migration::ReplaceBackend;
+use cairnfs_volume::protocol::operations::settings::{BackendChange, ConfirmSettings};
+use cairnfs_volume::settings::protections::Protections;
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
 use serde::Serialize;
 
-use crate::backends::BackendSpec;
 use crate::cli::client::Target;
 use crate::cli::output::{Output, ask, is_interactive, print_stderr};
 use crate::cli::owner::has_lost_terminal;
-use crate::protocol::operations::backend::migration::ReplaceBackend;
-use crate::protocol::operations::settings::{BackendChange, ConfirmSettings};
-use crate::types::error::{Result, failed, usage};
-use crate::types::printable;
-use crate::volume::settings::protections::Protections;
-use crate::volume::settings::unconfirmed::Unconfirmed;
 
 /// The output of `cairn config confirm --dry-run`.
 #[derive(Serialize)]

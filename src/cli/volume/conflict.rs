@@ -6,24 +6,24 @@
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
+use cairnfs_admin::conflict::keep_theirs;
+use cairnfs_base::types::error::{Result, busy};
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, counted, grouped, named_path};
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::protocol::operations::conflict::{
+    AdoptConflict, CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
+    ListConflicts,
+};
+use cairnfs_volume::protocol::operations::status::cluster::GetCluster;
+use cairnfs_volume::protocol::operations::status::safety::ConflictSummary;
 use clap::{Subcommand, ValueEnum};
 
-use crate::admin::conflict::keep_theirs;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
 use crate::daemon::cluster::join::refuse_outside_cluster;
-use crate::protocol::operations::conflict::{
-    AdoptConflict, CheckoutConflict, CompareConflict, Comparison, Difference, DiscardConflict,
-    ListConflicts,
-};
-use crate::protocol::operations::status::cluster::GetCluster;
-use crate::protocol::operations::status::safety::ConflictSummary;
-use crate::types::error::{Result, busy};
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, grouped, named_path};
-use crate::volume::identity::Lock;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConflictVerb {

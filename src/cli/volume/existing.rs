@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_volume::recovery::existing_volumes;
+
 use crate::cli::output::{self, is_interactive, print_stderr};
-use crate::types::error::{Result, failed};
-use crate::types::{Suggestion, printable};
-use crate::volume::recovery::existing_volumes;
 
 /// The step that follows the warning of [`warn_of_existing`].
 #[derive(Clone, Copy, PartialEq, Eq)]

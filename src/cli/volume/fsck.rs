@@ -5,16 +5,17 @@
 //! always a deep one, which hashes every local block. The command fails if the rebuild may have
 //! lost changes.
 
+use cairnfs_base::types::error::{ErrorCode, Result, damaged};
+use cairnfs_base::types::{ByteSize, Suggestion, counted};
+use cairnfs_volume::identity::Lock;
+use cairnfs_volume::protocol::operations::maintenance::{Fsck, FsckReport};
+use cairnfs_volume::rebuild::repair::{Rebuilt, Tables, check_tables, repair_metadata};
+use cairnfs_volume::startup::Intent;
+
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::daemon::cluster::join::needs_cluster;
-use crate::protocol::operations::maintenance::{Fsck, FsckReport};
-use crate::types::error::{ErrorCode, Result, damaged};
-use crate::types::{ByteSize, Suggestion, counted};
-use crate::volume::identity::Lock;
-use crate::volume::rebuild::repair::{Rebuilt, Tables, check_tables, repair_metadata};
-use crate::volume::startup::Intent;
 
 /// Maximum number of repaired problems that are listed.
 const MAX_LISTED_PROBLEMS: usize = 10;

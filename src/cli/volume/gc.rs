@@ -9,6 +9,16 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use cairnfs_base::types::input::cid::is_cid_reference;
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{ByteSize, Timestamp, counted, printable};
+use cairnfs_replication::Collected;
+use cairnfs_volume::file_names::printable_once;
+use cairnfs_volume::protocol::operations::gc::{
+    CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
+};
 use clap::{Args, Subcommand};
 
 use crate::cli::args::target::MountOrVolume;
@@ -16,16 +26,6 @@ use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::cli::restore_points::destination;
 use crate::cli::table::Table;
-use crate::protocol::operations::gc::{
-    CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
-};
-use crate::replication::Collected;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
-use crate::types::input::cid::is_cid_reference;
-use crate::types::input::time::local_time;
-use crate::types::{ByteSize, Timestamp, counted, printable};
-use crate::volume::file_names::printable_once;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\

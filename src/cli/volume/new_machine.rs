@@ -9,10 +9,23 @@
 use std::io::IsTerminal;
 use std::path::{Component, Path, PathBuf};
 
+use cairnfs_archive::backup::schedule::ScheduleTask;
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::{Directory, base_directory, is_closed};
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::{Suggestion, printable, readable_url};
+use cairnfs_vfs::fuse::FileOwner;
+use cairnfs_volume::config::{Config, FORMER_OWNER_KEY, Settings};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::mountpoint::memory::{remember, remembered};
+use cairnfs_volume::protocol::operations::settings::ConfirmSettings;
+use cairnfs_volume::recovery::held_folders::HeldFolder;
+use cairnfs_volume::recovery::wrong_source::unreadable_below;
+use cairnfs_volume::settings::protections::Protections;
+use cairnfs_volume::startup::Intent;
+
 use super::recover::Recover;
 use super::setup::volume_dir;
-use crate::archive::backup::schedule::ScheduleTask;
-use crate::backends::BackendSpec;
 use crate::cli::adopt::offers::{
     describe_autostart, enable_autostart, schedule_snapshots, wants_autostart, wants_snapshots,
 };
@@ -24,17 +37,6 @@ use crate::cli::mount::warnings::foreign_owner_advice;
 use crate::cli::output::{
     Output, ask_for_text, is_interactive, line, print_stderr, propose, shown,
 };
-use crate::config::{Config, FORMER_OWNER_KEY, FileOwner, Settings};
-use crate::protocol::operations::settings::ConfirmSettings;
-use crate::runtime::{Directory, base_directory, is_closed};
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{Suggestion, printable, readable_url};
-use crate::volume::identity::Identity;
-use crate::volume::mountpoint::memory::{remember, remembered};
-use crate::volume::recovery::held_folders::HeldFolder;
-use crate::volume::recovery::wrong_source::unreadable_below;
-use crate::volume::settings::protections::Protections;
-use crate::volume::startup::Intent;
 
 /// Directories whose files the system runs. A backend cannot propose a mountpoint in them.
 const SYSTEM_DIRECTORIES: [&str; 10] =

@@ -8,6 +8,23 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
+use cairnfs_base::types::{
+    BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
+};
+use cairnfs_replication::{LossList, NamedFiles, Unreadable, Unsent};
+use cairnfs_volume::RecoverOptions;
+use cairnfs_volume::config::{LocalRole, RestorePointsConfig};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::owner::own_new_volume;
+use cairnfs_volume::protocol::operations::maintenance::{FetchAll, Fetched};
+use cairnfs_volume::protocol::operations::restore_points::{RestorePath, RestoredPath};
+use cairnfs_volume::recovery::Recovery;
+use cairnfs_volume::recovery::held_folders::folders_below;
+use cairnfs_volume::recovery::totals::FileCount;
+use cairnfs_volume::recovery::whole::{Wanted, WholeState};
+use cairnfs_volume::startup::Intent;
 use clap::Args;
 use serde::Serialize;
 
@@ -16,29 +33,12 @@ use super::new_machine::{
 };
 use super::setup::volume_dir;
 use super::whole_state::{self, WholeReport};
-use crate::backends::BackendSpec;
 use crate::cli::args::local_store::Local;
 use crate::cli::args::time::state_selector;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::{Output, line, print_repeats, print_stderr, shown};
 use crate::cli::restore_points::{restore_outcome, restored_lines};
-use crate::config::{LocalRole, RestorePointsConfig};
-use crate::protocol::operations::maintenance::{FetchAll, Fetched};
-use crate::protocol::operations::restore_points::{RestorePath, RestoredPath};
-use crate::replication::{LossList, NamedFiles, Unreadable, Unsent};
-use crate::types::error::{Error, ErrorCode, Result};
-use crate::types::{
-    BackendId, ByteSize, Suggestion, VolumeId, counted, grouped, printable, readable_url,
-};
-use crate::volume::RecoverOptions;
-use crate::volume::identity::Identity;
-use crate::volume::owner::own_new_volume;
-use crate::volume::recovery::Recovery;
-use crate::volume::recovery::held_folders::folders_below;
-use crate::volume::recovery::totals::FileCount;
-use crate::volume::recovery::whole::{Wanted, WholeState};
-use crate::volume::startup::Intent;
 
 /// The output of `cairn recover`.
 #[derive(Serialize)]
@@ -148,7 +148,7 @@ fn recover_into(
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
     let get_credential = || progress.suspend(|| request.unlock.credential());
-    let recovery = crate::volume::recovery::recover(
+    let recovery = cairnfs_volume::recovery::recover(
         &dir,
         options,
         request.requested_state(),
@@ -159,7 +159,7 @@ fn recover_into(
 
     note_age_if_encrypted(&recovery, output);
 
-    let display_dir = crate::types::named_path(&dir).display().to_string();
+    let display_dir = cairnfs_base::types::named_path(&dir).display().to_string();
 
     // `--at` and `--whole` recover the newest state first, and then restore an earlier one.
     let whole = request.whole_state(&recovery);

@@ -6,6 +6,17 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{VolumeId, counted, named_path, printable, readable_url};
+use cairnfs_replication::{AlarmKind, Policy};
+use cairnfs_volume::config::{Config, LocalChange, LocalRole, Origin, Settings};
+use cairnfs_volume::identity::{Identity, default_volume};
+use cairnfs_volume::owner::own_new_volume;
+use cairnfs_volume::protocol::operations::settings::SetSettings;
+use cairnfs_volume::protocol::request::encode;
+use cairnfs_volume::workers::hooks::hook_name;
+use cairnfs_volume::{CreateOptions, Volume};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
@@ -16,17 +27,6 @@ use crate::cli::args::path::expand_home;
 use crate::cli::client::{Target, mount_containing};
 use crate::cli::key::plaintext::choose_encryption;
 use crate::cli::output::{Output, shell_word, shown};
-use crate::config::{Config, LocalChange, LocalRole, Origin, Settings};
-use crate::content::Profile;
-use crate::protocol::operations::settings::SetSettings;
-use crate::protocol::request::encode;
-use crate::replication::{AlarmKind, Policy};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{VolumeId, counted, named_path, printable, readable_url};
-use crate::volume::identity::{Identity, default_volume};
-use crate::volume::owner::own_new_volume;
-use crate::volume::workers::hooks::hook_name;
-use crate::volume::{CreateOptions, Volume};
 
 /// The output of `cairn init`.
 #[derive(Serialize)]
@@ -290,7 +290,7 @@ pub(crate) struct Init {
     #[arg(
         long = "backend",
         value_name = "URL",
-        help = format!("A backend besides the local store, as a path or URL: {}", crate::backends::url_forms())
+        help = format!("A backend besides the local store, as a path or URL: {}", cairnfs_backends::url_forms())
     )]
     pub backends: Vec<String>,
     /// Replication policy: any parts of

@@ -6,18 +6,18 @@
 
 use std::path::Path;
 
+use cairnfs_base::types::error::{Result, damaged, failed};
+use cairnfs_base::types::input::time::{local_time, rfc3339_rounded_up};
+use cairnfs_base::types::{Suggestion, counted};
+use cairnfs_volume::recovery::Recovery;
+use cairnfs_volume::recovery::totals::FileCount;
+use cairnfs_volume::recovery::whole::{Wanted, WholeState, Wholeness, mixed_error};
+use cairnfs_volume::startup::{Intent, StartOptions};
+use cairnfs_volume::workers::restore_points::mass_change::HOLD_S;
+use cairnfs_volume::{Volume, VolumeMode};
 use serde::Serialize;
 
 use crate::cli::output::Output;
-use crate::types::error::{Result, damaged, failed};
-use crate::types::input::time::{local_time, rfc3339_rounded_up};
-use crate::types::{Suggestion, counted};
-use crate::volume::recovery::Recovery;
-use crate::volume::recovery::totals::FileCount;
-use crate::volume::recovery::whole::{Wanted, WholeState, Wholeness, mixed_error};
-use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::workers::restore_points::mass_change::HOLD_S;
-use crate::volume::{Volume, VolumeMode};
 
 /// The JSON form of a [`WholeState`].
 #[derive(Serialize)]

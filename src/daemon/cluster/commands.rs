@@ -8,6 +8,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::error::{Result, busy, not_found, usage};
+use cairnfs_base::types::printable;
+use cairnfs_volume::protocol::operations::status::cluster::{
+    ClusterNode, ClusterRole, ClusterStatus, ClusterStore, LeaveCluster, Left, NodeState,
+    PromoteNode, Promoted,
+};
 use futures_util::future::join_all;
 
 use super::directory::{Successor, View};
@@ -15,12 +21,6 @@ use super::node::Node;
 use super::peer::client::Peer;
 use super::peer::messages::{PeerRequest, Reply};
 use super::stores;
-use crate::protocol::operations::status::cluster::{
-    ClusterNode, ClusterRole, ClusterStatus, ClusterStore, LeaveCluster, Left, NodeState,
-    PromoteNode, Promoted,
-};
-use crate::types::error::{Result, busy, not_found, usage};
-use crate::types::printable;
 
 /// Timeout for asking a node for its entry in the status.
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -19,6 +19,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use cairnfs_backends::journal::vote::InSyncSet;
+use cairnfs_backends::peer::members::Endpoint;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{VolumeId, WriterId};
+use cairnfs_replication::BackendList;
+use cairnfs_volume::Volume;
+use cairnfs_volume::backend::membership::public_urls;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
 use reqwest::header::HeaderValue;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -27,14 +35,6 @@ use serde_json::{Value, json};
 use super::etcd::{Change, Entry, Etcd, NO_LEASE, Precondition, Snapshot};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
-use crate::backends::journal::vote::InSyncSet;
-use crate::backends::peer::members::Endpoint;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::replication::BackendList;
-use crate::types::error::{Result, failed};
-use crate::types::{VolumeId, WriterId};
-use crate::volume::Volume;
-use crate::volume::backend::membership::public_urls;
 
 /// The lifetime of the reservation to create the volume. It bounds the wait for a founder that
 /// died.

@@ -9,13 +9,13 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::error::Result;
 use cid::multibase::Base;
 use serde_json::{Value, json};
 use url::Url;
 
 use super::etcd_members::{EtcdError, Members, Reply};
 use super::url::ClusterUrl;
-use crate::types::error::Result;
 
 /// The lease ID of a key that never expires.
 pub(super) const NO_LEASE: i64 = 0;

@@ -10,6 +10,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use cairnfs_backends::http_client::{self, TransportFailure};
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, usage};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -19,9 +22,6 @@ use serde_json::{Value, json};
 use url::{Host, Url};
 
 use super::url::{ClientIdentity, ClusterUrl};
-use crate::backends::http_client::{self, TransportFailure};
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which an unanswered request is sent to every member. While etcd's leader hangs, so

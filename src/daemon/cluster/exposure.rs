@@ -10,6 +10,13 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::http_client;
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{Timestamp, printable};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterStatus;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
@@ -18,13 +25,6 @@ use url::Url;
 
 use super::directory::Directory;
 use super::url::ClusterUrl;
-use crate::backends::http_client;
-use crate::config::Settings;
-use crate::protocol::operations::status::cluster::ClusterStatus;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Result, failed, usage};
-use crate::types::input::time::rfc3339;
-use crate::types::{Timestamp, printable};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Probes are rare, because a protected etcd logs each one that it rejects.

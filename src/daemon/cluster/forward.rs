@@ -19,11 +19,11 @@ use super::node::Node;
 use super::peer::client::{Peer, PeerError};
 use super::peer::messages::{PeerRequest, Reply, Uploaded};
 pub(crate) use super::peer::messages::{Position, UploadTarget};
-use crate::protocol::handler::{Upload, Written};
-use crate::protocol::request::Message;
-use crate::replication::Follower;
-use crate::types::error::{Error, Failure, Result, busy, failed};
-use crate::volume::Volume;
+use cairnfs_base::types::error::{Error, Failure, Result, busy, failed};
+use cairnfs_replication::Follower;
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::handler::{Upload, Written};
+use cairnfs_volume::protocol::request::Message;
 
 /// The time that a change waits for a leader, in addition to the lease.
 const ELECTION_WAIT: Duration = Duration::from_secs(7);

@@ -14,24 +14,25 @@ use super::lease::check_volume;
 pub(crate) use super::node::ClusterOptions;
 use super::store_access::as_guest;
 pub(crate) use super::store_access::reach_stores;
+use cairnfs_backends::journal::vote::InSyncSet;
+use cairnfs_backends::node::stored_vote;
+use cairnfs_backends::peer::members::{Route, node_of, set_route, url_of};
+use cairnfs_backends::{Backend, BackendSpec, open};
+use cairnfs_base::runtime::{Bridge, Shutdown};
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{Result, busy, failed, usage};
+use cairnfs_volume::backend::keys::{CredentialPrompt, key_files};
+use cairnfs_volume::config::{Config, LocalChange, Settings};
+use cairnfs_volume::follow::cluster::{NODE_FOLDER, RememberedCluster};
+use cairnfs_volume::follow::create::{create_follower, set_credentials};
+use cairnfs_volume::follow::settings::listed_backends;
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
+use cairnfs_volume::recovery::existing_volumes;
+use cairnfs_volume::startup::{Intent, StartOptions};
+use cairnfs_volume::{RecoverOptions, Volume, VolumeMode};
+
 use super::url::ClusterUrl;
-use crate::backends::journal::vote::InSyncSet;
-use crate::backends::peer::members::{Route, node_of, set_route, url_of};
-use crate::backends::{Backend, BackendSpec, open};
-use crate::config::{Config, LocalChange, Settings};
-use crate::node::stored_vote;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::runtime::{Bridge, Shutdown};
-use crate::types::Suggestion;
-use crate::types::error::{Result, busy, failed, usage};
-use crate::volume::backend::keys::{CredentialPrompt, key_files};
-use crate::volume::follow::cluster::{NODE_FOLDER, RememberedCluster};
-use crate::volume::follow::create::{create_follower, set_credentials};
-use crate::volume::follow::settings::listed_backends;
-use crate::volume::identity::Identity;
-use crate::volume::recovery::existing_volumes;
-use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::{RecoverOptions, Volume, VolumeMode};
 
 /// The advice for a node that cannot reach its cluster.
 pub(crate) const ALONE_HINT: &str =

@@ -8,17 +8,17 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::keyring::Keyring;
+use cairnfs_backends::encryption::merge::Evidence;
+use cairnfs_base::types::error::{Error, Result};
+use cairnfs_volume::backend::keys::key_failure;
 use futures_util::future::join_all;
 
 use super::elector::Elector;
 use super::node::Node;
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::keyring::Keyring;
-use crate::backends::encryption::merge::Evidence;
-use crate::types::error::{Error, Result};
-use crate::volume::backend::keys::key_failure;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Long enough for the other node to fetch the keyring and to flush it to its disk.

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::VolumeId;
+use cairnfs_base::types::error::{Result, busy, usage};
 use tokio::time::{sleep, timeout};
 
 use super::directory::{Member, View};
 use super::node::{Lease, Node};
-use crate::types::VolumeId;
-use crate::types::error::{Result, busy, usage};
 
 const RENEWALS_PER_LEASE: u32 = 5;
 /// A lease counts as expired this much early, for differences in the rates of clocks.

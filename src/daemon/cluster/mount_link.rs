@@ -7,15 +7,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Bridge, Shutdown, Worker};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed};
+use cairnfs_vfs::ActiveVfs;
+use cairnfs_vfs::forward::{Applicant, ForwardingVfs, Host, Leadership, Link, Session};
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
 use parking_lot::Mutex;
 
 use super::directory::Member;
 use super::node::Node;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::runtime::{Bridge, Shutdown, Worker};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed};
-use crate::vfs::ActiveVfs;
-use crate::vfs::forward::{Applicant, ForwardingVfs, Host, Leadership, Link, Session};
 
 /// The interval at which the link is checked.
 const TICK: Duration = Duration::from_millis(50);

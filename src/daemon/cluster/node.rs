@@ -11,6 +11,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::node::auth::credentials::{digests_match, token_digest};
+use cairnfs_base::runtime::{Bridge, Shutdown};
+use cairnfs_base::telemetry::metrics;
+use cairnfs_base::types::VolumeId;
+use cairnfs_base::types::error::{Error, Result, busy, failed, usage};
+use cairnfs_replication::Checkpointer;
+use cairnfs_volume::Volume;
+use cairnfs_volume::follow::cluster::RememberedCluster;
+use cairnfs_volume::protocol::operations::status::cluster::{ClusterRole, NodeState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -21,16 +31,6 @@ use super::mount_link::MountLink;
 use super::peer::client::Peer;
 use super::store_access::StoreAccess;
 use super::url::ClusterUrl;
-use crate::backends::BackendSpec;
-use crate::node::auth::credentials::{digests_match, token_digest};
-use crate::protocol::operations::status::cluster::{ClusterRole, NodeState};
-use crate::replication::Checkpointer;
-use crate::runtime::{Bridge, Shutdown};
-use crate::telemetry::metrics;
-use crate::types::VolumeId;
-use crate::types::error::{Error, Result, busy, failed, usage};
-use crate::volume::Volume;
-use crate::volume::follow::cluster::RememberedCluster;
 
 /// How long to wait for a mount with `writes=forward` to connect to a new leader.
 const LINK_WAIT: Duration = Duration::from_secs(10);

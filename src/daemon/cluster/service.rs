@@ -13,6 +13,17 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::node::{Serve, serve_routes};
+use cairnfs_backends::peer::members::SERVER_NAME;
+use cairnfs_base::runtime::{Worker, replace_file};
+use cairnfs_base::types::error::{ErrorCode, Result, failed, usage};
+use cairnfs_vfs::ActiveVfs;
+use cairnfs_vfs::forward::ForwardingVfs;
+use cairnfs_volume::Volume;
+use cairnfs_volume::follow::cluster::NODE_FOLDER;
+use cairnfs_volume::protocol::operations::status::cluster::{
+    ClusterRole, ClusterStatus, NodeState,
+};
 use parking_lot::Mutex;
 
 use super::directory::Member;
@@ -24,17 +35,8 @@ use super::peer::server::router;
 use super::stores;
 use super::url::ClusterUrl;
 use super::workers::Workers;
-use crate::backends::peer::members::SERVER_NAME;
 use crate::daemon::sessions::Sessions;
 use crate::daemon::state::DaemonState;
-use crate::node::{Serve, serve_routes};
-use crate::protocol::operations::status::cluster::{ClusterRole, ClusterStatus, NodeState};
-use crate::runtime::{Worker, replace_file};
-use crate::types::error::{ErrorCode, Result, failed, usage};
-use crate::vfs::ActiveVfs;
-use crate::vfs::forward::ForwardingVfs;
-use crate::volume::Volume;
-use crate::volume::follow::cluster::NODE_FOLDER;
 
 /// The time that a new mount waits to become the leader or a follower of one.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);

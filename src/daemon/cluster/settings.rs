@@ -14,6 +14,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_admin::settings::change;
+use cairnfs_base::types::cid;
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_metadata::EventKind;
+use cairnfs_volume::config::{MAX_SCHEDULES, Settings};
+use cairnfs_volume::protocol::operations::status::cluster::ClusterRole;
+use cairnfs_volume::schedule_log::{Deadline, ScheduleRecord};
+use cairnfs_volume::settings::shared::{Registers, SharedSettings, is_shared};
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
+use cairnfs_volume::{Volume, record_event};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -22,17 +32,7 @@ use serde_json::json;
 use super::node::Node;
 use super::peer::client::Peer;
 use super::peer::messages::PeerRequest;
-use crate::admin::settings::change;
-use crate::config::{MAX_SCHEDULES, Settings};
 use crate::daemon::state::DaemonState;
-use crate::metadata::EventKind;
-use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::types::cid;
-use crate::types::error::{Error, Result, failed};
-use crate::volume::schedule_log::{Deadline, ScheduleRecord};
-use crate::volume::settings::shared::{Registers, SharedSettings, is_shared};
-use crate::volume::settings::unconfirmed::Unconfirmed;
-use crate::volume::{Volume, record_event};
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Covers a fetch from a node that hangs, and the writes of the files.
@@ -180,7 +180,7 @@ impl SettingsExchange {
 
 /// Returns the deadlines of the schedules that only this node can run.
 fn own_deadlines(volume: &Volume) -> Result<Vec<Deadline>> {
-    let settings = crate::admin::backup::target::settings(volume)?;
+    let settings = cairnfs_admin::backup::target::settings(volume)?;
     let now = volume.clock.now();
     let mut deadlines = Vec::new();
     for spec in settings.schedules.iter().filter(|spec| !is_shared(spec)) {

@@ -9,6 +9,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::node::auth::credentials::{digests_match, token_digest};
+use cairnfs_backends::peer::members::{Route, clear_routes, node_of, set_route};
+use cairnfs_backends::{BackendSpec, http_client, open};
+use cairnfs_base::runtime::{Bridge, Shutdown, in_parallel};
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_volume::config::Settings;
+use cairnfs_volume::follow::cluster::RememberedCluster;
 use parking_lot::Mutex;
 use reqwest::header::HeaderValue;
 use tokio::task::JoinHandle;
@@ -17,14 +25,6 @@ use uuid::Uuid;
 use super::directory::{Directory, Member, View};
 use super::etcd_members::EtcdError;
 use super::url::ClusterUrl;
-use crate::backends::peer::members::{Route, clear_routes, node_of, set_route};
-use crate::backends::{BackendSpec, http_client, open};
-use crate::config::Settings;
-use crate::node::auth::credentials::{digests_match, token_digest};
-use crate::runtime::{Bridge, Shutdown, in_parallel};
-use crate::types::Secret;
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
-use crate::volume::follow::cluster::RememberedCluster;
 
 const TOKEN_BYTES: usize = 32;
 /// A guest's registration expires after this long without a renewal.

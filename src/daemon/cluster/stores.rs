@@ -5,6 +5,16 @@
 use std::time::Duration;
 
 use axum::Router;
+use cairnfs_backends::node::serve::store_routes;
+use cairnfs_backends::peer::members::{node_of, url_of};
+use cairnfs_backends::{BackendSpec, open, wrap};
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{ErrorCode, Result, busy, failed};
+use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::backend::membership::{AddBackend, RemoveBackend};
+use cairnfs_volume::protocol::operations::status::cluster::{ClusterStore, StoreState};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::request::Message;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -12,16 +22,6 @@ use serde_json::Value;
 use super::directory::View;
 use super::node::Node;
 use super::peer::messages::PeerRequest;
-use crate::backends::peer::members::{node_of, url_of};
-use crate::backends::{BackendSpec, open, wrap};
-use crate::node::serve::store_routes;
-use crate::protocol::operations::backend::membership::{AddBackend, RemoveBackend};
-use crate::protocol::operations::status::cluster::{ClusterStore, StoreState};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::request::Message;
-use crate::types::BackendId;
-use crate::types::error::{ErrorCode, Result, busy, failed};
-use crate::volume::Volume;
 
 /// The timeout for one operation on the store's disk.
 const DISK_DEADLINE: Duration = Duration::from_mins(1);

@@ -8,15 +8,14 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use cairnfs_backends::http_client;
+use cairnfs_backends::url_secrets::has_password;
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::parse_seconds;
+use cairnfs_base::types::printable;
+use cairnfs_replication::Host;
 use url::Url;
-
-use crate::backends::http_client;
-use crate::backends::url_secrets::has_password;
-use crate::replication::Host;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::parse_seconds;
-use crate::types::printable;
 
 const DEFAULT_PORT: u16 = 2379;
 const DEFAULT_LEASE: Duration = Duration::from_secs(5);

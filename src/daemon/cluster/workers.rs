@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_backends::journal::vote::InSyncSet;
+use cairnfs_base::types::Cid;
+use cairnfs_replication::{Peers, Watermark, WorkerCopies};
 use futures_util::future::select_ok;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -19,9 +22,6 @@ use tokio::sync::watch;
 use super::directory::Leader;
 use super::node::Node;
 use super::peer::messages::PeerRequest;
-use crate::backends::journal::vote::InSyncSet;
-use crate::replication::{Peers, Watermark, WorkerCopies};
-use crate::types::Cid;
 
 /// The time that a worker has to store a record. After a timeout, acknowledgements do not wait for
 /// that worker until it has stored a record again.

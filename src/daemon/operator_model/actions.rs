@@ -14,22 +14,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cairnfs_admin::backend::{drain, membership};
+use cairnfs_admin::status::report::status_json;
+use cairnfs_admin::{conflict, gc};
+use cairnfs_base::content::Profile;
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::error::{ErrorCode, Failure, Result};
+use cairnfs_volume::backend::connect::parse_backends;
+use cairnfs_volume::config::{Config, LocalChange};
+use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::backend::migration::DrainBackend;
+use cairnfs_volume::protocol::operations::conflict::{CompareConflict, Difference};
+use cairnfs_volume::protocol::operations::gc::{CollectGarbage, GcPass};
+use cairnfs_volume::startup::{Intent, StartOptions};
+use cairnfs_volume::{CreateOptions, RecoverOptions, Volume, VolumeMode};
+
 use super::ledger::Ledger;
 use super::site::{self, BACKENDS, Site};
-use crate::admin::backend::{drain, membership};
-use crate::admin::{conflict, gc};
-use crate::config::{Config, LocalChange};
-use crate::content::Profile;
-use crate::daemon::status_json;
-use crate::protocol::operations::backend::migration::DrainBackend;
-use crate::protocol::operations::conflict::{CompareConflict, Difference};
-use crate::protocol::operations::gc::{CollectGarbage, GcPass};
-use crate::runtime::Shutdown;
-use crate::types::error::{ErrorCode, Failure, Result};
-use crate::volume::backend::connect::parse_backends;
-use crate::volume::identity::Identity;
-use crate::volume::startup::{Intent, StartOptions};
-use crate::volume::{CreateOptions, RecoverOptions, Volume, VolumeMode};
 
 /// With `on_degraded=fail`, an `fsync` succeeds only if a backend has the file and its name.
 const POLICIES: [&str; 2] = [

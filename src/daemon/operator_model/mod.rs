@@ -28,13 +28,13 @@ fn env_or(name: &str, default: u64) -> u64 {
 #[test]
 fn acknowledged_files_survive_any_sequence_of_operator_actions() {
     let is_encrypted = false;
-    run_seeds(crate::runtime::test_size(3, 6), is_encrypted);
+    run_seeds(cairnfs_base::runtime::test_size(3, 6), is_encrypted);
 }
 
 #[test]
 fn acknowledged_files_survive_operator_actions_on_encrypted_backends() {
     let is_encrypted = true;
-    run_seeds(crate::runtime::test_size(1, 12), is_encrypted);
+    run_seeds(cairnfs_base::runtime::test_size(1, 12), is_encrypted);
 }
 
 fn run_seeds(seeds: u64, is_encrypted: bool) {

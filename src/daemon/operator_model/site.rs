@@ -11,16 +11,16 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use crate::backends::BackendSpec;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::keyring::Keyring;
-use crate::backends::encryption::merge::Evidence;
-use crate::backends::open::open_with_keys;
-use crate::metadata::NewNode;
-use crate::runtime::Bridge;
-use crate::types::{FileKind, Ino, Name, Timestamp, cid};
-use crate::vfs::{OpenOptions, VfsError};
-use crate::volume::Volume;
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::keyring::Keyring;
+use cairnfs_backends::encryption::merge::Evidence;
+use cairnfs_backends::open::open_with_keys;
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, cid};
+use cairnfs_metadata::NewNode;
+use cairnfs_vfs::{OpenOptions, VfsError};
+use cairnfs_volume::Volume;
 
 pub const BACKENDS: usize = 3;
 /// The size of every file. It fits into one block, and no metadata block has the same size.

@@ -8,16 +8,17 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Timestamp};
+
 use super::coverage::TrustedSince;
 use super::notes::Note;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{BackendRecord, ContentRecord, MoveRecord, damaged, decode, encode};
-use crate::types::macros::component;
-use crate::types::{BackendId, Timestamp};
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{BackendRecord, ContentRecord, MoveRecord, damaged, decode, encode};
 
 fn backend_key(id: &BackendId) -> Vec<u8> {
     [&[keys::BACKEND], id.as_str().as_bytes()].concat()
@@ -64,7 +65,7 @@ pub(crate) fn count_content(
 
 component! {
     /// The rows of backends, and of the migrations between them.
-    pub(crate) struct BackendRows(db: &Arc<Database>) {
+    pub struct BackendRows(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

@@ -10,15 +10,15 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Ino, Name};
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, Stored, decode};
-use crate::types::macros::component;
-use crate::types::{Ino, Name};
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{DentryRecord, Stored, decode};
 
 /// The common prefix of these rows. A key continues with one of the five kinds below, and then with
 /// big-endian `u64` numbers.
@@ -37,11 +37,11 @@ const KEPT: u8 = b'k';
 
 /// Identifies a mount until a leader expires it, which drops its locks and unsynced writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct ClientId(pub u64);
+pub struct ClientId(pub u64);
 
 /// The registration of a client with the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClientRecord {
+pub struct ClientRecord {
     /// The cluster node on which the client runs.
     pub node: String,
     /// The last epoch in which the client connected.
@@ -51,7 +51,7 @@ pub(crate) struct ClientRecord {
 /// The record that a call has taken effect. If the client repeats the call, the leader responds
 /// from this record, and does not run the call again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Receipt {
+pub struct Receipt {
     /// The serial number of the call.
     pub serial: u64,
     /// The inode to which the call gave a name, or the number of bytes that it copied.
@@ -67,7 +67,7 @@ struct Announcement {
 
 /// A record, written in advance, that a call is about to change a file's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Intent {
+pub struct Intent {
     /// The serial number of the call.
     pub serial: u64,
     /// The size of the file before the change.
@@ -76,7 +76,7 @@ pub(crate) struct Intent {
 
 /// The progress of one client's changes to one file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct WriteMark {
+pub struct WriteMark {
     /// The client's changes up to this serial number are durable. Other clients may have changed
     /// the file since.
     pub durable_through: u64,
@@ -108,13 +108,13 @@ fn number_in(key: &[u8], index: usize) -> Option<u64> {
 }
 
 /// Returns whether `key` belongs to one of the rows of this module.
-pub(in crate::metadata) fn is_client_row(key: &[u8]) -> bool {
+pub(crate) fn is_client_row(key: &[u8]) -> bool {
     key.starts_with(PREFIX)
 }
 
 /// A receipt that is written in the same transaction as the change that it confirms.
 #[derive(Clone)]
-pub(crate) struct PendingReceipt {
+pub struct PendingReceipt {
     /// The key of the [`Receipt`] row.
     key: Vec<u8>,
     serial: u64,
@@ -154,7 +154,7 @@ impl PendingReceipt {
 }
 
 /// Adds this thread's pending receipt to `tx`, if `tx` changes the row that the receipt is for.
-pub(in crate::metadata) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
+pub(crate) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
     PENDING_RECEIPT.with_borrow(|pending| {
         let Some(pending) = pending else { return Ok(()) };
         // `tx.marked` has the keys of the rows that the transaction marks as changed.
@@ -173,7 +173,7 @@ pub(in crate::metadata) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
 
 component! {
     /// The rows of a cluster's clients.
-    pub(crate) struct ClientRows(db: &Arc<Database>) {
+    pub struct ClientRows(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

@@ -7,28 +7,29 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, Ino, cid};
+
 use super::backends::BackendRows;
 use super::references::{
     ContentChange, ContentCommit, Reference, commit_content, put_content, put_unreferenced,
     release_content, take_content, update_content,
 };
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::namespace::inodes::InodeEditor;
-use crate::metadata::namespace::origin::remove_origin;
-use crate::metadata::records::{ContentRecord, QueueRecord, Stored, damaged, decode, encode};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, Ino, cid};
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::Result;
+use crate::keys;
+use crate::namespace::inodes::InodeEditor;
+use crate::namespace::origin::remove_origin;
+use crate::records::{ContentRecord, QueueRecord, Stored, damaged, decode, encode};
 
 /// Maximum number of rows per transaction in a bulk update.
 const ROWS_PER_TRANSACTION: usize = 512;
 
 component! {
     /// The content records, their indexes and the replication queue.
-    pub(crate) struct Catalog(
+    pub struct Catalog(
         db: &Arc<Database>,
         inodes: &Arc<InodeEditor>,
         backends: &Arc<BackendRows>,
@@ -43,7 +44,7 @@ impl Catalog {
     /// Returns whether a content that had no references has been queued for replication since the
     /// last call, as by a snapshot or a restore. The replication scheduler is told about written
     /// files, but must poll this flag to learn of such contents.
-    pub(crate) fn take_requeued(&self) -> bool {
+    pub fn take_requeued(&self) -> bool {
         self.db.take_requeued()
     }
 

@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::AddAssign;
 
+use cairnfs_base::types::{BackendId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::records::{ContentRecord, CopyRecord, CopyState};
-use crate::types::{BackendId, Timestamp};
+use crate::records::{ContentRecord, CopyRecord, CopyState};
 
 /// A location with a good copy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Holder {
+pub struct Holder {
     pub id: BackendId,
     /// False while the copy is suspect: it was last checked before the backend's `trusted_since`.
     pub trusted: bool,
@@ -23,7 +23,7 @@ pub(crate) struct Holder {
 
 /// The locations that hold a good replica of one root.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Holders {
+pub struct Holders {
     /// Sorted by id.
     pub copies: Vec<Holder>,
     /// Whether the content has no good copy, and at least one that is known to be corrupt or lost.
@@ -37,7 +37,7 @@ pub(crate) struct Holders {
 
 impl Holders {
     /// Returns the holders of a content. `since` decides which of their copies are trusted.
-    pub(crate) fn of(record: &ContentRecord, since: &TrustedSince) -> Self {
+    pub fn of(record: &ContentRecord, since: &TrustedSince) -> Self {
         let holder = |copy: &CopyRecord| Holder {
             id: copy.backend.clone(),
             trusted: since.get(&copy.backend).is_none_or(|since| copy.at >= *since),
@@ -50,7 +50,7 @@ impl Holders {
         Self { copies, all_bad, policies: record.policies.clone(), is_lost: record.is_lost() }
     }
 
-    pub(crate) fn has_trusted(&self, id: &BackendId) -> bool {
+    pub fn has_trusted(&self, id: &BackendId) -> bool {
         self.copies.iter().any(|copy| copy.trusted && copy.id == *id)
     }
 }
@@ -101,7 +101,7 @@ impl AddAssign for Tally {
 /// The coverage table: the number of non-empty files, including those in snapshots, for each set of
 /// locations that holds their content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Coverage {
+pub struct Coverage {
     pub(super) rows: BTreeMap<Holders, Tally>,
 }
 
@@ -132,7 +132,7 @@ impl Coverage {
     }
 
     /// Applies a committed transaction, which also made all copies on `distrusted` suspect.
-    pub(crate) fn apply(&mut self, change: &Self, distrusted: &[BackendId]) {
+    pub fn apply(&mut self, change: &Self, distrusted: &[BackendId]) {
         if !distrusted.is_empty() {
             for (mut holders, tally) in std::mem::take(&mut self.rows) {
                 for holder in &mut holders.copies {
@@ -160,7 +160,7 @@ impl Coverage {
 }
 
 /// The table at one moment, for counting files as a user counts them.
-pub(crate) struct FileCoverage {
+pub struct FileCoverage {
     pub(super) table: Coverage,
     /// The files of the current tree, without those in snapshots.
     pub(super) current_files: u64,
@@ -201,4 +201,4 @@ impl FileCoverage {
 
 /// The time since which each backend is trusted. A backend without an entry has always been
 /// trusted.
-pub(crate) type TrustedSince = HashMap<BackendId, Timestamp>;
+pub type TrustedSince = HashMap<BackendId, Timestamp>;

@@ -7,19 +7,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::macros::component;
 use serde::{Deserialize, Serialize};
 
 use super::backends;
 use super::coverage::{Coverage, FileCoverage, Holders, Tally};
 use super::notes::{Note, Notes};
 use super::stats::Stats;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{ContentRecord, decode, encode};
-use crate::types::BackendId;
-use crate::types::macros::component;
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{ContentRecord, decode, encode};
 
 /// The stored form of the coverage table. It is valid only while the metadata has the same
 /// `fingerprint`.
@@ -34,7 +34,7 @@ struct SavedCoverage {
 
 component! {
     /// The totals of the files that each set of locations holds.
-    pub(crate) struct Holdings(db: &Arc<Database>, notes: &Arc<Notes>) {
+    pub struct Holdings(db: &Arc<Database>, notes: &Arc<Notes>) {
         db: Arc<Database> = Arc::clone(db),
         notes: Arc<Notes> = Arc::clone(notes),
     }
@@ -89,7 +89,7 @@ impl Holdings {
     }
 
     /// Loads the saved table, or recounts it. No transaction may run meanwhile.
-    pub fn open_coverage(&self) -> Result<()> {
+    pub(crate) fn open_coverage(&self) -> Result<()> {
         let stats = self.db.stats();
         let fingerprint = self.fingerprint(&stats)?;
         let coverage = match self.notes.read::<SavedCoverage>(&Note::Coverage) {

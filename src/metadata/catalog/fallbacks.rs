@@ -11,17 +11,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, Ino};
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{ContentRecord, InodeRecord, Stored, decode};
-use crate::metadata::restore_points::records::{VERSIONS, Version};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, Ino};
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{ContentRecord, InodeRecord, Stored, decode};
+use crate::restore_points::records::{VERSIONS, Version};
 
 /// The key prefix of a [`FallbackRow`]. The file's inode number follows it.
 const FALLBACKS: &[u8] = b"X\0\0\0\0\0\0\0\0f";
@@ -48,7 +48,7 @@ fn fallback_key(ino: Ino) -> Vec<u8> {
 }
 
 /// Returns a file's fallbacks from before [`InodeRecord::former`], newest first.
-pub(in crate::metadata) fn fallbacks_in(rows: &dyn Reader, ino: Ino) -> Result<Vec<Cid>> {
+pub(crate) fn fallbacks_in(rows: &dyn Reader, ino: Ino) -> Result<Vec<Cid>> {
     let key = fallback_key(ino);
     let row = rows.get(&key)?.map(|value| decode::<FallbackRow>(&key, &value)).transpose()?;
     let FallbackRow(roots) = row.unwrap_or_default();
@@ -67,7 +67,7 @@ fn backends_with(tx: &Tx<'_>, root: &Cid) -> Result<BTreeSet<BackendId>> {
 ///
 /// `earlier_ino` and `earlier` are the number and the last record of the file whose history `ino`
 /// continues. That is the file itself, or one that it replaces by rename.
-pub(in crate::metadata) fn keep_displaced(
+pub(crate) fn keep_displaced(
     tx: &mut Tx<'_>,
     ino: Ino,
     former: &Cid,
@@ -102,7 +102,7 @@ pub(in crate::metadata) fn keep_displaced(
 
 component! {
     /// The contents that a recovery can fall back on.
-    pub(crate) struct Fallbacks(db: &Arc<Database>) {
+    pub struct Fallbacks(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

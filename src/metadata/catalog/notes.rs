@@ -7,19 +7,19 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::macros::component;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{Stored, damaged, encode};
-use crate::types::BackendId;
-use crate::types::macros::component;
+use crate::database::{Database, Tx};
+use crate::error::Result;
+use crate::keys;
+use crate::records::{Stored, damaged, encode};
 
 /// The key of a note.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Note<'a> {
+pub enum Note<'a> {
     /// The checkpoints that this tree descends from.
     Lineage,
     /// The last checkpoint that changed files or directories.
@@ -64,7 +64,7 @@ pub(crate) enum Note<'a> {
 
 impl Note<'_> {
     /// Returns the key of the note's row in the metadata database.
-    pub(crate) fn key(&self) -> Vec<u8> {
+    pub fn key(&self) -> Vec<u8> {
         match self {
             Self::Lineage => b"Flineage".to_vec(),
             Self::LastChange => b"Fchanged".to_vec(),
@@ -122,7 +122,7 @@ pub(crate) fn write_note(tx: &mut Tx<'_>, note: &Note<'_>, value: &impl Serializ
 
 component! {
     /// The rows that hold the state of higher layers.
-    pub(crate) struct Notes(db: &Arc<Database>) {
+    pub struct Notes(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

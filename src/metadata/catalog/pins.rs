@@ -22,14 +22,15 @@
 use std::ops::{ControlFlow, Range, RangeInclusive};
 use std::sync::Arc;
 
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys::{self, NUMBER_LEN, TABLE_LEN};
-use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, cid};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, cid};
+
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys::{self, NUMBER_LEN, TABLE_LEN};
+use crate::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
 
 /// Maximum number of index rows built or cleared per transaction.
 const PAGE: usize = 512;
@@ -153,7 +154,7 @@ impl PinOrder {
     }
 
     /// Returns the order that lists the lost contents, including those that are written off.
-    pub(crate) fn lost() -> Self {
+    pub fn lost() -> Self {
         Self::Damaged(CopyState::Released, Some(BackendId::local()))
     }
 
@@ -417,7 +418,7 @@ fn read_pin(
 
 component! {
     /// Lists the pins in the order of an index.
-    pub(crate) struct PinIndexes(db: &Arc<Database>) {
+    pub struct PinIndexes(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

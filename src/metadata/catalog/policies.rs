@@ -8,13 +8,14 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
-use crate::types::Ino;
-use crate::types::macros::component;
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{InodeRecord, PolicyRecord, damaged, decode, encode};
 
 /// The extended attribute of a snapshot's root that lists the rules of the directories above it.
 const INHERITED_ATTRIBUTE: &[u8] = b"system.cairn.inherited";
@@ -33,7 +34,7 @@ pub(crate) fn request_walk(tx: &mut Tx<'_>, ino: Ino) {
 
 component! {
     /// The numbered policies, the rules on inodes, and the requests for walks.
-    pub(crate) struct PolicyRows(db: &Arc<Database>) {
+    pub struct PolicyRows(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

@@ -8,23 +8,24 @@
 //!
 //! Only a pin can have a queue row. In names, a *copy* is a replica.
 
+use cairnfs_base::types::{Cid, Ino, Timestamp};
+
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;
 use super::pins::{IndexedRows, index_pin};
 use super::policy_set::merge_policies;
 use super::staged::remove_staged;
-use crate::metadata::database::Tx;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::journal::chain::Chain;
-use crate::metadata::journal::chain_rows::chain_of;
-use crate::metadata::keys;
-use crate::metadata::namespace::quota::charge::charge_resize;
-use crate::metadata::records::{
+use crate::database::Tx;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::journal::chain::Chain;
+use crate::journal::chain_rows::chain_of;
+use crate::keys;
+use crate::namespace::quota::charge::charge_resize;
+use crate::records::{
     ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, damaged, decode,
     encode,
 };
-use crate::types::{Cid, Ino, Timestamp};
 
 /// New content to commit for a file.
 #[derive(Debug, Clone)]
@@ -54,7 +55,7 @@ pub struct ContentCommit {
 
 impl ContentCommit {
     /// Returns the record of the file after this commit.
-    pub(crate) fn applied_to(&self, before: &InodeRecord) -> InodeRecord {
+    pub fn applied_to(&self, before: &InodeRecord) -> InodeRecord {
         InodeRecord {
             content: self.root,
             profile: self.record.profile.clone(),

@@ -10,13 +10,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{StagedRecord, damaged, decode, encode};
-use crate::types::Ino;
-use crate::types::macros::component;
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{StagedRecord, damaged, decode, encode};
 
 /// Returns the key of a file's [`StagedRecord`], which is also the prefix of its leaves' keys.
 fn header_key(ino: Ino) -> Vec<u8> {
@@ -41,7 +42,7 @@ pub(crate) fn remove_staged(tx: &mut Tx<'_>, ino: Ino) -> Result<()> {
 
 component! {
     /// The rows of data that is synced but not committed.
-    pub(crate) struct StagedRows(db: &Arc<Database>) {
+    pub struct StagedRows(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

@@ -11,9 +11,10 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::types::{BackendId, FileKind, Timestamp};
+
 use super::coverage::{Coverage, TrustedSince};
-use crate::metadata::records::{ContentRecord, CopyState, InodeRecord, QueueRecord, Stored};
-use crate::types::{BackendId, FileKind, Timestamp};
+use crate::records::{ContentRecord, CopyState, InodeRecord, QueueRecord, Stored};
 
 impl Stored for Stats {
     const VERSION: u8 = 3;
@@ -88,7 +89,7 @@ impl Direction {
 /// One transaction's change to the counters. A field that [`Stats`] also has is the change to that
 /// field.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct StatsDelta {
+pub struct StatsDelta {
     files: i64,
     directories: i64,
     bytes: i64,
@@ -252,7 +253,8 @@ impl Stats {
     }
 
     /// Returns the counters after a transaction that made the change `delta`.
-    pub(crate) fn plus(&self, delta: &StatsDelta) -> Self {
+    #[must_use]
+    pub fn plus(&self, delta: &StatsDelta) -> Self {
         let mut sum = self.clone();
         let add = |value: &mut u64, change: i64| *value = value.saturating_add_signed(change);
         add(&mut sum.files, delta.files);

@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::Result;
-use crate::metadata::records::damaged;
-use crate::types::macros::component;
-use crate::types::{BackendId, Timestamp};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Timestamp};
+
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::error::Result;
+use crate::records::damaged;
 
 /// The key of a row that exists if the volume has adopted an existing folder.
 const ADOPTED: &[u8] = b"X\0\0\0\0\0\0\0\0a";
@@ -37,7 +38,7 @@ fn draining_key(id: &BackendId) -> Vec<u8> {
 
 /// The record of the last `cairn leave`, which is kept until the volume has a folder again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Departure {
+pub struct Departure {
     /// A hash that identifies the folder's directory.
     pub folder: u64,
     /// The latest ctime in the volume, in nanoseconds of Unix time.
@@ -48,7 +49,7 @@ pub(crate) struct Departure {
 
 /// What a volume has decided about the copies that it makes beyond a policy's target.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct PlacementFacts {
+pub struct PlacementFacts {
     /// If set, every backend gets each file whose policy has at least this target.
     pub mirrored_target: Option<u8>,
     /// Contents created before this Unix time get no copy off this machine until the owner asks.
@@ -58,7 +59,7 @@ pub(crate) struct PlacementFacts {
 
 /// The record that the backend `new` has taken the place of `old` in every rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Succession {
+pub struct Succession {
     pub old: BackendId,
     pub new: BackendId,
 }
@@ -77,7 +78,7 @@ impl Succession {
 
 component! {
     /// The rows that describe the volume as a whole.
-    pub(crate) struct VolumeFacts(db: &Arc<Database>) {
+    pub struct VolumeFacts(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

@@ -9,31 +9,30 @@ use std::iter::Peekable;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino, Name};
+
 use super::change::Change;
 use super::dirty_marks::change_of;
 use super::read::{Rows, read_table};
 use super::restore::Loader;
 use super::tables::Table;
-use crate::metadata::catalog::backends::count_content;
-use crate::metadata::catalog::clients::is_client_row;
-use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
-use crate::metadata::catalog::pins::{IndexedRows, index_pin};
-use crate::metadata::database::{Attempt, Database, OpenTransaction, SideEffects, Tx};
-use crate::metadata::engine::row_buffer::scan_in_batches;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
-use crate::metadata::journal::chain::Chain;
-use crate::metadata::keys;
-use crate::metadata::namespace::quota::manage::QuotaManager;
-use crate::metadata::namespace::quota::records::orphan_row;
-use crate::metadata::records::{
-    ContentRecord, DentryRecord, InodeRecord, OrderRecord, QueueRecord, encode,
-};
-use crate::metadata::restore_points::manage::RestorePoints;
-use crate::metadata::restore_points::records::OWNER;
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino, Name};
+use crate::catalog::backends::count_content;
+use crate::catalog::clients::is_client_row;
+use crate::catalog::notes::{Note, NoteRecord, Notes};
+use crate::catalog::pins::{IndexedRows, index_pin};
+use crate::database::{Attempt, Database, OpenTransaction, SideEffects, Tx};
+use crate::engine::row_buffer::scan_in_batches;
+use crate::engine::scan::Scan;
+use crate::error::{MetadataError, Result};
+use crate::format::FORMAT_WITH_RESTORE_POINTS;
+use crate::journal::chain::Chain;
+use crate::keys;
+use crate::namespace::quota::manage::QuotaManager;
+use crate::namespace::quota::records::orphan_row;
+use crate::records::{ContentRecord, DentryRecord, InodeRecord, OrderRecord, QueueRecord, encode};
+use crate::restore_points::manage::RestorePoints;
+use crate::restore_points::records::OWNER;
 
 /// The most rows that an update writes through the engine's write-ahead log. Larger updates use a
 /// bulk transaction, which is sorted on disk.
@@ -50,7 +49,7 @@ const TABLES: [(u8, Table); 4] = [
 
 /// The latest change to each of a set of rows.
 #[derive(Default)]
-pub(crate) struct RowSet {
+pub struct RowSet {
     rows: BTreeMap<Vec<u8>, LatestChange>,
 }
 
@@ -88,7 +87,7 @@ impl RowSet {
 }
 
 /// The next state of a follower's tree.
-pub(crate) struct TreeUpdate<'u> {
+pub struct TreeUpdate<'u> {
     /// The folder of a base checkpoint. If set, every row that is not in `rows` becomes the base's.
     pub base: Option<&'u Path>,
     /// The rows from deltas and journal records, which are newer than those of `base`.
@@ -98,7 +97,7 @@ pub(crate) struct TreeUpdate<'u> {
 }
 
 /// An update that is ready to become visible.
-pub(crate) struct PreparedUpdate<'n> {
+pub struct PreparedUpdate<'n> {
     updater: &'n TreeUpdater,
     transaction: OpenTransaction<'n>,
     effects: SideEffects,
@@ -383,7 +382,7 @@ impl RowWriter<'_, '_> {
 
 component! {
     /// Applies the writer's changes to a follower's tree.
-    pub(crate) struct TreeUpdater(
+    pub struct TreeUpdater(
         db: &Arc<Database>,
         notes: &Arc<Notes>,
         quota: &Arc<QuotaManager>,

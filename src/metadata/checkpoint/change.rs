@@ -1,8 +1,9 @@
 //! The [`Change`] type: one row of a checkpoint, as it is written and restored.
 
-use crate::metadata::events::record::EventRecord;
-use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord};
-use crate::types::{Cid, Ino, Name};
+use cairnfs_base::types::{Cid, Ino, Name};
+
+use crate::events::record::EventRecord;
+use crate::records::{ContentRecord, DentryRecord, InodeRecord};
 
 /// One row of a checkpoint. A `None` value is a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]

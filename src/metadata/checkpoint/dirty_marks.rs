@@ -10,21 +10,21 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::{Cid, Ino, Name};
 use parking_lot::Mutex;
 
 use super::change::Change;
 use super::tables::Table;
-use crate::metadata::database::{Database, read_row};
-use crate::metadata::engine::row_buffer::scan_in_batches;
-use crate::metadata::engine::scan::{Scan, continue_if};
-use crate::metadata::engine::traits::{Engine, Reader};
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::events::unsealed::{self, EventRows};
-use crate::metadata::journal::tracker::JournalCover;
-use crate::metadata::keys;
-use crate::metadata::records::{Stored, damaged, decode, encode};
-use crate::metadata::restore_points::records::OWNER;
-use crate::types::{Cid, Ino, Name};
+use crate::database::{Database, read_row};
+use crate::engine::row_buffer::scan_in_batches;
+use crate::engine::scan::{Scan, continue_if};
+use crate::engine::traits::{Engine, Reader};
+use crate::error::{MetadataError, Result};
+use crate::events::unsealed::{self, EventRows};
+use crate::journal::tracker::JournalCover;
+use crate::keys;
+use crate::records::{Stored, damaged, decode, encode};
+use crate::restore_points::records::OWNER;
 
 /// Maximum number of marks held in memory or deleted per transaction.
 const MARKS_PER_PAGE: usize = 1024;
@@ -35,19 +35,19 @@ pub struct MarkToken {
     /// The snapshot covers the marks of all lower epochs.
     epoch: u64,
     /// The snapshot covers all events below this number.
-    pub(crate) events: u64,
+    pub events: u64,
     /// Number of rows visited.
     pub rows: u64,
     /// How much of the journal the checkpoint makes obsolete.
-    pub(crate) journal: JournalCover,
+    pub journal: JournalCover,
     /// The number of files in the snapshot.
-    pub(crate) files: u64,
+    pub files: u64,
     /// The total size of those files.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 /// Decodes a row into a [`Change`]. Returns `None` for tables that are not checkpointed.
-pub(in crate::metadata) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Option<Change>> {
+pub(crate) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Option<Change>> {
     fn row<T: Stored>(key: &[u8], value: Option<&[u8]>) -> Result<Option<T>> {
         value.map(|value| decode(key, value)).transpose()
     }
@@ -153,7 +153,7 @@ enum Selection {
 }
 
 /// Supplies the rows of checkpoints.
-pub(crate) struct DirtyMarks {
+pub struct DirtyMarks {
     /// The marks and events that durable checkpoints cover.
     checkpointed: Mutex<MarkToken>,
     db: Arc<Database>,
@@ -175,7 +175,7 @@ impl DirtyMarks {
 
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
     /// visited once, with its replicas. Events and restore points are not visited.
-    pub fn each_row(
+    pub(crate) fn each_row(
         &self,
         tables: &[Table],
         visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
@@ -433,7 +433,7 @@ impl DirtyMarks {
     }
 
     /// Counts the marks that are pending for the next delta, by scanning them.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn mark_count(&self) -> Result<u64> {
         let checkpointed = self.checkpointed.lock().epoch;
         let mut count = 0;

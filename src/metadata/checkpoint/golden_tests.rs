@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::content::{Profile, import_file};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
+
 use super::super::{
     Change, ContentRecord, CopyRecord, CopyState, DentryRecord, EventRecord, InodeRecord, PinState,
     Severity, VerifyMethod,
 };
 use super::*;
-use crate::content::{Profile, import_file};
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 
 /// The sequence numbers of the base and of its deltas.
 const BASE: u64 = 41;
@@ -21,7 +22,7 @@ const RICH_FILE: u64 = 10;
 const EMPTY_FILE: u64 = 13;
 
 fn golden(version: u64) -> PathBuf {
-    let folder = format!("tests/fixtures/golden/checkpoint-{version}");
+    let folder = format!("../../tests/fixtures/golden/checkpoint-{version}");
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder)
 }
 
@@ -426,7 +427,8 @@ fn encoding_is_deterministic() {
 
 #[test]
 fn reads_golden_manifest_with_policies() {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/manifest-2");
+    let folder =
+        PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/golden/manifest-2");
     let path = folder.join("manifest-000000000044.json");
     let old = fs::read(golden(1).join("manifest-000000000044.json")).unwrap();
     let policies = [("archive", "min=3,distinct=site"), ("scratch", "min=1,target=1")];
@@ -474,7 +476,7 @@ fn newer_manifest_is_not_reported_as_corrupt() {
 #[test]
 fn format_doc_lists_every_column() {
     // Read at run time, so that an edit of the page compiles nothing.
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/src/docs/reference/formats.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/formats.md");
     let text = std::fs::read_to_string(page).unwrap();
     for table in Table::ALL {
         let begin = text.find(&format!("**{}** - ", table.name())).unwrap();

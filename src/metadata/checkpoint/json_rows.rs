@@ -12,7 +12,7 @@ use super::change::Change;
 use super::tables::{
     Cell, Column, Kind, Operation, Row, Table, decode_change, decode_replica, visit_encoded_rows,
 };
-use crate::metadata::error::MetadataError;
+use crate::error::MetadataError;
 
 /// Appends the lines of one change to `out`.
 pub(crate) fn encode_row(change: &Change, out: &mut Vec<u8>) -> Result<(), MetadataError> {
@@ -54,7 +54,7 @@ fn write_line(
 }
 
 /// Decodes the output of [`encode_row`].
-pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
+pub fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
     let invalid =
         |reason: &str| MetadataError::Checkpoint(format!("invalid row in the journal: {reason}"));
     let mut changes = Vec::new();

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::types::{Cid, Timestamp, VolumeId, WriterId};
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::error::{MetadataError, Result};
-use crate::types::{Cid, Timestamp, VolumeId, WriterId};
+use crate::error::{MetadataError, Result};
 
 // A release refuses a format that it does not know, so the lowest sufficient format is written.
 const ORIGINAL_FORMAT: u32 = 1;
@@ -85,7 +85,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    pub(crate) const FORMAT_WITH_RESTORE_POINTS: u32 = NEWEST_FORMAT;
+    pub const FORMAT_WITH_RESTORE_POINTS: u32 = NEWEST_FORMAT;
 
     /// Returns the lowest format for a volume with these named `policies`, and with or without
     /// `snapshots`. Restore points are not considered; they need the newest format.

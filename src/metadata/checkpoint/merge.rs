@@ -11,13 +11,13 @@ use super::change::Change;
 use super::read::visit_delta;
 use super::tables::Table;
 use super::write::DeltaWriter;
-use crate::metadata::error::Result;
+use crate::error::Result;
 
 /// The latest rows of consecutive deltas, including deletions, and all their events.
 ///
 /// Only keys are held in memory. The rows are read again when they are written.
 #[derive(Default)]
-pub(crate) struct MergedDeltas {
+pub struct MergedDeltas {
     paths: Vec<PathBuf>,
     /// How often each key occurs in the deltas. Its last row is the latest.
     occurrences: BTreeMap<Box<[u8]>, u32>,

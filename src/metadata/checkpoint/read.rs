@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Int64Type, UInt32Type, UInt64Type};
 use arrow_array::{Array, ArrayRef};
+use cairnfs_base::types::{Cid, Ino, Name};
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder};
 
@@ -18,10 +19,9 @@ use super::change::Change;
 use super::tables::{
     CONTINUES_KEY, Cell, Kind, Operation, Row, Table, decode_change, decode_replica,
 };
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::events::record::EventRecord;
-use crate::metadata::records::ContentRecord;
-use crate::types::{Cid, Ino, Name};
+use crate::error::{MetadataError, Result};
+use crate::events::record::EventRecord;
+use crate::records::ContentRecord;
 
 /// A stream of checkpoint rows.
 pub type Rows = Box<dyn Iterator<Item = Result<Change>>>;
@@ -112,7 +112,7 @@ fn table_rows<T, F: Fn(Row<'_>) -> Result<T>>(
 }
 
 /// Reads the file of one table, decoding `batch_rows` rows at a time.
-pub(crate) fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize) -> Result<Rows> {
+pub fn read_table_in_batches(path: &Path, table: Table, batch_rows: usize) -> Result<Rows> {
     Ok(Box::new(table_rows(path, table, batch_rows, move |row| {
         decode_change(table, Operation::Put, row)
     })?))
@@ -171,7 +171,7 @@ pub fn read_delta(path: &Path) -> Result<Vec<Change>> {
 /// The delta that is written together with a new base may have every change since the previous
 /// checkpoint. A reader that has that checkpoint can apply the delta, and need not fetch the base.
 /// Returns `None` for any other delta.
-pub(crate) fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
+pub fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
     let builder = ParquetRecordBatchReaderBuilder::try_new(File::open(path)?)
         .map_err(|e| damaged(path, e))?;
     let Some(pairs) = builder.metadata().file_metadata().key_value_metadata() else {

@@ -6,23 +6,24 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino};
+
 use super::change::Change;
-use crate::metadata::catalog::backends::count_content;
-use crate::metadata::catalog::pins::{IndexedRows, index_pin};
-use crate::metadata::catalog::references::{ContentChange, update_content};
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::row_buffer::scan_in_batches;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::Result;
-use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
-use crate::metadata::journal::chains::Chains;
-use crate::metadata::keys;
-use crate::metadata::namespace::quota::manage::QuotaManager;
-use crate::metadata::namespace::quota::records::orphan_row;
-use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
-use crate::metadata::restore_points::manage::RestorePoints;
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino};
+use crate::catalog::backends::count_content;
+use crate::catalog::pins::{IndexedRows, index_pin};
+use crate::catalog::references::{ContentChange, update_content};
+use crate::database::{Database, Tx};
+use crate::engine::row_buffer::scan_in_batches;
+use crate::engine::scan::Scan;
+use crate::error::Result;
+use crate::format::FORMAT_WITH_RESTORE_POINTS;
+use crate::journal::chains::Chains;
+use crate::keys;
+use crate::namespace::quota::manage::QuotaManager;
+use crate::namespace::quota::records::orphan_row;
+use crate::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
+use crate::restore_points::manage::RestorePoints;
 
 /// Directory entries processed per transaction when counting links.
 const ENTRIES_PER_PAGE: usize = 1024;
@@ -32,7 +33,7 @@ const RECOVERY_INO_GAP: u64 = 1 << 32;
 
 component! {
     /// Loads checkpoints and journal records.
-    pub(crate) struct Loader(
+    pub struct Loader(
         db: &Arc<Database>,
         chains: &Arc<Chains>,
         quota: &Arc<QuotaManager>,

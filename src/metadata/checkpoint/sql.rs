@@ -25,10 +25,10 @@ use serde_json::Value;
 
 use super::change::Change;
 use super::tables::{Cell, Column, Kind, Table, visit_encoded_rows};
-use crate::metadata::error::MetadataError;
-use crate::metadata::open::Namespace;
-use crate::metadata::records::CopyRecord;
-use crate::metadata::tabular::value_text;
+use crate::error::MetadataError;
+use crate::open::Namespace;
+use crate::records::CopyRecord;
+use crate::tabular::value_text;
 
 /// Maximum length of a query, in bytes.
 pub const QUESTION_BYTES: i32 = 64 << 10;
@@ -97,7 +97,7 @@ const STATE_COLUMN: usize = 2;
 
 /// A callback that returns the text of a replica's `state` column, which may differ from its
 /// recorded state.
-pub(crate) type StateOf<'s> = &'s dyn Fn(&CopyRecord) -> &'static str;
+pub type StateOf<'s> = &'s dyn Fn(&CopyRecord) -> &'static str;
 
 /// Cancellation check. Called frequently; returns true once the result is no longer needed.
 pub type IsOver = Arc<dyn Fn() -> bool + Send + Sync>;
@@ -431,7 +431,7 @@ pub fn run_query(
 }
 
 /// A query, with a copy of the rows that it reads.
-pub(crate) struct LoadedQuery<'q> {
+pub struct LoadedQuery<'q> {
     database: Connection,
     query: &'q str,
 }

@@ -11,17 +11,17 @@
 
 use std::borrow::Cow;
 
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
 use serde::de::value::{self, StrDeserializer};
 
 use super::change::Change;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::events::kind::Severity;
-use crate::metadata::events::record::EventRecord;
-use crate::metadata::records::{
+use crate::error::{MetadataError, Result};
+use crate::events::kind::Severity;
+use crate::events::record::EventRecord;
+use crate::records::{
     ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, PinState, VerifyMethod,
 };
-use crate::metadata::tabular::name_text;
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp, cid};
+use crate::tabular::name_text;
 
 /// A table of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

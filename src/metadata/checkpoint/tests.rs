@@ -1,12 +1,12 @@
 //! Round-trip and corruption tests for checkpoint files.
 
+use cairnfs_base::types::{BackendId, FileKind, Ino, Name, Timestamp, cid};
 use proptest::prelude::*;
 
 use super::super::{
     Change, ContentRecord, CopyRecord, CopyState, DentryRecord, InodeRecord, PinState, VerifyMethod,
 };
 use super::*;
-use crate::types::{BackendId, FileKind, Ino, Name, Timestamp, cid};
 
 fn time() -> impl Strategy<Value = Timestamp> {
     (any::<i64>(), 0u32..1_000_000_000)

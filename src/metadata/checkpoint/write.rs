@@ -17,6 +17,7 @@ use arrow_array::builder::{
 };
 use arrow_array::{ArrayRef, RecordBatch, StructArray};
 use arrow_schema::{DataType, Field, Fields, Schema};
+use cairnfs_base::runtime::{Worker, failpoint};
 use parquet::arrow::ArrowWriter;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::metadata::KeyValue;
@@ -25,8 +26,7 @@ use parquet::schema::types::ColumnPath;
 
 use super::change::Change;
 use super::tables::{CONTINUES_KEY, Cell, Column, Kind, Operation, Table, visit_encoded_rows};
-use crate::metadata::error::{MetadataError, Result};
-use crate::runtime::{Worker, failpoint};
+use crate::error::{MetadataError, Result};
 
 /// Rows buffered per encoded batch.
 const BATCH_ROWS: usize = 1024;
@@ -496,7 +496,7 @@ impl DeltaWriter {
     /// Records that this delta, which is written together with a new base, has every change since
     /// the earlier `checkpoint`. A reader that has that checkpoint then does not need the base.
     /// Call this before the first row.
-    pub(crate) fn continue_from(&mut self, checkpoint: u64) {
+    pub fn continue_from(&mut self, checkpoint: u64) {
         debug_assert_eq!(self.rows, 0, "the delta already has rows");
         if let Some(output) = &mut self.output {
             output.writer.append_key_value_metadata(KeyValue::new(

@@ -15,7 +15,7 @@ mod external_sort;
 mod fjall_journal;
 mod free_space;
 mod lsm_tree;
-pub(in crate::metadata) mod redo;
+pub(crate) mod redo;
 mod salvage;
 mod versioned_rows;
 mod wal;
@@ -25,13 +25,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::thread::JoinHandle;
 
+use cairnfs_base::runtime::{DiskSpace, Worker, descriptor_share};
+use cairnfs_base::telemetry::metrics;
 use fjall::compaction::Leveled;
 use fjall::config::{BlockSizePolicy, CompressionPolicy};
 use fjall::{CompressionType, Database, KeyspaceCreateOptions};
 use parking_lot::Mutex;
-
-use crate::runtime::{DiskSpace, Worker, descriptor_share};
-use crate::telemetry::metrics;
 
 use self::conflicts::{ActiveTransaction, ConflictDetector, ReadSet};
 use self::errors::{io_error, open_error};
@@ -42,7 +41,7 @@ use self::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 #[cfg(any(test, fuzzing))]
 pub use self::wal::fuzz::fuzz_log;
 use super::traits::{Commit, Engine, Reader, Transaction};
-use crate::metadata::error::Result;
+use crate::error::Result;
 
 /// Default memtable size at which it is flushed, in bytes.
 const MEMTABLE_BYTES: u64 = 16 << 20;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 
 use super::traits::{Commit, Engine, Reader, Transaction};
-use crate::metadata::error::Result;
+use crate::error::Result;
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 

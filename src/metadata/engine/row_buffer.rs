@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use super::traits::Engine;
-use crate::metadata::error::MetadataError;
+use crate::error::MetadataError;
 
 /// Bytes that [`scan_in_batches`] reads from each snapshot.
 const SCAN_BATCH_BYTES: usize = if cfg!(test) { 400 } else { 1 << 20 };
@@ -80,7 +80,7 @@ pub(crate) fn scan_in_batches(
         Ok(())
     };
     // `consume` runs on this thread, and `read` on another.
-    let (visit_result, read_result) = crate::runtime::side_by_side(consume, read)?;
+    let (visit_result, read_result) = cairnfs_base::runtime::side_by_side(consume, read)?;
     visit_result.and(read_result)
 }
 

@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 
 use super::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys::end_of;
+use crate::error::{MetadataError, Result};
+use crate::keys::end_of;
 
 /// A key and its value.
 pub(crate) type Row = (Vec<u8>, Vec<u8>);

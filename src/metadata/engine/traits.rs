@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use crate::metadata::error::{MetadataError, Result};
+use crate::error::{MetadataError, Result};
 
 /// How many times [`transact`] tries a transaction that keeps conflicting.
 const MAX_ATTEMPTS: usize = 64;

@@ -16,6 +16,8 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{TimestampMicrosecondType, UInt64Type};
 use arrow_array::{Array, ArrayRef, ArrowPrimitiveType, PrimitiveArray, RecordBatch, StringArray};
 use arrow_schema::{DataType, Field, Schema, TimeUnit};
+use cairnfs_base::runtime::replace_file_with;
+use cairnfs_base::types::Timestamp;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder,
 };
@@ -27,9 +29,7 @@ use parquet::file::properties::WriterProperties;
 use super::kind::Severity;
 use super::query::{EventQuery, NumberedEvent};
 use super::record::EventRecord;
-use crate::metadata::error::{MetadataError, Result};
-use crate::runtime::replace_file_with;
-use crate::types::Timestamp;
+use crate::error::{MetadataError, Result};
 
 /// The newest format of an event file.
 const FORMAT: u32 = 1;

@@ -11,15 +11,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::Timestamp;
 use parking_lot::Mutex;
 
 use super::file::{self, EventFile, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
-use crate::metadata::engine::scan::continue_if;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::open::Namespace;
-use crate::runtime::if_exists;
-use crate::types::Timestamp;
+use crate::engine::scan::continue_if;
+use crate::error::{MetadataError, Result};
+use crate::open::Namespace;
 
 /// Number of unsealed events that triggers sealing. A trade-off: every full checkpoint of the
 /// metadata repeats all unsealed rows, while each file costs an object and a name on every backend.

@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
+use cairnfs_base::types::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::kind::Severity;
 use super::record::EventRecord;
-use crate::types::Timestamp;
 
 /// An event filter. Empty fields match every event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

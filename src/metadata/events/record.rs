@@ -1,10 +1,10 @@
 //! The stored record of one event.
 
+use cairnfs_base::types::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::kind::{EventKind, Severity};
-use crate::metadata::records::Stored;
-use crate::types::Timestamp;
+use crate::records::Stored;
 
 impl Stored for EventRecord {
     const VERSION: u8 = 2;

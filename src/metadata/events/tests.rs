@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::metadata::{EventRecord, MemoryEngine, Namespace};
-use crate::types::Timestamp;
+use crate::{EventRecord, MemoryEngine, Namespace};
 
 const DAY_S: i64 = 86_400;
 /// The number of unsealed events at which sealing is due.
@@ -288,7 +288,7 @@ proptest! {
 fn first_page_reads_one_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = open_log(dir.path());
-    let count: u64 = crate::runtime::test_size(16, 128);
+    let count: u64 = cairnfs_base::runtime::test_size(16, 128);
     let newest = count * SEAL_ROWS;
     for file in 0..count {
         append(&namespace, file * SEAL_ROWS..(file + 1) * SEAL_ROWS);
@@ -315,7 +315,7 @@ fn first_page_reads_one_file() {
 #[test]
 fn reads_golden_event_file() {
     let name = "events-00000000000000000001-00000000000000000003.parquet";
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/events-1");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/golden/events-1");
     let record = |number: u64, kind: &str, severity, backend: &str| NumberedEvent {
         number,
         event: EventRecord {

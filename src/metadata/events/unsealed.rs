@@ -9,12 +9,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::record::EventRecord;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{decode, encode};
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{decode, encode};
 
 /// Maximum number of unsealed events. If sealing keeps failing, the oldest are dropped, which is
 /// acceptable for an audit trail.
@@ -59,7 +59,7 @@ struct Counters {
 }
 
 /// The events that are not sealed into a file yet.
-pub(crate) struct EventRows {
+pub struct EventRows {
     /// Lock order: before the commit lock.
     counters: Mutex<Counters>,
     db: Arc<Database>,

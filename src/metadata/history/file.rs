@@ -16,6 +16,7 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, TimestampMicrosecondType, UInt32Type};
 use arrow_array::{Array, ArrayRef, RecordBatch};
 use arrow_schema::{DataType, Field, Schema, TimeUnit};
+use cairnfs_base::runtime::{if_exists, replace_file_with};
 use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::{Compression, ZstdLevel};
@@ -24,8 +25,7 @@ use parquet::file::properties::WriterProperties;
 
 use super::metric::Metric;
 use super::{Point, RESOLUTIONS, Resolution, Series, SeriesKey};
-use crate::metadata::error::{MetadataError, Result};
-use crate::runtime::{if_exists, replace_file_with};
+use crate::error::{MetadataError, Result};
 
 /// The newest format of the file.
 const FORMAT: u32 = 1;

@@ -1,6 +1,6 @@
 //! The metrics that the history records, and their units.
 
-use crate::types::macros::named_enum;
+use cairnfs_base::types::macros::named_enum;
 
 named_enum! {
     /// The unit of a metric.

@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 
 pub use self::metric::{Metric, Unit};
+use cairnfs_base::types::Timestamp;
+
 use super::error::MetadataError;
-use crate::types::Timestamp;
 
 /// File name in the volume folder.
 const FILE: &str = "history.parquet";
@@ -245,7 +246,7 @@ mod tests {
     #[test]
     fn files_of_older_versions_are_read() {
         let golden =
-            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/history-1.parquet");
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/golden/history-1.parquet");
         let dir = tempfile::tempdir().unwrap();
         std::fs::copy(golden, dir.path().join("history.parquet")).unwrap();
         let (step, series) = History::open(dir.path()).query(&[], &query(0, 180));

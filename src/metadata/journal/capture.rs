@@ -11,23 +11,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::WriterId;
+use cairnfs_base::types::macros::component;
+
 use super::tracker::NextRecord;
-use crate::metadata::catalog::notes::{Note, NoteRecord, Notes};
-use crate::metadata::checkpoint::dirty_marks::change_of;
-use crate::metadata::checkpoint::json_rows::encode_row;
-use crate::metadata::database::Database;
-use crate::metadata::error::MetadataError;
-use crate::metadata::records::encode;
-use crate::runtime::Clock;
-use crate::types::WriterId;
-use crate::types::macros::component;
+use crate::catalog::notes::{Note, NoteRecord, Notes};
+use crate::checkpoint::dirty_marks::change_of;
+use crate::checkpoint::json_rows::encode_row;
+use crate::database::Database;
+use crate::error::MetadataError;
+use crate::records::encode;
 
 /// The size limit of a record's rows. Beyond it, the record omits them and a checkpoint carries
 /// them instead.
 const MAX_ROW_BYTES: usize = 2 << 20;
 
 /// The metadata for one journal record.
-pub(crate) struct CapturedRecord {
+pub struct CapturedRecord {
     /// The number of the record.
     pub sequence: u64,
     /// The record before this one, or 0. Equals `sequence` if no new record is needed.
@@ -40,7 +41,7 @@ pub(crate) struct CapturedRecord {
 
 component! {
     /// Supplies the numbers and rows of journal records.
-    pub(crate) struct RecordSource(db: &Arc<Database>, notes: &Arc<Notes>) {
+    pub struct RecordSource(db: &Arc<Database>, notes: &Arc<Notes>) {
         db: Arc<Database> = Arc::clone(db),
         notes: Arc<Notes> = Arc::clone(notes),
     }

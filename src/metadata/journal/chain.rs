@@ -3,11 +3,11 @@
 //! The rows are stored as extended attributes of inode 0, which no file uses, so that checkpoints
 //! include them.
 
+use cairnfs_base::types::{Cid, Ino, Timestamp, WriterId};
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::error::MetadataError;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::types::{Cid, Ino, Timestamp, WriterId};
+use crate::error::MetadataError;
+use crate::records::{InodeRecord, damaged};
 
 /// The key prefix of a [`Chain`]. The file's inode number follows it.
 pub(crate) const CHAINS: &[u8] = b"X\0\0\0\0\0\0\0\0j";
@@ -15,7 +15,7 @@ pub(crate) const CHAINS: &[u8] = b"X\0\0\0\0\0\0\0\0j";
 /// A sequence of patches that turns `base` into a file's last acknowledged content. The row is
 /// removed once a newer content of the file is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Chain {
+pub struct Chain {
     /// A random number that each patch carries, to identify its chain.
     pub id: u64,
     /// The journal stream whose records hold the patches.
@@ -37,16 +37,16 @@ pub(crate) struct Chain {
 }
 
 impl Chain {
-    pub(in crate::metadata) fn key(ino: Ino) -> Vec<u8> {
+    pub fn key(ino: Ino) -> Vec<u8> {
         [CHAINS, &ino.0.to_be_bytes()].concat()
     }
 
     /// Returns the file that `key` belongs to, or `None` if it is not the key of a chain.
-    pub(in crate::metadata) fn ino_of(key: &[u8]) -> Option<Ino> {
+    pub(crate) fn ino_of(key: &[u8]) -> Option<Ino> {
         Some(Ino(u64::from_be_bytes(key.strip_prefix(CHAINS)?.try_into().ok()?)))
     }
 
-    pub(in crate::metadata) fn decode(key: &[u8], value: &[u8]) -> Result<Self, MetadataError> {
+    pub fn decode(key: &[u8], value: &[u8]) -> Result<Self, MetadataError> {
         serde_json::from_slice(value).map_err(|error| damaged(key, error.to_string()))
     }
 
@@ -64,9 +64,8 @@ impl Chain {
 
 /// Serializes an optional CID as a string.
 mod cid_text {
+    use cairnfs_base::types::Cid;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use crate::types::Cid;
 
     #[expect(clippy::ref_option, reason = "serde passes a reference to the field")]
     pub fn serialize<S: Serializer>(cid: &Option<Cid>, serializer: S) -> Result<S::Ok, S::Error> {

@@ -6,13 +6,14 @@
 //!
 //! If a recovery cannot find a file's content, it uses the fallback in [`InodeRecord::former`].
 
+use cairnfs_base::types::{FileKind, Ino, cid};
+
 use super::chain::Chain;
-use crate::metadata::catalog::references::settled_content;
-use crate::metadata::database::Tx;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::types::{FileKind, Ino, cid};
+use crate::catalog::references::settled_content;
+use crate::database::Tx;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{InodeRecord, damaged};
 
 /// Returns the chain of a file, if it has one.
 pub(crate) fn chain_of(tx: &Tx<'_>, ino: Ino) -> Result<Option<Chain>> {

@@ -8,22 +8,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Ino, Timestamp};
+
 use super::chain::{CHAINS, Chain};
 use super::chain_rows::{chain_of, set_chain, supersede_chain};
-use crate::metadata::catalog::notes::Note;
-use crate::metadata::catalog::staged::StagedRows;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::namespace::directory::Tree;
-use crate::metadata::records::{StagedRecord, encode};
-use crate::types::macros::component;
-use crate::types::{Ino, Timestamp};
+use crate::catalog::notes::Note;
+use crate::catalog::staged::StagedRows;
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::error::Result;
+use crate::keys;
+use crate::namespace::directory::Tree;
+use crate::records::{StagedRecord, encode};
 
 component! {
     /// The files' chains of patches.
-    pub(crate) struct Chains(
+    pub struct Chains(
         db: &Arc<Database>,
         tree: &Arc<Tree>,
         staging: &Arc<StagedRows>,
@@ -35,7 +36,7 @@ component! {
 }
 
 /// A file's chain, and the staged record that a crash left at the end of that chain.
-pub(crate) struct StagedChain {
+pub struct StagedChain {
     pub ino: Ino,
     pub chain: Chain,
     pub staged: StagedRecord,
@@ -44,7 +45,7 @@ pub(crate) struct StagedChain {
 impl Chains {
     /// Initializes the journal's state in memory: the chains, and whether a record or checkpoint
     /// already contains every file change ([`Note::Covered`]).
-    pub fn open_journal(&self) -> Result<()> {
+    pub(crate) fn open_journal(&self) -> Result<()> {
         let mut rows = Vec::new();
         self.db.snapshot()?.each(CHAINS, |key, value| {
             if let Some(ino) = Chain::ino_of(key) {

@@ -15,10 +15,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::{Ino, WriterId};
+
 use super::chain::Chain;
-use crate::metadata::keys;
-use crate::runtime::{Clock, SystemClock};
-use crate::types::{Ino, WriterId};
+use crate::keys;
 
 /// The most changed rows that are tracked. Beyond that, the next record omits its rows and a
 /// checkpoint carries them instead.
@@ -30,7 +31,7 @@ const MAX_ENDED_CHAINS: usize = 256;
 
 /// How much of the journal a checkpoint makes obsolete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct JournalCover {
+pub struct JournalCover {
     /// The last record whose rows the checkpoint contains, or 0.
     pub position: u64,
     /// The last record of this session whose patches are no longer needed either.

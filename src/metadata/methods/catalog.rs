@@ -3,30 +3,27 @@
 //! The components of a namespace are private to the crate. Each `forward!` block exposes the
 //! methods of one component under the same names, and documents their contracts. A method whose
 //! public signature differs from its component's is written out at the end.
-//!
-//! A *content* is one version of a file's bytes, and a *pin* is a content that a file refers to.
-//! *Staged* bytes are written but not yet stored in blocks. A *mark* notes that a row has changed
-//! since the last checkpoint. An event is *sealed* once it has moved into a Parquet file.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use crate::metadata::catalog::pins::{PinOrder, PinPage};
-use crate::metadata::catalog::policy_set::KeepStrictest;
-use crate::metadata::catalog::references::{ContentChange, ContentCommit, merge_copies};
-use crate::metadata::catalog::stats::Stats;
-use crate::metadata::checkpoint::change::Change;
-use crate::metadata::checkpoint::dirty_marks::MarkToken;
-use crate::metadata::checkpoint::tables::Table;
-use crate::metadata::engine::traits::Engine;
-use crate::metadata::error::MetadataError;
-use crate::metadata::events::record::EventRecord;
-use crate::metadata::open::Namespace;
-use crate::metadata::records::{
+use cairnfs_base::types::macros::forward;
+use cairnfs_base::types::{BackendId, Cid, Ino};
+
+use crate::catalog::pins::{PinOrder, PinPage};
+use crate::catalog::policy_set::KeepStrictest;
+use crate::catalog::references::{ContentChange, ContentCommit, merge_copies};
+use crate::catalog::stats::Stats;
+use crate::checkpoint::change::Change;
+use crate::checkpoint::dirty_marks::MarkToken;
+use crate::checkpoint::tables::Table;
+use crate::engine::traits::Engine;
+use crate::error::MetadataError;
+use crate::events::record::EventRecord;
+use crate::open::Namespace;
+use crate::records::{
     BackendRecord, ContentRecord, CopyRecord, MoveRecord, QueueRecord, StagedRecord,
 };
-use crate::types::macros::forward;
-use crate::types::{BackendId, Cid, Ino};
 
 forward! {
     Namespace => db;

@@ -3,23 +3,21 @@
 //! The components of a namespace are private to the crate. Each `forward!` block exposes the
 //! methods of one component under the same names, and documents their contracts. A method whose
 //! public signature differs from its component's is written out in an `impl` block.
-//!
-//! An entry's *cookie* is its position in a directory listing. An *orphan* is an inode without a
-//! name, which is *reaped* (deleted) once nobody has it open.
 
 use std::ops::ControlFlow;
 
-use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::directory::{DirectoryPage, NameVisit};
-use crate::metadata::namespace::entries::{Created, NewNode, Removed};
-use crate::metadata::namespace::fsck::problem::Problem;
-use crate::metadata::namespace::quota::records::QuotaUsage;
-use crate::metadata::namespace::snapshots::SnapshotNote;
-use crate::metadata::namespace::xattrs::XattrFlags;
-use crate::metadata::open::Namespace;
-use crate::metadata::records::{DentryRecord, InodeRecord};
-use crate::types::macros::forward;
-use crate::types::{Cid, Ino, Name, Timestamp};
+use cairnfs_base::types::macros::forward;
+use cairnfs_base::types::{Cid, Ino, Name, Timestamp};
+
+use crate::error::MetadataError;
+use crate::namespace::directory::{DirectoryPage, NameVisit};
+use crate::namespace::entries::{Created, NewNode, Removed};
+use crate::namespace::fsck::problem::Problem;
+use crate::namespace::quota::records::QuotaUsage;
+use crate::namespace::snapshots::SnapshotNote;
+use crate::namespace::xattrs::XattrFlags;
+use crate::open::Namespace;
+use crate::records::{DentryRecord, InodeRecord};
 
 forward! {
     Namespace => tree;

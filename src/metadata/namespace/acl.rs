@@ -1,11 +1,12 @@
 //! POSIX ACLs. The access ACL and the permission bits are kept in sync by the transaction that
 //! changes either.
 
-use crate::metadata::database::Tx;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::InodeRecord;
-use crate::types::{Acl, FileKind, Ino, acl};
+use cairnfs_base::types::{Acl, FileKind, Ino, acl};
+
+use crate::database::Tx;
+use crate::error::Result;
+use crate::keys;
+use crate::records::InodeRecord;
 
 /// The read, write and execute bits of a mode, without setuid, setgid and sticky.
 pub(super) const PERMISSION_BITS: u32 = 0o777;

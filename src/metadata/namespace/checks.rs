@@ -2,7 +2,7 @@
 
 /// The checks that a change must pass. The change counts towards quota usage in every case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Checks {
+pub enum Checks {
     /// The immutable and append-only flags and the quotas all apply.
     All,
     /// Only the quotas apply. This is for repairs, and for imports and restores, which build a
@@ -18,7 +18,7 @@ pub(crate) enum Checks {
 }
 
 impl Checks {
-    pub fn enforces_flags(self) -> bool {
+    pub(crate) fn enforces_flags(self) -> bool {
         self == Self::All
     }
 

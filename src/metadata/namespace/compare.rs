@@ -5,15 +5,16 @@
 
 use std::cmp::Ordering;
 
+use cairnfs_base::types::{FileKind, Ino, Name};
+
 use super::flags::InodeFlags;
 use super::view::TreeView;
-use crate::metadata::error::Result;
-use crate::metadata::records::InodeRecord;
-use crate::types::{FileKind, Ino, Name};
+use crate::error::Result;
+use crate::records::InodeRecord;
 
 /// An inode of one of the two trees, with its extended attributes.
 #[derive(Debug, Clone)]
-pub(crate) struct TreeNode {
+pub struct TreeNode {
     pub ino: Ino,
     pub inode: InodeRecord,
     /// The extended attributes that users can see, and the one that stores the [`InodeFlags`].
@@ -36,6 +37,7 @@ impl TreeNode {
         stored.map(|(_, letters)| InodeFlags::from_letters(letters)).unwrap_or_default()
     }
 
+    #[must_use]
     pub fn without_flags(&self) -> Self {
         let mut node = self.clone();
         node.xattrs.retain(|(name, _)| !InodeFlags::is_attribute(name));
@@ -68,13 +70,13 @@ impl TreeNode {
 
 /// The inodes that one path has in the old and in the new tree. At least one exists.
 #[derive(Debug, Clone)]
-pub(crate) struct Pair {
+pub struct Pair {
     pub old: Option<TreeNode>,
     pub new: Option<TreeNode>,
 }
 
 /// A step of a [`Comparison`].
-pub(crate) enum Compared {
+pub enum Compared {
     /// A path, whether or not it differs.
     Entry(Pair),
     /// The end of a directory that was entered.
@@ -122,7 +124,7 @@ struct OpenDirectory {
 
 /// A depth-first walk of two trees side by side. It enters only the directories that the caller
 /// passes to [`Comparison::enter`], so memory grows with the depth alone.
-pub(crate) struct Comparison<'v> {
+pub struct Comparison<'v> {
     old: &'v TreeView<'v>,
     new: &'v TreeView<'v>,
     /// The two starting inodes, until the first step has returned them.

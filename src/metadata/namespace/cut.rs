@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 
 use super::view::TreeView;
-use crate::metadata::catalog::references::ContentCommit;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::encode;
+use crate::catalog::references::ContentCommit;
+use crate::engine::traits::Reader;
+use crate::error::Result;
+use crate::keys;
+use crate::records::encode;
 
 /// An engine snapshot in which single rows are replaced. Only lookups see the replacements, and
 /// scans return the original rows.

@@ -10,21 +10,22 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino, Name};
+
 use super::entries::{dentry_key, order_key};
 use super::flags::{InodeFlags, flags_key};
 use super::limits::{MAX_DEPTH, SNAPSHOTS_FOLDER};
 use super::origin::{ATTRIBUTE, Origin};
 use super::xattrs::is_internal;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::{Scan, continue_if};
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode};
-use crate::metadata::restore_points::browse::Views;
-use crate::metadata::restore_points::browsing::RESTORE_POINTS_FOLDER;
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino, Name};
+use crate::database::Database;
+use crate::engine::scan::{Scan, continue_if};
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode};
+use crate::restore_points::browse::Views;
+use crate::restore_points::browsing::RESTORE_POINTS_FOLDER;
 
 /// Directory entries read per page.
 const ENTRIES_PER_PAGE: usize = 1024;
@@ -90,7 +91,7 @@ fn find_name(
 
 component! {
     /// Reads the current inodes, entries and extended attributes. It changes nothing.
-    pub(crate) struct Tree(db: &Arc<Database>, views: &Arc<Views>) {
+    pub struct Tree(db: &Arc<Database>, views: &Arc<Views>) {
         db: Arc<Database> = Arc::clone(db),
         views: Arc<Views> = Arc::clone(views),
     }

@@ -11,6 +11,8 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::checks::Checks;
@@ -20,12 +22,10 @@ use super::limits::{FIRST_COOKIE, MAX_LINKS};
 use super::quota::charge::{Limits, charge_move, charge_new, charge_orphan, quotas_in, quotas_of};
 use super::quota::ledger::QuotaChain;
 use super::quota::records::orphan_row;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::database::{Database, Tx};
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{DentryRecord, InodeRecord, OrderRecord, encode};
 
 /// The initial attributes of a new inode.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -255,7 +255,7 @@ fn remove_hard_link(tx: &mut Tx<'_>, ino: Ino, inode: &mut InodeRecord, parent: 
 
 component! {
     /// Creates and removes directory entries.
-    pub(crate) struct Entries(db: &Arc<Database>) {
+    pub struct Entries(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
         checks: Checks = Checks::All,
     }
@@ -263,6 +263,7 @@ component! {
 
 impl Entries {
     /// Returns an editor whose changes must pass only the given `checks`.
+    #[must_use]
     pub fn with_checks(&self, checks: Checks) -> Self {
         Self { db: Arc::clone(&self.db), checks }
     }
@@ -294,7 +295,7 @@ impl Entries {
     /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
     /// charged to any quota.
     #[cfg(test)]
-    pub fn create_orphan(&self, node: &NewNode) -> Result<Created> {
+    pub(crate) fn create_orphan(&self, node: &NewNode) -> Result<Created> {
         let ino = self.db.next_ino()?;
         self.db.run_with(self.checks, |tx| {
             let inode = InodeRecord { nlink: 0, ..new_inode(node) };

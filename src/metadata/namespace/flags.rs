@@ -6,19 +6,19 @@
 
 use std::fs::File;
 
+use cairnfs_base::types::Ino;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde::{Deserialize, Serialize};
 
 use super::checks::Checks;
-use crate::metadata::database::Tx;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::InodeRecord;
-use crate::types::Ino;
+use crate::database::Tx;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::InodeRecord;
 
 /// The flags of a file or directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct InodeFlags {
+pub struct InodeFlags {
     pub immutable: bool,
     pub append_only: bool,
 }
@@ -76,6 +76,7 @@ impl InodeFlags {
     }
 
     /// Returns the flags that restrict a change with these `checks`: all of them, or none.
+    #[must_use]
     pub fn in_force(self, checks: Checks) -> Self {
         if checks.enforces_flags() { self } else { Self::default() }
     }

@@ -5,15 +5,16 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Timestamp};
+
 use super::quota::charge::charge_reap;
-use crate::metadata::catalog::references::release_content;
-use crate::metadata::catalog::staged::remove_staged;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, encode};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Timestamp};
+use crate::catalog::references::release_content;
+use crate::catalog::staged::remove_staged;
+use crate::database::{Database, Tx};
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, encode};
 
 /// The bits that chmod(2) sets: the permissions, setuid, setgid and sticky.
 const MODE_BITS: u32 = 0o7777;
@@ -39,7 +40,7 @@ pub struct SetAttributes {
 
 component! {
     /// Changes the records and extended attributes of existing inodes.
-    pub(crate) struct InodeEditor(db: &Arc<Database>) {
+    pub struct InodeEditor(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }

@@ -4,7 +4,7 @@
 pub(super) const MAX_LINKS: u32 = 65_000;
 
 /// Lower cookies are reserved for the caller's `.` and `..`.
-pub(in crate::metadata) const FIRST_COOKIE: u64 = 16;
+pub(crate) const FIRST_COOKIE: u64 = 16;
 
 /// Maximum directory depth, beyond which the parents are assumed to form a cycle. A 4096-byte path
 /// is much shallower, but renames can build deeper trees.

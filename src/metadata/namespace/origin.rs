@@ -4,24 +4,24 @@
 //! Changes to the inode do not clear its origin. Instead, the origin includes a description of the
 //! inode's state at the import, and it applies only while the inode is in that state.
 
+use cairnfs_base::types::{Cid, Ino, WideCid, cid};
 use serde::{Deserialize, Serialize};
 
 use super::view::TreeView;
-use crate::metadata::database::Tx;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::types::{Cid, Ino, WideCid, cid};
+use crate::database::Tx;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{InodeRecord, damaged};
 
 /// The internal extended attribute that stores an [`Origin`] as JSON.
 pub(super) const ATTRIBUTE: &[u8] = b"system.cairn.origin";
 
 /// The profile name of the content that holds an imported directory's own blocks.
-pub(crate) const DIRECTORY_PROFILE: &str = "directory";
+pub const DIRECTORY_PROFILE: &str = "directory";
 
 /// The CID with which an inode was imported, and the state to which that CID applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Origin {
+pub struct Origin {
     /// The CID as the archive spelled it.
     pub cid: String,
     /// The cumulative size of its DAG, for links to it.
@@ -55,7 +55,7 @@ impl Origin {
 /// A digest of a directory's names and CIDs that does not depend on their order: the sum of the
 /// entries' sha2-256 hashes, as two little-endian halves.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct EntriesDigest([u128; 2]);
+pub struct EntriesDigest([u128; 2]);
 
 impl EntriesDigest {
     /// Adds the entry `name`, which links to `target`.

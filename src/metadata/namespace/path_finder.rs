@@ -7,16 +7,16 @@ use std::collections::{HashMap, hash_map};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{Cid, Ino, Name, printable_path};
 use quick_cache::sync::Cache;
 
-use crate::metadata::checkpoint::change::Change;
-use crate::metadata::checkpoint::tables::Table;
-use crate::metadata::engine::scan::continue_if;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::namespace::limits::SNAPSHOTS_FOLDER;
-use crate::metadata::open::Namespace;
-use crate::metadata::records::PinState;
-use crate::types::{Cid, Ino, Name, printable_path};
+use crate::checkpoint::change::Change;
+use crate::checkpoint::tables::Table;
+use crate::engine::scan::continue_if;
+use crate::error::{MetadataError, Result};
+use crate::namespace::limits::SNAPSHOTS_FOLDER;
+use crate::open::Namespace;
+use crate::records::PinState;
 
 /// Maximum number of inodes read per lookup.
 const SCAN_LIMIT: usize = 2_000_000;
@@ -53,7 +53,7 @@ enum CachedLookup {
 }
 
 /// Maps a root CID to the path of one file with that content.
-pub(crate) struct PathFinder {
+pub struct PathFinder {
     namespace: Arc<Namespace>,
     cache: Cache<Cid, CachedLookup>,
 }

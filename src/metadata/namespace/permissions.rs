@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::User;
+use cairnfs_base::types::{Acl, FileKind, Ino, acl};
+
 use super::directory::Tree;
 use super::limits::MAX_DEPTH;
 use super::view::TreeView;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::runtime::User;
-use crate::types::{Acl, FileKind, Ino, acl};
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, damaged};
 
 /// Directory entries that one step of a [`TreeCheck`] examines.
 const PAGE: usize = 1024;
@@ -25,7 +26,7 @@ const OTHER_BITS: u32 = 0o007;
 const GROUP_SEARCH: u32 = 0o010;
 
 /// The identity that permissions are evaluated for.
-pub(crate) enum Principal {
+pub enum Principal {
     /// The volume's owner or root, who can read the volume folder anyway.
     Owner,
     /// An unidentified user, who may be in any group and in any ACL entry.
@@ -80,7 +81,7 @@ struct PendingListing {
 }
 
 /// [`Principal::may_read_all`] in short steps, for callers that must stay interruptible.
-pub(crate) struct TreeCheck {
+pub struct TreeCheck {
     /// The inodes that were listed, and whose permissions are still to be checked.
     unchecked: Vec<Ino>,
     /// The directories whose listing has not reached the end.
@@ -176,7 +177,7 @@ impl Tree {
 
     /// Removes from a snapshot's copy of `top` each permission class that could let in a user
     /// whom an ancestor of `top` keeps out. The snapshot has no copy of those ancestors.
-    pub fn restrict_to_ancestors(
+    pub(crate) fn restrict_to_ancestors(
         &self,
         top: Ino,
         copy: &mut InodeRecord,

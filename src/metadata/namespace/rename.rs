@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::checks::Checks;
@@ -18,17 +20,15 @@ use super::flags::flags_of;
 use super::limits::{MAX_DEPTH, MAX_LINKS};
 use super::quota::charge::{Limits, charge_move, charge_new, quotas_in};
 use super::rule_transfer::{Predecessor, RuleTransfer, TrashNote};
-use crate::metadata::catalog::fallbacks::keep_displaced;
-use crate::metadata::catalog::notes::{Note, decode_note};
-use crate::metadata::catalog::policies::request_walk;
-use crate::metadata::catalog::references::settled_content;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::journal::chain_rows::inherit_chain;
-use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, InodeRecord, damaged};
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
+use crate::catalog::fallbacks::keep_displaced;
+use crate::catalog::notes::{Note, decode_note};
+use crate::catalog::policies::request_walk;
+use crate::catalog::references::settled_content;
+use crate::database::{Database, Tx};
+use crate::error::{MetadataError, Result};
+use crate::journal::chain_rows::inherit_chain;
+use crate::keys;
+use crate::records::{DentryRecord, InodeRecord, damaged};
 
 /// The rename variants that `renameat2` flags select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ impl RenameMode {
 }
 
 /// What a rename does about replication policies.
-pub(crate) struct PolicyEffects {
+pub struct PolicyEffects {
     /// Requests a policy walk: a later pass that applies the policy of the new location to the
     /// moved inodes.
     pub walk: bool,
@@ -66,7 +66,7 @@ pub(crate) struct PolicyEffects {
 
 component! {
     /// Moves and exchanges directory entries.
-    pub(crate) struct Renamer(db: &Arc<Database>) {
+    pub struct Renamer(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
         checks: Checks = Checks::All,
     }
@@ -74,6 +74,7 @@ component! {
 
 impl Renamer {
     /// Returns a renamer whose changes must pass only the given `checks`.
+    #[must_use]
     pub fn with_checks(&self, checks: Checks) -> Self {
         Self { db: Arc::clone(&self.db), checks }
     }
@@ -164,7 +165,7 @@ impl Renamer {
 
 /// A name in a directory.
 #[derive(Clone, Copy)]
-pub(crate) struct EntryName<'n> {
+pub struct EntryName<'n> {
     pub parent: Ino,
     pub name: &'n Name,
 }

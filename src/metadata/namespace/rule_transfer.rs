@@ -4,23 +4,23 @@
 //! users attach them to a name, which an editor gives to a new inode with every save. The VFS
 //! decides on a [`RuleTransfer`], and this module stores its effect.
 
+use cairnfs_base::types::{FileKind, Ino};
 use serde::{Deserialize, Serialize};
 
 use super::xattrs::has_any_xattr;
-use crate::metadata::catalog::notes::{Note, read_note, write_note};
-use crate::metadata::catalog::policies::request_walk;
-use crate::metadata::database::Tx;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::types::{FileKind, Ino};
+use crate::catalog::notes::{Note, read_note, write_note};
+use crate::catalog::policies::request_walk;
+use crate::database::Tx;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{InodeRecord, damaged};
 
 /// The extended attribute that holds a [`TrashNote`].
 const TRASH_ATTRIBUTE: &[u8] = b"system.cairn.trashed";
 
 /// A file whose name has passed to another one.
 #[derive(Debug, Clone)]
-pub(crate) struct Predecessor {
+pub struct Predecessor {
     pub ino: Ino,
     /// Its rule, which may be empty.
     pub rule: String,
@@ -28,7 +28,7 @@ pub(crate) struct Predecessor {
 
 /// The record that an inode has a rule only because it is in a desktop's trash.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct TrashNote {
+pub struct TrashNote {
     /// The directory that it was in.
     pub directory: u64,
     /// The rule that it had there, which may be empty.
@@ -49,7 +49,7 @@ impl TrashNote {
 
 /// What happens to the rule of an inode that is renamed.
 #[derive(Debug, Clone)]
-pub(crate) enum RuleTransfer {
+pub enum RuleTransfer {
     /// The inode is a new version of this file. It gets its keep mark, and its rule unless it has
     /// one itself.
     Inherit(Predecessor),

@@ -10,6 +10,8 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
@@ -21,15 +23,13 @@ use super::tree_copy::{
     CopyProgress, CopyRows, EntrySlot, InodeNumbering, Restoration, TreeCopier, TreeCounts,
 };
 use super::view::TreeView;
-use crate::metadata::catalog::references::release_content;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
-use crate::metadata::restore_points::deltas::DeltaRows;
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::catalog::references::release_content;
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
+use crate::restore_points::deltas::DeltaRows;
 
 /// The extended attribute on a snapshot's root that holds its [`SnapshotNote`].
 const NOTE_XATTR: &[u8] = b"system.cairn.snapshot";
@@ -127,7 +127,7 @@ fn delete_row(tx: &mut Tx<'_>, key: &[u8], value: &[u8], now: Timestamp) -> Resu
 
 component! {
     /// Copies trees into snapshots and out of them.
-    pub(crate) struct SnapshotTrees(
+    pub struct SnapshotTrees(
         db: &Arc<Database>,
         tree: &Arc<Tree>,
         deltas: &Arc<DeltaRows>,
@@ -325,7 +325,7 @@ impl SnapshotTrees {
     }
 
     /// Deletes partially created and partially removed snapshots.
-    pub fn clear_unfinished(&self) -> Result<()> {
+    pub(crate) fn clear_unfinished(&self) -> Result<()> {
         debug_assert!(self.change_lock.is_locked(), "a snapshot in progress could be deleted");
         if !self.tree.has_snapshots()? {
             return Ok(());

@@ -8,21 +8,22 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use cairnfs_base::types::{BackendId, FileKind, Ino, Name, Timestamp};
+
 use super::directory::Tree;
 use super::entries::{EMPTY_DIRECTORY_LINKS, count_link, dentry_key, order_key};
 use super::limits::FIRST_COOKIE;
 use super::origin::ATTRIBUTE as ORIGIN;
 use super::quota::charge::charge_new;
 use super::view::TreeView;
-use crate::metadata::catalog::references::share_content;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{DentryRecord, InodeRecord, OrderRecord, encode};
-use crate::metadata::restore_points::deltas::DeltaRows;
-use crate::metadata::restore_points::sources::{Availability, Sources};
-use crate::types::{BackendId, FileKind, Ino, Name, Timestamp};
+use crate::catalog::references::share_content;
+use crate::database::{Database, Tx};
+use crate::engine::traits::Reader;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{DentryRecord, InodeRecord, OrderRecord, encode};
+use crate::restore_points::deltas::DeltaRows;
+use crate::restore_points::sources::{Availability, Sources};
 
 /// Maximum number of entries created per transaction.
 const PAGE: usize = 512;
@@ -43,7 +44,7 @@ pub type CopyProgress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<()>;
 
 /// The state that the copies of one restore share.
 #[derive(Default)]
-pub(crate) struct Restoration {
+pub struct Restoration {
     /// The new numbers of the hard-linked inodes that were copied.
     pub links: HashMap<Ino, Ino>,
     /// If present, the files whose content it cannot supply are left out.

@@ -5,27 +5,28 @@
 
 use std::ops::ControlFlow;
 
+use cairnfs_base::types::{Cid, Ino, Name};
+
 use super::limits::MAX_DEPTH;
 use super::quota::records::XATTR as QUOTA_XATTR;
 use super::xattrs;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::{ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode};
-use crate::types::{Cid, Ino, Name};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::Result;
+use crate::keys;
+use crate::records::{ContentRecord, DentryRecord, InodeRecord, Stored, damaged, decode};
 
 /// Maximum number of entries returned per call.
 const PAGE: usize = 512;
 
 /// The tree as it was when the view was created, or at a restore point. The engine retains old rows
 /// while it exists.
-pub(crate) struct TreeView<'n> {
+pub struct TreeView<'n> {
     pub(super) rows: Box<dyn Reader + 'n>,
 }
 
 impl<'n> TreeView<'n> {
-    pub(in crate::metadata) fn new(rows: impl Reader + 'n) -> Self {
+    pub fn new(rows: impl Reader + 'n) -> Self {
         Self { rows: Box::new(rows) }
     }
 

@@ -8,17 +8,18 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Acl, Ino, Timestamp, acl};
+
 use super::acl::PERMISSION_BITS;
 use super::entries::SETGID;
 use super::origin::Origin;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::types::macros::component;
-use crate::types::{Acl, Ino, Timestamp, acl};
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, damaged};
 
 /// Returns whether an attribute is hidden from applications. Quotas and snapshot notes are stored
 /// as attributes, so that checkpoints include them.
@@ -46,14 +47,14 @@ pub(super) fn has_any_xattr(tx: &Tx<'_>, ino: Ino) -> Result<bool> {
 
 component! {
     /// Changes extended attributes, including ACLs.
-    pub(crate) struct XattrEditor(db: &Arc<Database>) {
+    pub struct XattrEditor(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }
 
 /// The flags of setxattr(2), which make setting an attribute depend on whether it exists.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct XattrFlags {
+pub struct XattrFlags {
     /// `XATTR_CREATE`: fail with `Exists` if the attribute exists.
     pub create: bool,
     /// `XATTR_REPLACE`: fail with `NoAttribute` if the attribute does not exist.

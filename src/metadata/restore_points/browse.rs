@@ -8,23 +8,23 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name};
 use parking_lot::Mutex;
 
 use super::browsing::{BY_TIME_FOLDER, Browsing, ShownPoint};
 use super::reader::PointReader;
 use super::records::{Points, RestorePoint};
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::namespace::directory::DirectoryPage;
-use crate::metadata::namespace::entries::{NewNode, new_inode};
-use crate::metadata::namespace::limits::FIRST_COOKIE;
-use crate::metadata::namespace::view::TreeView;
-use crate::metadata::records::{DentryRecord, InodeRecord, decode, encode};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name};
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::namespace::directory::DirectoryPage;
+use crate::namespace::entries::{NewNode, new_inode};
+use crate::namespace::limits::FIRST_COOKIE;
+use crate::namespace::view::TreeView;
+use crate::records::{DentryRecord, InodeRecord, decode, encode};
 
 /// The snapshot number that stands for the inode numbers of the live tree.
 const LIVE_TREE: u64 = 0;
@@ -152,7 +152,7 @@ impl Reader for BrowsingReader<'_> {
 
 component! {
     /// Reads the tree as of one moment.
-    pub(crate) struct Views(db: &Arc<Database>) {
+    pub struct Views(db: &Arc<Database>) {
         browsing: Mutex<Browsing> = Mutex::default(),
         db: Arc<Database> = Arc::clone(db),
     }
@@ -179,7 +179,7 @@ impl Views {
     }
 
     /// Returns a snapshot in which the rows of `ino` can be read.
-    pub fn snapshot_with(&self, ino: Ino) -> Result<Box<dyn Reader + '_>> {
+    pub(crate) fn snapshot_with(&self, ino: Ino) -> Result<Box<dyn Reader + '_>> {
         let rows = self.db.snapshot()?;
         Ok(if ino.is_in_restore_points() {
             Box::new(BrowsingReader { views: self, rows })
@@ -189,7 +189,7 @@ impl Views {
     }
 
     /// Reads an inode, an entry or an extended attribute.
-    pub fn tree_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn tree_row(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match browsed_ino(key) {
             Some(ino) => self.snapshot_with(ino)?.get(key),
             None => self.db.engine().get(key),
@@ -262,7 +262,7 @@ impl Views {
 
     /// `Tree::read_directory` for a browsed directory. It never changes, so the cookie of an
     /// entry is its position in name order.
-    pub fn read_browsed_directory(
+    pub(crate) fn read_browsed_directory(
         &self,
         ino: Ino,
         after: u64,

@@ -6,11 +6,12 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use cairnfs_base::types::{Ino, Name};
+
 use super::records::Points;
-use crate::types::{Ino, Name};
 
 /// The name of [`Ino::RESTORE_POINTS`] in the root directory.
-pub(crate) const RESTORE_POINTS_FOLDER: &[u8] = b".restore-points";
+pub const RESTORE_POINTS_FOLDER: &[u8] = b".restore-points";
 /// The name of [`Ino::POINTS_BY_TIME`] in that directory, which does not list it.
 pub(super) const BY_TIME_FOLDER: &[u8] = b"by-time";
 /// Number of listings that can resume without starting over.

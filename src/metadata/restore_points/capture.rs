@@ -6,14 +6,14 @@
 //! kept.
 
 use super::records::{Points, RestorePoint, Version, VersionKey, versioned_ino};
-use crate::metadata::catalog::references::{
+use crate::catalog::references::{
     ContentCommit, Reference, put_unreferenced, release_content, retain_content, take_content,
 };
-use crate::metadata::database::Tx;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged, decode, encode};
+use crate::database::Tx;
+use crate::engine::scan::Scan;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, damaged, decode, encode};
 
 /// Adds the versions for the rows that this transaction has changed.
 ///

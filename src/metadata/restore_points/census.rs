@@ -8,25 +8,26 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino};
+
 use super::deltas::DeltaRows;
 use super::records::{RestorePoint, VERSIONS, VersionKey, versioned_ino};
 use super::sources::{Availability, Sources};
 use super::sweep::Versions;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, decode};
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino};
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, decode};
 
 /// Numbers of files, by the number of the point. A point without such files may be absent.
-pub(crate) type FileCounts = BTreeMap<u64, u64>;
+pub type FileCounts = BTreeMap<u64, u64>;
 
 /// One version of a file, with the restore points that have it.
 #[derive(Clone, Copy)]
-pub(crate) struct FileVersion<'v> {
+pub struct FileVersion<'v> {
     pub inode: &'v InodeRecord,
     pub seen_by: &'v [&'v RestorePoint],
     /// Whether the present tree has this version.
@@ -50,7 +51,7 @@ fn count_file(counts: &mut FileCounts, point: &RestorePoint) {
 
 component! {
     /// Counts the files of each restore point that are lost or unreadable.
-    pub(crate) struct PointCensus(
+    pub struct PointCensus(
         db: &Arc<Database>,
         versions: &Arc<Versions>,
         deltas: &Arc<DeltaRows>,

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 /// Counts the seconds for which the volume has been open, over all sessions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MountedClock {
+pub struct MountedClock {
     /// The reading of the clock at the instant `since`.
     base_s: u64,
     since: Instant,

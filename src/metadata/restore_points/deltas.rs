@@ -11,31 +11,31 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, Ino, Timestamp, cid};
 use serde::{Deserialize, Serialize};
 
 use super::records::each_inode_version;
 use super::sources::{Availability, Sources};
 use super::sweep::{Predecessor, SeenBy, Versions, classify_version};
-use crate::metadata::catalog::contents::Catalog;
-use crate::metadata::catalog::references::{
+use crate::catalog::contents::Catalog;
+use crate::catalog::references::{
     ContentCommit, Reference, release_content, retain_content, take_content,
 };
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::records::{Stored, damaged, decode};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, Ino, Timestamp, cid};
+use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::records::{Stored, damaged, decode};
 
 /// The key prefix of a [`VersionDelta`]. The root that the delta rebuilds follows it.
 const DELTAS: &[u8] = b"X\0\0\0\0\0\0\0\0d";
 /// The most deltas on one base. Rebuilding a version reads the index of each.
-pub(crate) const MAX_DELTA_CHAIN: usize = 256;
+pub const MAX_DELTA_CHAIN: usize = 256;
 
 /// The row of one delta, which says how to rebuild a version of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct VersionDelta {
+pub struct VersionDelta {
     pub ino: Ino,
     /// The committed content on which the chain of deltas builds, if there is any.
     pub base: Option<Cid>,
@@ -53,7 +53,7 @@ impl Stored for VersionDelta {}
 
 impl VersionDelta {
     /// Returns the contents to which the row holds a reference.
-    pub fn references(&self) -> impl Iterator<Item = Cid> {
+    pub(crate) fn references(&self) -> impl Iterator<Item = Cid> {
         let base = if self.has_base_reference { self.base } else { None };
         std::iter::once(self.data).chain(base)
     }
@@ -131,7 +131,7 @@ fn toggle_base_reference(
 
 component! {
     /// The versions of open files that are stored as deltas.
-    pub(crate) struct DeltaRows(
+    pub struct DeltaRows(
         db: &Arc<Database>,
         catalog: &Arc<Catalog>,
         versions: &Arc<Versions>,

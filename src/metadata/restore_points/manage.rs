@@ -11,18 +11,19 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, Timestamp};
+
 use super::capture::replace_version;
 use super::records::{LAST_NUMBER, PointKind, Points, RestorePoint, point_key};
 use super::sweep::Versions;
-use crate::metadata::catalog::references::ContentCommit;
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::traits::transact;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::format::FORMAT_WITH_RESTORE_POINTS;
-use crate::metadata::keys;
-use crate::metadata::records::encode;
-use crate::types::macros::component;
-use crate::types::{Cid, Timestamp};
+use crate::catalog::references::ContentCommit;
+use crate::database::{Database, Tx};
+use crate::engine::traits::transact;
+use crate::error::{MetadataError, Result};
+use crate::format::FORMAT_WITH_RESTORE_POINTS;
+use crate::keys;
+use crate::records::encode;
 
 /// Maximum number of points, all of which are held in memory.
 const MAX_POINTS: usize = 20_000;
@@ -70,7 +71,7 @@ fn listed_point(points: &mut Points, number: u64) -> Result<&mut RestorePoint> {
 
 component! {
     /// Changes the set of restore points and their flags.
-    pub(crate) struct RestorePoints(db: &Arc<Database>, versions: &Arc<Versions>) {
+    pub struct RestorePoints(db: &Arc<Database>, versions: &Arc<Versions>) {
         db: Arc<Database> = Arc::clone(db),
         versions: Arc<Versions> = Arc::clone(versions),
     }

@@ -9,21 +9,22 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, Ino};
+
 use super::deltas::DeltaRows;
 use super::records::RestorePoint;
 use super::sweep::Versions;
-use crate::metadata::catalog::fallbacks::fallbacks_in;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::error::MetadataError;
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, decode};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, Ino};
+use crate::catalog::fallbacks::fallbacks_in;
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::error::MetadataError;
+use crate::keys;
+use crate::records::{InodeRecord, decode};
 
 /// A reason to keep a content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Need<'n> {
+pub enum Need<'n> {
     /// The content is in a restore point that users can see.
     Listed,
     /// The content is in a restore point that is protected from expiry. Such a point is also
@@ -43,7 +44,7 @@ pub(crate) enum Need<'n> {
 }
 
 /// Receives a content with its reasons. It may be called several times for one content.
-pub(crate) type VisitNeed<'v, E> = &'v mut dyn FnMut(&Cid, &[Need<'_>]) -> Result<(), E>;
+pub type VisitNeed<'v, E> = &'v mut dyn FnMut(&Cid, &[Need<'_>]) -> Result<(), E>;
 
 /// Returns the reasons to keep a version that the points `seen_by` contain, at the mounted time
 /// `now_s`.
@@ -66,7 +67,7 @@ fn needs_of<'p>(seen_by: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
 
 component! {
     /// Lists what must be kept beside the referenced contents.
-    pub(crate) struct NeededContents(
+    pub struct NeededContents(
         db: &Arc<Database>,
         versions: &Arc<Versions>,
         deltas: &Arc<DeltaRows>,

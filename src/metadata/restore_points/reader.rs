@@ -6,10 +6,10 @@
 use std::ops::{ControlFlow, Deref};
 
 use super::records::{VERSIONS, Version, VersionKey, versioned_ino};
-use crate::metadata::engine::scan::{Scan, continue_if};
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
+use crate::engine::scan::{Scan, continue_if};
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
 
 /// Maximum number of changed rows that a scan holds in memory.
 const PAGE: usize = 512;

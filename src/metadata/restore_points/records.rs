@@ -14,15 +14,15 @@
 //! Points and versions are stored as extended attributes of inode 0, which no file uses, so that
 //! checkpoints include them without a new table.
 
+use cairnfs_base::types::{BackendId, Cid, Ino, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::clock::MountedClock;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged, decode};
-use crate::types::{BackendId, Cid, Ino, Timestamp};
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, damaged, decode};
 
 /// The owner of the rows in the table of extended attributes.
 pub(crate) const OWNER: Ino = Ino(0);
@@ -35,11 +35,11 @@ const POINTS: &[u8] = b"X\0\0\0\0\0\0\0\0p";
 pub(crate) const VERSIONS: &[u8] = b"X\0\0\0\0\0\0\0\0v";
 
 /// The name of automatic points, in place of a schedule's.
-pub(crate) const AUTOMATIC: &str = "auto";
+pub const AUTOMATIC: &str = "auto";
 
 /// The occasion for a restore point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PointKind<'s> {
+pub enum PointKind<'s> {
     /// The interval has passed while the tree was changing.
     Periodic,
     /// The tree is at rest, or many changes are about to follow.
@@ -59,7 +59,7 @@ impl<'s> PointKind<'s> {
 
 /// The moment at which a point stopped being the newest, because the next one was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PointEnd {
+pub struct PointEnd {
     /// Seconds for which the point was the newest.
     pub lasted_s: u64,
     /// The reading of the [`MountedClock`] at that moment.
@@ -68,7 +68,7 @@ pub(crate) struct PointEnd {
 
 /// A record that a backend had all data of a restore point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WholeMark {
+pub struct WholeMark {
     pub backend: BackendId,
     /// Every checkpoint with a higher sequence has this mark.
     pub after_checkpoint: u64,
@@ -80,7 +80,7 @@ pub(crate) struct WholeMark {
 /// An earlier state of the whole tree.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RestorePoint {
+pub struct RestorePoint {
     /// Increases with each point, and is never reused.
     pub number: u64,
     pub created: Timestamp,
@@ -159,7 +159,7 @@ impl RestorePoint {
         self.held || self.is_kept(now_s)
     }
 
-    pub fn whole_mark(&self, backend: &BackendId) -> Option<&WholeMark> {
+    pub(crate) fn whole_mark(&self, backend: &BackendId) -> Option<&WholeMark> {
         self.whole_on.iter().find(|mark| mark.backend == *backend)
     }
 
@@ -175,7 +175,7 @@ pub(crate) fn point_key(number: u64) -> Vec<u8> {
 
 /// All restore points of a volume.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Points {
+pub struct Points {
     /// All *listed* points, which are the ones that users see, oldest first.
     pub all: Vec<RestorePoint>,
     /// The points that exist only for backends, oldest first. Each backend has at most four.
@@ -253,7 +253,7 @@ impl Points {
     /// Those are the points numbered after `previous` and up to the version's own number, except
     /// the ones that are older than the inode. The unlisted points come first, and then the others
     /// from the oldest on.
-    pub fn that_see(
+    pub(crate) fn that_see(
         &self,
         version: VersionKey<'_>,
         previous: u64,

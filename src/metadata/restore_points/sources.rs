@@ -4,11 +4,12 @@
 //! layer supplies that through [`Sources`], so that a restore can tell readable files from
 //! unreachable and lost ones.
 
-use crate::metadata::error::Result;
-use crate::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
+
+use crate::error::Result;
 
 /// Tells the metadata layer which locations can be read from.
-pub(crate) trait Sources: Send + Sync {
+pub trait Sources: Send + Sync {
     /// Returns whether `backend` can be read from now.
     fn is_reachable(&self, backend: &BackendId) -> bool;
 
@@ -20,7 +21,7 @@ pub(crate) trait Sources: Send + Sync {
 
 /// Whether a content can be read, from the best case to the worst.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Availability {
+pub enum Availability {
     /// The content can be read now.
     Readable,
     /// The content can be read once one of these backends is reachable again.

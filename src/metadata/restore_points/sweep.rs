@@ -9,17 +9,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, Ino, Name, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::records::{Points, RestorePoint, VERSIONS, Version, VersionKey, each_inode_version};
-use crate::metadata::catalog::references::{release_content, retain_content};
-use crate::metadata::database::{Database, Tx};
-use crate::metadata::engine::scan::{Row, Scan};
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, damaged};
-use crate::types::macros::component;
-use crate::types::{Cid, Ino, Name, Timestamp};
+use crate::catalog::references::{release_content, retain_content};
+use crate::database::{Database, Tx};
+use crate::engine::scan::{Row, Scan};
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, damaged};
 
 /// Versions examined per transaction.
 const PAGE: usize = 512;
@@ -119,7 +119,7 @@ fn reconcile_version(tx: &mut Tx<'_>, key: &[u8], seen_by: SeenBy, now: Timestam
 
 component! {
     /// Sweeps and visits the versions of rows.
-    pub(crate) struct Versions(db: &Arc<Database>) {
+    pub struct Versions(db: &Arc<Database>) {
         /// Held while versions or deltas are swept.
         sweeping: Mutex<()> = Mutex::default(),
         /// Whether the versions may no longer match the points.
@@ -182,7 +182,7 @@ impl Versions {
 
     /// Visits each earlier state of an inode that has content, with the points that see it, in the
     /// order of [`Points::that_see`].
-    pub(in crate::metadata) fn each_seen_version<E: From<MetadataError>>(
+    pub(crate) fn each_seen_version<E: From<MetadataError>>(
         &self,
         visit: &mut dyn FnMut(SeenVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -261,7 +261,7 @@ impl Versions {
 }
 
 /// An earlier state of an inode with content, and the points that see it.
-pub(in crate::metadata) struct SeenVersion<'p> {
+pub(crate) struct SeenVersion<'p> {
     pub ino: Ino,
     pub root: Cid,
     pub inode: InodeRecord,
@@ -269,7 +269,7 @@ pub(in crate::metadata) struct SeenVersion<'p> {
 }
 
 /// An earlier state of a file with content.
-pub(crate) struct FileVersion<'p> {
+pub struct FileVersion<'p> {
     pub ino: Ino,
     pub root: Cid,
     pub inode: InodeRecord,

@@ -6,23 +6,24 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+
 use super::deltas::DeltaRows;
 use super::manage::{put_point, remove_unused};
 use super::records::{RestorePoint, WholeMark};
 use super::sweep::Versions;
-use crate::metadata::catalog::backends::trusted_since;
-use crate::metadata::catalog::coverage::Holders;
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::{Scan, continue_if};
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{ContentRecord, damaged, decode};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::catalog::backends::trusted_since;
+use crate::catalog::coverage::Holders;
+use crate::database::Database;
+use crate::engine::scan::{Scan, continue_if};
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{ContentRecord, damaged, decode};
 
 component! {
     /// The whole points and the goals of the backends.
-    pub(crate) struct WholeRows(
+    pub struct WholeRows(
         db: &Arc<Database>,
         versions: &Arc<Versions>,
         deltas: &Arc<DeltaRows>,

@@ -87,8 +87,9 @@ impl<W: Write> TableWriter for CsvWriter<W> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Timestamp;
+
     use super::*;
-    use crate::types::Timestamp;
 
     fn line_of(row: &[Field<'_>]) -> String {
         let mut writer = CsvWriter { out: BufWriter::new(Vec::new()) };

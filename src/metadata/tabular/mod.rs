@@ -7,11 +7,11 @@ use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 
+use cairnfs_base::types::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::csv::CsvWriter;
 use self::parquet::ParquetWriter;
-use crate::types::Timestamp;
 
 /// The seconds of the years 1 to 9999. Python, and so pandas and Polars, can hold no other date.
 const REPRESENTABLE_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
@@ -19,14 +19,14 @@ const REPRESENTABLE_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=2
 /// The file format of an exported table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum TableFormat {
+pub enum TableFormat {
     Parquet,
     Csv,
 }
 
 /// The type of the values in a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ColumnType {
+pub enum ColumnType {
     Integer,
     Real,
     Text,
@@ -38,7 +38,7 @@ pub(crate) enum ColumnType {
 
 /// One value of a row. It has the type of its column, or is null.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Field<'f> {
+pub enum Field<'f> {
     Null,
     Integer(i64),
     Real(f64),
@@ -64,7 +64,7 @@ impl Field<'_> {
 ///
 /// A name that is not UTF-8 gets backslash escapes. So does a name that contains something like
 /// `\xe9`, since it could otherwise be taken for the escaped form of another name.
-pub(crate) fn name_text(bytes: &[u8]) -> Cow<'_, str> {
+pub fn name_text(bytes: &[u8]) -> Cow<'_, str> {
     let is_escape = |part: &[u8]| matches!(part, [b'\\', b'x', b'8' | b'9' | b'a'..=b'f']);
     if bytes.windows(3).any(is_escape) {
         bytes.escape_ascii().to_string().into()
@@ -79,7 +79,7 @@ pub(crate) fn value_text(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// A table that is being written. Its memory does not grow with the number of rows.
-pub(crate) trait TableWriter {
+pub trait TableWriter {
     /// Appends a row, which has one field for each column.
     fn push(&mut self, row: &[Field<'_>]) -> io::Result<()>;
 

@@ -15,12 +15,12 @@ use arrow_array::builder::{
 };
 use arrow_array::{ArrayRef, RecordBatch};
 use arrow_schema::{DataType, Schema, SchemaRef};
+use cairnfs_base::runtime::Worker;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::properties::WriterProperties;
 
 use super::{ColumnType, Field, TableWriter};
-use crate::runtime::Worker;
 
 /// Rows are encoded in batches of about this size.
 const BATCH_BYTES: usize = 1 << 20;

@@ -1,5 +1,7 @@
 //! Tests that `fsck` finds and repairs rows that were corrupted directly in the engine.
 
+use cairnfs_base::types::{Cid, FileKind, Ino, cid};
+
 use super::super::namespace::limits::FIRST_COOKIE;
 use super::super::records::{Stored, decode, encode};
 use super::super::{
@@ -7,7 +9,6 @@ use super::super::{
     Stats, keys,
 };
 use super::{assert_sound, at, name, node, on_both_engines};
-use crate::types::{Cid, FileKind, Ino, cid};
 
 /// A directory with a hard-linked file, a plain file with content, and an xattr.
 struct Sample {

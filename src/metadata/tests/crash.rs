@@ -5,9 +5,10 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::super::{EmbeddedEngine, Engine};
 use super::{assert_sound, at, copy_folder, embedded, name, node, tree_over};
-use crate::types::{FileKind, Ino};
 
 const CACHE_BYTES: u64 = 1 << 20;
 
@@ -81,11 +82,11 @@ fn truncated_wal_keeps_persisted_prefix() {
     copy_folder(&live, &frozen);
     let length = written_len(&log_path(&frozen));
     let first_persist_len = persisted[1].log_len;
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
 
     let mut random = fastrand::Rng::with_seed(seed);
-    for round in 0..crate::runtime::test_size(12, 40) {
+    for round in 0..cairnfs_base::runtime::test_size(12, 40) {
         let crashed = dir.path().join(format!("crash{round}"));
         copy_folder(&frozen, &crashed);
         let cut = random.u64(first_persist_len..=length);
@@ -233,7 +234,7 @@ fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<Persisted>
 
 #[test]
 fn corruption_is_distinguished_from_torn_tail() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let dir = tempfile::tempdir().unwrap();
@@ -281,7 +282,7 @@ fn corrupt_last_commit_is_detected_after_clean_close() {
 
 #[test]
 fn partial_unsynced_writes_keep_persisted_data() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let dir = tempfile::tempdir().unwrap();

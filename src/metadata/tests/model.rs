@@ -8,15 +8,15 @@ mod rows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino, Name, cid};
 use proptest::prelude::*;
 
 use self::operations::{Op, apply, op};
 use self::posix::Model;
 use self::rows::Rows;
 use super::{assert_sound, embedded, tree_over};
-use crate::metadata::namespace::limits::FIRST_COOKIE;
-use crate::metadata::{MemoryEngine, MetadataError, Namespace};
-use crate::types::{FileKind, Ino, Name, cid};
+use crate::namespace::limits::FIRST_COOKIE;
+use crate::{MemoryEngine, MetadataError, Namespace};
 
 fn check_against_model(tree: &Namespace, ops: &[Op]) {
     let mut model = Model::new();

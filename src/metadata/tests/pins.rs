@@ -5,12 +5,13 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Timestamp, cid};
+
 use super::super::{
     BackendRecord, Change, Commit, ContentCommit, ContentRecord, CopyRecord, CopyState, Engine,
     MemoryEngine, MetadataError, Namespace, PinOrder, PinState, QueueRecord, VerifyMethod, keys,
 };
 use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
-use crate::types::{BackendId, Cid, FileKind, Ino, Timestamp, cid};
 
 fn copy(backend: &str, state: CopyState) -> CopyRecord {
     CopyRecord { backend: backend.parse().unwrap(), state, at: at(9), method: VerifyMethod::None }
@@ -84,7 +85,7 @@ fn sample(tree: &Namespace) {
 
 /// Loads a format 4 tree from a golden file of length-prefixed keys and values.
 fn format_4_engine() -> Arc<dyn Engine> {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/tree-4");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/golden/tree-4");
     let bytes = std::fs::read(path).unwrap();
     let mut rest = bytes.as_slice();
     let mut next_field = || {
@@ -306,7 +307,7 @@ fn count_trusted(tree: &Namespace, trust_times: &[Timestamp]) -> BTreeMap<Backen
 #[test]
 fn copy_counts_match_full_scan() {
     on_both_engines(|tree| {
-        let seed = crate::runtime::test_seed();
+        let seed = cairnfs_base::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);
         let mut files = Vec::new();

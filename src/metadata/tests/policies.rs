@@ -2,9 +2,10 @@
 
 use std::ops::ControlFlow;
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::{at, embedded, name, node, on_both_engines, tree_over};
-use crate::metadata::{RenameMode, merge_policies};
-use crate::types::{FileKind, Ino};
+use crate::{RenameMode, merge_policies};
 
 #[test]
 fn setting_policy_schedules_walk_atomically() {

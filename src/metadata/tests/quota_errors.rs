@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::super::{MetadataError, Namespace, QuotaLimits, keys};
-use super::failing::{FailingEngine, Fails};
 use super::quotas::{create, quota_usage};
 use super::rows::commit;
 use super::{assert_sound, at, name, node, on_both_engines, tree_over};
-use crate::types::{FileKind, Ino};
+use crate::{FailingEngine, Fails};
 
 fn inode_limit(limit: u64) -> QuotaLimits {
     QuotaLimits { bytes: None, inodes: Some(limit) }

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::super::records::encode;
 use super::super::{
     Engine, MemoryEngine, MetadataError, Namespace, QuotaLimits, UsageRecord, keys,
 };
 use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
-use crate::types::{FileKind, Ino};
 
 /// Builds limits in which 0 stands for no limit.
 fn limits(bytes: u64, inodes: u64) -> QuotaLimits {

@@ -3,6 +3,8 @@
 use std::fmt::Debug;
 use std::path::PathBuf;
 
+use cairnfs_base::types::{BackendId, FileKind, Ino, cid};
+
 use super::super::records::{OrderRecord, Stored, decode, encode};
 use super::super::{
     BackendRecord, ContentRecord, CopyRecord, CopyState, DentryRecord, EventRecord, InodeRecord,
@@ -10,10 +12,9 @@ use super::super::{
     QueueRecord, Severity, StagedRecord, Stats, TryRecord, UsageRecord, VerifyMethod,
 };
 use super::{at, name};
-use crate::types::{BackendId, FileKind, Ino, cid};
 
 fn golden(version: u8, file: &str) -> PathBuf {
-    let folder = format!("tests/fixtures/golden/records-{version}");
+    let folder = format!("../../tests/fixtures/golden/records-{version}");
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder).join(file)
 }
 

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::runtime::test_seed;
+use cairnfs_base::types::{Cid, FileKind, Ino, cid};
+
 use super::super::{
     Compared, Comparison, MemoryEngine, Namespace, RenameMode, Restoration, SetAttributes, TreeView,
 };
 use super::rows::commit;
 use super::{assert_sound, at, name, node, on_both_engines, tree_over};
-use crate::metadata::restore_points::records::VERSIONS;
-use crate::metadata::{MetadataError, keys};
-use crate::runtime::test_seed;
-use crate::types::{Cid, FileKind, Ino, cid};
+use crate::restore_points::records::VERSIONS;
+use crate::{MetadataError, keys};
 
 /// What the tests compare of one path.
 #[derive(Debug, PartialEq)]
@@ -52,8 +53,7 @@ fn listing_at(tree: &Namespace, number: u64) -> Listing {
 }
 
 fn create_point(tree: &Namespace, schedule: Option<&str>) -> u64 {
-    let kind = schedule
-        .map_or(crate::metadata::PointKind::Periodic, crate::metadata::PointKind::Scheduled);
+    let kind = schedule.map_or(crate::PointKind::Periodic, crate::PointKind::Scheduled);
     let point = tree.points.begin(kind, at(5), || ()).unwrap();
     tree.points.finish(point, &[]).unwrap().number
 }
@@ -173,7 +173,7 @@ fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
 #[test]
 fn every_point_keeps_its_tree_through_random_changes() {
     let rounds = std::env::var("PROPTEST_CASES")
-        .map_or(crate::runtime::test_size(5, 12), |cases| cases.parse().unwrap());
+        .map_or(cairnfs_base::runtime::test_size(5, 12), |cases| cases.parse().unwrap());
     for seed in (0..rounds).map(|round| test_seed().wrapping_add(round)) {
         println!("seed {seed}");
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -323,7 +323,7 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
             for n in 0..3 {
                 let is_done = &is_done;
                 scope.spawn(move || {
-                    for step in (0..crate::runtime::test_size(1500, 5000))
+                    for step in (0..cairnfs_base::runtime::test_size(1500, 5000))
                         .take_while(|_| !is_done.load(Ordering::Relaxed))
                     {
                         let from = name(&format!("{n}-{step}"));
@@ -339,7 +339,8 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
                 });
             }
 
-            let numbers = (0..crate::runtime::test_size(30, 100)).map(|_| create_point(tree, None));
+            let numbers =
+                (0..cairnfs_base::runtime::test_size(30, 100)).map(|_| create_point(tree, None));
             let listings = numbers.map(|number| (number, listing_at(tree, number))).collect();
             is_done.store(true, Ordering::Relaxed);
             listings

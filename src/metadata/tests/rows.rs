@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use cairnfs_base::types::{BackendId, FileKind, Ino, cid};
+
 use super::super::{
     Change, ContentCommit, ContentRecord, CopyRecord, CopyState, EventKind, EventRecord, MarkToken,
     MemoryEngine, MetadataError, Namespace, PinState, StagedRecord, VerifyMethod,
 };
 use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
-use crate::types::{BackendId, FileKind, Ino, cid};
 
 fn create_file(tree: &Namespace, text: &str) -> Ino {
     tree.create(Ino::ROOT, &name(text), &node(FileKind::File)).unwrap().ino

@@ -1,15 +1,16 @@
 //! Methods of [`Namespace`] that shorten the calls which tests make most often.
 
-use crate::metadata::error::MetadataError;
-use crate::metadata::namespace::entries::Removed;
-use crate::metadata::namespace::quota::records::QuotaLimits;
-use crate::metadata::namespace::rename::{EntryName, PolicyEffects, RenameMode};
-use crate::metadata::namespace::snapshots::SnapshotNote;
-use crate::metadata::namespace::tree_copy::{CopyProgress, Restoration, TreeCounts};
-use crate::metadata::open::Namespace;
-use crate::metadata::records::InodeRecord;
-use crate::types::macros::forward;
-use crate::types::{Ino, Name, Timestamp};
+use cairnfs_base::types::macros::forward;
+use cairnfs_base::types::{Ino, Name, Timestamp};
+
+use crate::error::MetadataError;
+use crate::namespace::entries::Removed;
+use crate::namespace::quota::records::QuotaLimits;
+use crate::namespace::rename::{EntryName, PolicyEffects, RenameMode};
+use crate::namespace::snapshots::SnapshotNote;
+use crate::namespace::tree_copy::{CopyProgress, Restoration, TreeCounts};
+use crate::open::Namespace;
+use crate::records::InodeRecord;
 
 forward! {
     Namespace => entries;
@@ -48,7 +49,7 @@ forward! {
 
 impl Namespace {
     /// Renames an entry, and requests no policy walk.
-    pub(crate) fn rename(
+    pub fn rename(
         &self,
         from: (Ino, &Name),
         to: (Ino, &Name),
@@ -74,7 +75,7 @@ impl Namespace {
     }
 
     /// Creates a snapshot of the live directory `top`.
-    pub(crate) fn create_snapshot(
+    pub fn create_snapshot(
         &self,
         name: &Name,
         (top, path): (Ino, &str),

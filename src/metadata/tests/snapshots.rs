@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino, cid};
+
 use super::super::{Change, MemoryEngine, MetadataError, Namespace, QuotaLimits, TreeCounts};
 use super::rows::commit;
 use super::{assert_sound, at, name, node, on_both_engines, tree_over};
-use crate::types::{FileKind, Ino, cid};
 
 type Progress = fn(&TreeCounts) -> Result<(), MetadataError>;
 const IGNORE_PROGRESS: Progress = |_| Ok(());

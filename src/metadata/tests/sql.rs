@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{FileKind, Ino, Name, cid};
 use serde_json::{Value, json};
 
 use super::super::checkpoint::{IsOver, QUESTION_BYTES, QueryResult, SqlError, run_query};
@@ -10,7 +11,6 @@ use super::super::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, Namespace, PinState, VerifyMethod,
 };
 use super::{at, name, node, on_both_engines, tree_over};
-use crate::types::{FileKind, Ino, Name, cid};
 
 fn deadline_after(time: Duration) -> IsOver {
     let until = Instant::now() + time;

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::thread;
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::super::{
     EmbeddedEngine, MemoryEngine, MetadataError, Namespace, NewNode, RenameMode, SetAttributes,
 };
 use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
-use crate::types::{FileKind, Ino};
 
 const FILE: FileKind = FileKind::File;
 const DIRECTORY: FileKind = FileKind::Directory;
@@ -132,7 +133,7 @@ fn listing_returns_stable_entries_once() {
 fn names_are_bytes() {
     on_both_engines(|tree| {
         for bytes in [&b"\xff\xfe"[..], b"new\nline", b" ", &[b'x'; 255]] {
-            let odd = crate::types::Name::new(bytes).unwrap();
+            let odd = cairnfs_base::types::Name::new(bytes).unwrap();
             let created = tree.create(Ino::ROOT, &odd, &node(FILE)).unwrap();
             assert_eq!(tree.lookup(Ino::ROOT, &odd).unwrap().ino, created.ino);
 

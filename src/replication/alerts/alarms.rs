@@ -8,14 +8,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::macros::named_enum;
 use serde::{Deserialize, Serialize};
-
-use crate::types::Timestamp;
-use crate::types::macros::named_enum;
 
 /// Follows a backend's id in the subject of the alarm that is raised when its *whole point*, the
 /// last restore point of which it has all data, cannot advance.
-pub(crate) const WHOLE_POINT_ALARM: &str = "/whole_point";
+pub const WHOLE_POINT_ALARM: &str = "/whole_point";
 
 /// Maximum subjects tracked individually per alarm kind.
 const MAX_SUBJECTS: usize = 128;

@@ -16,25 +16,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Activity, Clock};
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{
+    ContentRecord, CopyState, EventKind, EventRecord, MetadataError, Namespace, Severity,
+};
 use parking_lot::{Condvar, Mutex};
 
 use super::alarms::{Alarm, AlarmKind, Alarms, Fire};
-use crate::metadata::{
-    ContentRecord, CopyState, EventKind, EventRecord, MetadataError, Namespace, Severity,
-};
-use crate::replication::machine::Outcome;
-use crate::runtime::{Activity, Clock};
-use crate::telemetry;
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::machine::Outcome;
 
 /// The kind of the event, and the start of the subject of the notice, for a mass change.
-pub(crate) const MASS_CHANGE: &str = "mass_change";
+pub const MASS_CHANGE: &str = "mass_change";
 
 /// Follows the alarm's kind in the detail of the event that records an alarm.
 const AFTER_ALARM_KIND: &str = ": ";
 
 /// Returns an alarm's own detail from that of its event. A stored event has no field for the kind.
-pub(crate) fn without_alarm_kind(event_detail: &str) -> &str {
+pub fn without_alarm_kind(event_detail: &str) -> &str {
     event_detail.split_once(AFTER_ALARM_KIND).map_or(event_detail, |(_, detail)| detail)
 }
 
@@ -297,7 +297,7 @@ impl Events {
     }
 
     /// Like [`Events::new`]; every event counts as `activity`.
-    pub(crate) fn with_activity(
+    pub fn with_activity(
         namespace: Arc<Namespace>,
         clock: Arc<dyn Clock>,
         activity: Activity,
@@ -330,7 +330,7 @@ impl Events {
 
     /// Records a `mass_change` warning, and sends it to the hooks once. It raises no alarm, because
     /// the change may be intended. [`EventKind`] and [`AlarmKind`] are released, and cannot grow.
-    pub(crate) fn warn_of_mass_change(&self, point: &str, detail: &str) {
+    pub fn warn_of_mass_change(&self, point: &str, detail: &str) {
         let Some(inner) = &self.inner else { return };
         let since = inner.clock.now();
         let subject = format!("{MASS_CHANGE}/{point}");
@@ -342,7 +342,7 @@ impl Events {
     }
 
     /// Records an event as a warning, whatever the usual severity of its kind.
-    pub(crate) fn warn(&self, kind: EventKind, subject: &str, detail: &str) {
+    pub fn warn(&self, kind: EventKind, subject: &str, detail: &str) {
         if let Some(inner) = &self.inner {
             let event = EventRecord::new(inner.clock.now(), kind, subject).detail(detail);
             inner.emit(EventRecord { severity: Severity::Warning, ..event });

@@ -5,18 +5,19 @@
 
 use std::time::Duration;
 
-use crate::metadata::{Holders, Namespace};
-use crate::replication::backend::status::BackendStatus;
-use crate::replication::machine::{DomainSet, Locations};
-use crate::replication::policy::Policy;
-use crate::types::input::duration::format_duration;
-use crate::types::{Timestamp, counted};
+use cairnfs_base::types::input::duration::format_duration;
+use cairnfs_base::types::{Timestamp, counted};
+use cairnfs_metadata::{Holders, Namespace};
+
+use crate::backend::status::BackendStatus;
+use crate::machine::{DomainSet, Locations};
+use crate::policy::Policy;
 
 /// Maximum length of a [`short_cause`], in characters.
 const MAX_CAUSE_CHARS: usize = 100;
 
 /// The state and settings that determine the effect of an outage.
-pub(crate) struct OutageContext<'a> {
+pub struct OutageContext<'a> {
     pub namespace: &'a Namespace,
     pub locations: &'a Locations,
     /// The volume's policy. Policies of single directories are not considered.
@@ -114,7 +115,7 @@ impl OutageContext<'_> {
 }
 
 /// Formats a duration, without its seconds from one minute on.
-pub(crate) fn rough(duration: Duration) -> String {
+pub fn rough(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let seconds = if seconds < 60 { seconds } else { seconds - seconds % 60 };
     format_duration(Duration::from_secs(seconds))
@@ -147,7 +148,7 @@ fn short_cause(message: &str) -> String {
 }
 
 /// Like [`short_cause`], followed by the message's hint if it has one.
-pub(crate) fn cause_and_hint(message: &str) -> String {
+pub fn cause_and_hint(message: &str) -> String {
     let (_, hint) = split_hint(message);
     match hint {
         Some(hint) => format!("{}; {hint}", short_cause(message)),

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::backends::{BackendError, ErrorKind};
-use crate::replication::error::ReplicationError;
-use crate::runtime::{Bridge, Cancel};
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::runtime::{Bridge, Cancel};
+
+use crate::error::ReplicationError;
 
 /// A call is abandoned once it has stalled for this many times its timeout.
 const STALL_FACTOR: u32 = 20;

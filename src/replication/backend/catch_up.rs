@@ -9,12 +9,13 @@
 
 use std::collections::HashMap;
 
-use crate::backends::Scrub;
-use crate::metadata::{ContentRecord, CopyState};
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Job, Locations, Plan};
-use crate::replication::replicator::Replicator;
-use crate::types::{BackendId, Cid};
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, CopyState};
+
+use crate::error::ReplicationError;
+use crate::machine::{Job, Locations, Plan};
+use crate::replicator::Replicator;
 
 /// Number of contents that are waited for at a time.
 const WINDOW: usize = 512;
@@ -34,7 +35,7 @@ enum RemainingWork {
 
 /// One pass over all contents, which waits for each to be complete on one backend. Call
 /// [`CatchUp::step`] until the pass is finished.
-pub(crate) struct CatchUp<'c> {
+pub struct CatchUp<'c> {
     replicator: &'c Replicator,
     id: &'c BackendId,
     /// The last content that has been listed.

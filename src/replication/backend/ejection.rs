@@ -3,13 +3,12 @@
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::{BackendError, Condition, marker_at};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use uuid::Uuid;
 
-use crate::backends::{BackendError, Condition, marker_at};
-
 /// A removable disk that the user has ejected, and that may still be plugged in.
-pub(crate) struct Ejection {
+pub struct Ejection {
     path: PathBuf,
     /// The id in the *marker*, the file that identifies a backend. It tells this disk from another
     /// at the same path.

@@ -13,22 +13,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use cairnfs_backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
+use cairnfs_backends::{
+    Backend, BackendError, BackendSpec, Condition, ErrorKind, JournalStore, kind_named,
+};
+use cairnfs_base::runtime::{Cancel, TransferWindow};
+use cairnfs_base::types::Timestamp;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::ejection::Ejection;
 use super::write_gate::{GateState, WriteGate};
-use crate::backends::wrap::{Meter, ReadOnly, Spending, Wrapped};
-use crate::backends::{
-    Backend, BackendError, BackendSpec, Condition, ErrorKind, JournalStore, kind_named,
-};
-use crate::replication::gc::tracker::Tracker;
-use crate::replication::machine::{BackendTable, Facts};
-use crate::replication::send::throttle::Throttle;
-use crate::replication::send::upload_limit::UploadLimit;
-use crate::runtime::{Cancel, TransferWindow};
-use crate::types::Timestamp;
+use crate::gc::tracker::Tracker;
+use crate::machine::{BackendTable, Facts};
+use crate::send::throttle::Throttle;
+use crate::send::upload_limit::UploadLimit;
 
 /// Prefetches are held back so that the reads in flight from one backend end in about this time.
 const DOWNLOAD_TIME: Duration = Duration::from_secs(5);

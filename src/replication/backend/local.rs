@@ -12,13 +12,12 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-
-use crate::backends::{
+use cairnfs_backends::{
     Backend, BackendError, Capabilities, ErrorKind, Layout, ListPage, Presence, Usage, check,
 };
-use crate::metadata::{Engine, MetadataError};
-use crate::store::{IndexChange, LocalStore, StoreError};
-use crate::types::{Block, Cid};
+use cairnfs_base::types::{Block, Cid};
+use cairnfs_metadata::{Engine, MetadataError};
+use cairnfs_store::{IndexChange, LocalStore, StoreError};
 
 /// Upper bound on the blocks in a listing page.
 const MAX_PAGE_BLOCKS: usize = 10_000;
@@ -280,10 +279,11 @@ impl Backend for LocalBackend {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_backends::conformance;
+    use cairnfs_metadata::MemoryEngine;
+    use cairnfs_store::{MemoryIndex, StoreOptions};
+
     use super::*;
-    use crate::backends::conformance;
-    use crate::metadata::MemoryEngine;
-    use crate::store::{MemoryIndex, StoreOptions};
 
     #[tokio::test]
     async fn local_store_passes_backend_conformance() {

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_backends::{Notice, Topic};
+use cairnfs_base::types::BackendId;
 use parking_lot::Mutex;
 
-use crate::backends::{Notice, Topic};
-use crate::replication::error::ReplicationError;
-use crate::types::BackendId;
+use crate::error::ReplicationError;
 
 /// Consecutive failures of garbage collection after which the user gets a notice.
 const COLLECTION_FAILURE_LIMIT: u32 = 2;

@@ -8,16 +8,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_named, wrap};
+use cairnfs_base::runtime::{Shutdown, Worker};
+use cairnfs_base::types::BackendId;
 use parking_lot::Mutex;
 
 use super::status::BackendState;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind, kind_named, wrap};
-use crate::replication::backend::registry::ProbeTarget;
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::apart;
-use crate::replication::shared::Shared;
-use crate::runtime::{Shutdown, Worker};
-use crate::types::BackendId;
+use crate::backend::registry::ProbeTarget;
+use crate::error::ReplicationError;
+use crate::machine::apart;
+use crate::shared::Shared;
 
 /// The interval between full probes of an idle volume's backends.
 const IDLE_FULL_PROBE_INTERVAL: Duration = Duration::from_hours(24);

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, Price};
+use cairnfs_base::runtime::TransferWindow;
+use cairnfs_base::types::{BackendId, Timestamp};
 use tokio::sync::Semaphore;
 
 use super::entry::Entry;
 use super::status::BackendState;
-use crate::backends::{Backend, Price};
-use crate::replication::machine::{Holds, Member, Source, Trust, order};
-use crate::runtime::TransferWindow;
-use crate::types::{BackendId, Timestamp};
+use crate::machine::{Holds, Member, Source, Trust, order};
 
 /// A candidate backend for reading a block.
 #[derive(Clone)]
-pub(crate) struct ReadSource {
+pub struct ReadSource {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
     /// Delay before the block is also requested from the next source. Such *hedged* requests are
@@ -44,7 +44,7 @@ impl ReadSource {
 }
 
 /// Counts a read as in flight until dropped.
-pub(crate) struct ReadGuard(Arc<AtomicU32>);
+pub struct ReadGuard(Arc<AtomicU32>);
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {

@@ -15,6 +15,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cairnfs_backends::journal::vote::Term;
+use cairnfs_backends::{
+    Backend, BackendError, BackendSpec, Condition, ErrorKind, Micros, Notice, PlaceSettings, Usage,
+    open_in,
+};
+use cairnfs_base::runtime::{Activity, Cancel, Clock};
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::BackendRecord;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use uuid::Uuid;
 
@@ -24,27 +32,19 @@ use super::maintenance_failures::MaintenanceFailures;
 use super::read_source::{ReadCandidate, ReadSource, in_read_order};
 use super::status::{BackendState, BackendStatus};
 use super::write_gate::GateState;
-use crate::backends::journal::vote::Term;
-use crate::backends::{
-    Backend, BackendError, BackendSpec, Condition, ErrorKind, Micros, Notice, PlaceSettings, Usage,
-    open_in,
-};
-use crate::metadata::BackendRecord;
-use crate::replication::fetch::replica_locations::ReplicaLocations;
-use crate::replication::follow::peers::Peers;
-use crate::replication::gc::tracker::Tracker;
-use crate::replication::machine::{
+use crate::fetch::replica_locations::ReplicaLocations;
+use crate::follow::peers::Peers;
+use crate::gc::tracker::Tracker;
+use crate::machine::{
     BackendAccess, BackendTable, DomainSet, Locations, Member, MonthlyUsage, ReadFault, Waiter,
 };
-use crate::replication::ownership::Ownership;
-use crate::replication::policy::Policy;
-use crate::replication::voting::state::Voting;
-use crate::runtime::{Activity, Cancel, Clock};
-use crate::types::BackendId;
+use crate::ownership::Ownership;
+use crate::policy::Policy;
+use crate::voting::state::Voting;
 
 /// The state of a change whose acknowledgement is waiting for replicas.
 #[derive(Clone, Copy)]
-pub(crate) struct WaitProgress {
+pub struct WaitProgress {
     /// Whether at least one backend has the change.
     pub is_on_backend: bool,
     /// Whether the wait has reached its deadline or has been cut short.
@@ -70,8 +70,8 @@ pub struct Registry {
     is_passive: AtomicBool,
     peers: OnceLock<Arc<dyn Peers>>,
     /// The state of a cluster's *voting stores*, which are the nodes' own disks.
-    pub(crate) voting: Voting,
-    pub(in crate::replication) maintenance_failures: MaintenanceFailures,
+    pub voting: Voting,
+    pub(crate) maintenance_failures: MaintenanceFailures,
 }
 
 /// A backend that is due for a probe.
@@ -108,7 +108,7 @@ fn refuse_alias(
 }
 
 /// Returns the error for a backend that is an alias of `other`.
-pub(crate) fn alias_error(other: &BackendId) -> BackendError {
+pub fn alias_error(other: &BackendId) -> BackendError {
     let text = format!(
         "its URL points to backend \"{other}\" (same marker id); check the path and what is mounted there"
     );
@@ -138,56 +138,56 @@ impl Registry {
     }
 
     /// Makes this the session of a follower, which originates no change to backends or metadata.
-    pub(crate) fn set_following(&self) {
+    pub fn set_following(&self) {
         self.set_passive();
         self.is_following.store(true, Ordering::Release);
     }
 
     /// Makes this a session that does not compare its history with the backends'. Another node is
     /// expected to write to them, which is no reason to distrust their replicas.
-    pub(crate) fn set_passive(&self) {
+    pub fn set_passive(&self) {
         self.forbid_writes();
         self.is_passive.store(true, Ordering::Release);
     }
 
-    pub(crate) fn is_passive(&self) -> bool {
+    pub fn is_passive(&self) -> bool {
         self.is_passive.load(Ordering::Acquire)
     }
 
-    pub(crate) fn is_following(&self) -> bool {
+    pub fn is_following(&self) -> bool {
         self.is_following.load(Ordering::Acquire)
     }
 
     /// Returns the cell for this leader's election term. Set it before adding backends.
-    pub(crate) fn term(&self) -> &OnceLock<Term> {
+    pub fn term(&self) -> &OnceLock<Term> {
         &self.gate.term
     }
 
-    pub(crate) fn set_peers(&self, peers: Arc<dyn Peers>) {
+    pub fn set_peers(&self, peers: Arc<dyn Peers>) {
         self.peers.get_or_init(|| peers);
     }
 
     /// Returns the other nodes, if the volume is mounted in a cluster.
-    pub(crate) fn peers(&self) -> Option<&Arc<dyn Peers>> {
+    pub fn peers(&self) -> Option<&Arc<dyn Peers>> {
         self.peers.get()
     }
 
     /// Returns the [`Waiter`] that decides whether an acknowledgement keeps waiting for replicas.
     /// In a cluster, a change that no backend has is *stranded*, and is never acknowledged.
-    pub(crate) fn waiter(&self, policy: &Policy, progress: WaitProgress) -> Waiter {
+    pub fn waiter(&self, policy: &Policy, progress: WaitProgress) -> Waiter {
         let WaitProgress { is_on_backend, is_late } = progress;
         let would_be_stranded = !is_on_backend && self.peers().is_some();
         Waiter { on_degraded: policy.on_degraded, is_late, would_be_stranded }
     }
 
     /// Returns the backends that are open and not down.
-    pub(crate) fn reachable(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
+    pub fn reachable(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
         let open = |spec: BackendSpec| self.get(&spec.id).map(|backend| (spec.id, backend));
         self.specs().into_iter().filter_map(open).collect()
     }
 
     /// Returns the volume's activity tracker. Backend reads and state changes count as activity.
-    pub(crate) fn activity(&self) -> &Activity {
+    pub fn activity(&self) -> &Activity {
         &self.activity
     }
 
@@ -201,19 +201,19 @@ impl Registry {
     }
 
     /// Returns whether this session writes to backends, only reads them, or is fenced.
-    pub(crate) fn access(&self) -> BackendAccess {
+    pub fn access(&self) -> BackendAccess {
         self.backend_table.read().access()
     }
 
     /// Makes this a session that never writes to a backend. Call it before adding backends.
-    pub(crate) fn forbid_writes(&self) {
+    pub fn forbid_writes(&self) {
         self.gate.read_only.get_or_init(|| ());
         self.backend_table.write().set_access(BackendAccess::Read);
     }
 
     /// Ends the session's writes, and stops counting copies on backends. Returns false if it was
     /// already fenced.
-    pub(crate) fn fence(&self, reason: String) -> bool {
+    pub fn fence(&self, reason: String) -> bool {
         let is_first = self.gate.fenced.set(reason).is_ok();
         if is_first {
             // A cluster's next leader continues this history, and keeps its replicas.
@@ -225,21 +225,21 @@ impl Registry {
         is_first
     }
 
-    pub(crate) fn is_fenced(&self) -> bool {
+    pub fn is_fenced(&self) -> bool {
         self.gate.fenced.get().is_some()
     }
 
-    pub(crate) fn fence_reason(&self) -> Option<String> {
+    pub fn fence_reason(&self) -> Option<String> {
         self.gate.fenced.get().cloned()
     }
 
     /// Returns the reason why this session may not write to its backends, if any.
-    pub(crate) fn write_refusal(&self) -> Option<String> {
+    pub fn write_refusal(&self) -> Option<String> {
         self.gate.refusal()
     }
 
     /// Fails in a fenced session, which must acknowledge nothing.
-    pub(crate) fn refuse_if_fenced(&self) -> Result<(), BackendError> {
+    pub fn refuse_if_fenced(&self) -> Result<(), BackendError> {
         match self.gate.refusal() {
             Some(refusal) if self.is_fenced() => {
                 Err(BackendError::new(ErrorKind::ReadOnly, refusal))
@@ -249,7 +249,7 @@ impl Registry {
     }
 
     /// Marks a backend's replicas as suspect. Returns its record for the caller to persist.
-    pub(crate) fn distrust(&self, id: &BackendId) -> Option<BackendRecord> {
+    pub fn distrust(&self, id: &BackendId) -> Option<BackendRecord> {
         let mut entries = self.entries.write();
         entries.get_mut(id)?.renew_paced(&self.backend_table);
         let mut backend_table = self.backend_table.write();
@@ -265,13 +265,13 @@ impl Registry {
     }
 
     /// Returns the marker id of each backend that has one.
-    pub(crate) fn markers(&self) -> BTreeMap<BackendId, Uuid> {
+    pub fn markers(&self) -> BTreeMap<BackendId, Uuid> {
         let entries = self.entries.read();
         entries.iter().filter_map(|(id, entry)| Some((id.clone(), entry.marker?))).collect()
     }
 
     /// Checks that a reopened backend is not an alias, and classifies a failure to open it.
-    pub(crate) fn admit(
+    pub fn admit(
         &self,
         id: &BackendId,
         opened: Result<Arc<dyn Backend>, BackendError>,
@@ -335,11 +335,7 @@ impl Registry {
     }
 
     /// Replaces a backend's handle, and keeps its URL. Without a new handle, a probe opens one.
-    pub(crate) fn replace_handle(
-        &self,
-        id: &BackendId,
-        backend: Result<Arc<dyn Backend>, BackendError>,
-    ) {
+    pub fn replace_handle(&self, id: &BackendId, backend: Result<Arc<dyn Backend>, BackendError>) {
         let backend = self.admit(id, backend);
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };
@@ -362,18 +358,18 @@ impl Registry {
     }
 
     /// Returns whether the volume has a backend named `id`.
-    pub(crate) fn contains(&self, id: &BackendId) -> bool {
+    pub fn contains(&self, id: &BackendId) -> bool {
         self.entries.read().contains_key(id)
     }
 
     /// Returns a snapshot of all *locations*: the backends and the local store.
-    pub(crate) fn locations(&self) -> Arc<Locations> {
+    pub fn locations(&self) -> Arc<Locations> {
         self.backend_table.read().locations()
     }
 
     /// Returns the backends that are open and not down, in read order for a block of `bytes` bytes.
     /// See `machine::order`.
-    pub(crate) fn sources(
+    pub fn sources(
         &self,
         bytes: u64,
         replicas: &ReplicaLocations,
@@ -395,7 +391,7 @@ impl Registry {
     }
 
     /// Records the size and latency of a successful, verified read.
-    pub(crate) fn note_read(&self, id: &BackendId, bytes: u64, latency: Duration) {
+    pub fn note_read(&self, id: &BackendId, bytes: u64, latency: Duration) {
         self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
@@ -447,7 +443,7 @@ impl Registry {
         true
     }
 
-    pub(crate) fn state(&self, id: &BackendId) -> Option<BackendState> {
+    pub fn state(&self, id: &BackendId) -> Option<BackendState> {
         self.backend_table.read().get(id).map(|member| member.health.state)
     }
 
@@ -457,7 +453,7 @@ impl Registry {
     }
 
     /// Returns the notices of the backends that have been opened.
-    pub(crate) fn notices(&self) -> Vec<(BackendId, Notice)> {
+    pub fn notices(&self) -> Vec<(BackendId, Notice)> {
         let mut collected = self.maintenance_failures.notices();
         for (id, entry) in self.entries.read().iter() {
             let notices = entry.backend.as_ref().map(|backend| backend.notices());
@@ -489,7 +485,7 @@ impl Registry {
     }
 
     /// Returns the file data uploaded since the start, including parts of unfinished files.
-    pub(crate) fn uploaded_bytes(&self) -> u64 {
+    pub fn uploaded_bytes(&self) -> u64 {
         let uploaded = |entry: &Entry| entry.upload_limit.uploaded.load(Ordering::Relaxed);
         self.entries.read().values().map(uploaded).sum()
     }
@@ -502,7 +498,7 @@ impl Registry {
 
     /// Returns the bytes that a backend with packs stores, garbage included, or else `estimate`. It
     /// also works for a backend that is down.
-    pub(crate) fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
+    pub fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
         let backend = self.entries.read().get(id).and_then(|entry| entry.backend.clone());
         let layout = backend.as_deref().and_then(Backend::pack_layout);
         layout.map_or(estimate, |layout| layout.stored_bytes(estimate))
@@ -549,7 +545,7 @@ impl Registry {
     }
 
     /// Returns the settings of every backend.
-    pub(crate) fn settings(&self) -> Vec<(BackendId, PlaceSettings)> {
+    pub fn settings(&self) -> Vec<(BackendId, PlaceSettings)> {
         let backend_table = self.backend_table.read();
         backend_table.members().map(|(id, member)| (id.clone(), member.settings.clone())).collect()
     }
@@ -640,7 +636,7 @@ impl Registry {
     }
 
     /// Sets or clears the user's read-only flag. Returns false if the backend is unknown.
-    pub(crate) fn set_read_only(&self, id: &BackendId, read_only: bool) -> bool {
+    pub fn set_read_only(&self, id: &BackendId, read_only: bool) -> bool {
         let entries = self.entries.write();
         let Some(entry) = entries.get(id) else { return false };
         entry.set_read_only(read_only);
@@ -652,14 +648,14 @@ impl Registry {
     }
 
     /// Returns the spec to open a backend with, made read-only if writes are forbidden.
-    pub(crate) fn spec_of(&self, id: &BackendId) -> Option<BackendSpec> {
+    pub fn spec_of(&self, id: &BackendId) -> Option<BackendSpec> {
         let entries = self.entries.read();
         entries.get(id).map(Entry::effective_spec)
     }
 
     /// Reports a failed call to the circuit breaker. Errors that say nothing about the backend's
     /// health, such as a missing block or an invalid request, are ignored.
-    pub(crate) fn failed(&self, id: &BackendId, error: &BackendError) {
+    pub fn failed(&self, id: &BackendId, error: &BackendError) {
         self.record_failure(id, error, FailedCall::Other);
     }
 
@@ -674,7 +670,7 @@ impl Registry {
 
     /// Takes a backend out of service until [`Self::end_ejection`]. If it was open, `last_use` gets
     /// its handle before that stops working.
-    pub(crate) fn eject(
+    pub fn eject(
         &self,
         id: &BackendId,
         ejection: Ejection,
@@ -696,12 +692,12 @@ impl Registry {
         revoked.cancel();
     }
 
-    pub(crate) fn ejection(&self, id: &BackendId) -> Option<Arc<Ejection>> {
+    pub fn ejection(&self, id: &BackendId) -> Option<Arc<Ejection>> {
         self.entries.read().get(id)?.ejection.clone()
     }
 
     /// Opens a backend again, unless its disk is ejected and still plugged in. Blocks.
-    pub(crate) fn open(
+    pub fn open(
         &self,
         spec: &BackendSpec,
         cache_dir: Option<&Path>,
@@ -715,7 +711,7 @@ impl Registry {
         open_in(spec, create, cache_dir)
     }
 
-    pub(crate) fn end_ejection(&self, id: &BackendId) {
+    pub fn end_ejection(&self, id: &BackendId) {
         if let Some(entry) = self.entries.write().get_mut(id) {
             entry.ejection = None;
         }
@@ -723,17 +719,17 @@ impl Registry {
 
     /// Returns how long a removable disk has been unplugged or ejected. Returns `None` once it is
     /// *overdue*: absent for longer than it is allowed to be.
-    pub(crate) fn unplugged_for(&self, id: &BackendId) -> Option<Duration> {
+    pub fn unplugged_for(&self, id: &BackendId) -> Option<Duration> {
         self.backend_table.read().get(id)?.unplugged_for(self.clock.now())
     }
 
     /// Returns whether a backend is an unplugged removable disk that is not overdue.
-    pub(crate) fn is_unplugged(&self, id: &BackendId) -> bool {
+    pub fn is_unplugged(&self, id: &BackendId) -> bool {
         self.unplugged_for(id).is_some()
     }
 
     /// Returns whether a removable disk is unplugged, and no other backend delays replication.
-    pub(crate) fn awaits_only_disks(&self) -> bool {
+    pub fn awaits_only_disks(&self) -> bool {
         let locations = self.locations();
         let (unplugged, others): (Vec<_>, Vec<_>) =
             locations.all.iter().partition(|location| self.is_unplugged(&location.id));
@@ -746,7 +742,7 @@ impl Registry {
     }
 
     /// Like [`Registry::failed`], for a call that was verifying a replica.
-    pub(crate) fn verification_failed(&self, id: &BackendId, error: &BackendError) {
+    pub fn verification_failed(&self, id: &BackendId, error: &BackendError) {
         let is_throttled = error.kind == ErrorKind::Throttled;
         let call = if is_throttled { FailedCall::Other } else { FailedCall::Verification };
         self.record_failure(id, error, call);

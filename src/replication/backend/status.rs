@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_backends::{Micros, PlaceSettings, Usage};
+use cairnfs_base::types::{BackendId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::backends::{Micros, PlaceSettings, Usage};
-use crate::replication::machine::backend::monthly_usage::MonthlyUsage;
-use crate::types::{BackendId, Timestamp};
+use crate::machine::backend::monthly_usage::MonthlyUsage;
 
 /// A backend's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,11 +7,10 @@
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-
-use crate::backends::journal::vote::Term;
-use crate::backends::wrap::{Around, Attempt, Operation};
-use crate::backends::{BackendError, ErrorKind};
-use crate::runtime::Cancel;
+use cairnfs_backends::journal::vote::Term;
+use cairnfs_backends::wrap::{Around, Attempt, Operation};
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::runtime::Cancel;
 
 /// The conditions that block writes. Once set, each lasts for the rest of the session.
 #[derive(Debug, Default)]

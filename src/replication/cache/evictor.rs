@@ -24,25 +24,25 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::Presence;
+use cairnfs_base::content::{inline_block, parse_node};
+use cairnfs_base::runtime::{Cancel, failpoint};
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{BackendId, Cid, SegmentId, Timestamp, cid};
+use cairnfs_metadata::{ContentRecord, Namespace};
+use cairnfs_store::{CollectReport, Collection, LocalStore, Staging, StoreError};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use super::kept::KeptPaths;
 use super::local_blocks::{LocalBlocks, StoredBlock};
 use super::lru::{LruEntry, LruHeap};
-use crate::backends::Presence;
-use crate::content::{inline_block, parse_node};
-use crate::metadata::{ContentRecord, Namespace};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::fetch::contents::fetch_each;
-use crate::replication::gc::Mark;
-use crate::replication::machine::{Content, Dirty};
-use crate::replication::replicator::Replicator;
-use crate::replication::shared::Shared;
-use crate::runtime::{Cancel, failpoint};
-use crate::store::{CollectReport, Collection, LocalStore, Staging, StoreError};
-use crate::telemetry;
-use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
+use crate::error::{ReplicationError, Result};
+use crate::fetch::contents::fetch_each;
+use crate::gc::Mark;
+use crate::machine::{Content, Dirty};
+use crate::replicator::Replicator;
+use crate::shared::Shared;
 
 /// Returns the store files that hold *staged* data, which has been written to open files but not
 /// committed yet. No collection may remove them.
@@ -158,7 +158,7 @@ impl Evictor {
     }
 
     /// Stops evicting, and waits for the pass in progress.
-    pub(crate) fn suspend(&self) {
+    pub fn suspend(&self) {
         *self.suspended.lock() = true;
     }
 
@@ -206,7 +206,7 @@ impl Evictor {
 
     /// Evicts as much of these contents as is safe, and requests verification for the rest. Returns
     /// the bytes evicted.
-    pub(crate) fn evict(&self, roots: &HashSet<Cid>) -> Result<u64> {
+    pub fn evict(&self, roots: &HashSet<Cid>) -> Result<u64> {
         let suspended = self.suspended.lock();
         self.store.sync_appended()?;
         self.store.close_open_pack();
@@ -226,7 +226,7 @@ impl Evictor {
     }
 
     /// Returns the contents whose replica a backend confirms now.
-    pub(crate) fn on_backends(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>> {
+    pub fn on_backends(&self, roots: &HashSet<Cid>) -> Result<HashSet<Cid>> {
         let holders = |_: &Cid, record: &ContentRecord| {
             let backends = record.good_copies().map(|copy| copy.backend.clone());
             backends.filter(|id| !id.is_local()).collect()
@@ -240,7 +240,7 @@ impl Evictor {
     ///
     /// Unlike eviction, this needs only one backend that confirms each content. Blocks that are
     /// shared with a content without any replica stay.
-    pub(crate) fn discard(&self, roots: &HashSet<Cid>) -> Result<()> {
+    pub fn discard(&self, roots: &HashSet<Cid>) -> Result<()> {
         let shared = &self.shared;
         if roots.is_empty() || !shared.registry.is_local_cache() {
             return Ok(());
@@ -296,17 +296,17 @@ impl Evictor {
 
     /// Returns whether any leaf of a content is cached. Nodes do not count: they can stay after all
     /// leaves have been evicted.
-    pub(crate) fn has_data(&self, root: &Cid) -> Result<bool> {
+    pub fn has_data(&self, root: &Cid) -> Result<bool> {
         Ok(!self.local_blocks(root)?.leaves.is_empty())
     }
 
     /// Returns whether every block of a content is cached.
-    pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool> {
+    pub fn has_all_data(&self, root: &Cid) -> Result<bool> {
         Ok(self.missing_blocks(root)?.is_empty())
     }
 
     /// Returns the roots of the parts of a content that the local store lacks.
-    pub(crate) fn missing_blocks(&self, root: &Cid) -> Result<Vec<Cid>> {
+    pub fn missing_blocks(&self, root: &Cid) -> Result<Vec<Cid>> {
         Ok(self.local_blocks(root)?.missing)
     }
 
@@ -314,7 +314,7 @@ impl Evictor {
     ///
     /// # Errors
     /// Fails with `NoSpace` if nothing more can be evicted.
-    pub(crate) fn warm(&self, roots: &[Cid], cancel: &Cancel) -> Result<()> {
+    pub fn warm(&self, roots: &[Cid], cancel: &Cancel) -> Result<()> {
         let mut remaining = roots.to_vec();
         let mut least_missing = usize::MAX;
         let mut attempts = 0;

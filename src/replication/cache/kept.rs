@@ -8,11 +8,10 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{MetadataError, Namespace, Note};
+use cairnfs_store::MarkSet;
 use serde::{Deserialize, Serialize};
-
-use crate::metadata::{MetadataError, Namespace, Note};
-use crate::store::MarkSet;
-use crate::types::{FileKind, Ino, Name};
 
 /// The filter of kept contents is sized for this many times the number of contents in the volume,
 /// because a false positive keeps a file that could be evicted.
@@ -57,7 +56,7 @@ impl KeptName {
 /// The kept files and folders. They are identified by inode, so they stay kept when they are
 /// renamed.
 #[derive(Debug, Default)]
-pub(crate) struct KeptPaths(pub BTreeSet<Ino>);
+pub struct KeptPaths(pub BTreeSet<Ino>);
 
 impl KeptPaths {
     /// Loads the list, without the files and folders that no longer exist.

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use crate::store::Location;
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
+use cairnfs_store::Location;
 
 /// A block in the local store.
 pub(super) struct StoredBlock {

@@ -4,7 +4,7 @@
 
 use std::collections::BinaryHeap;
 
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
 
 /// A pin and the time of its last use. Entries are ordered by that time, so that the heap drops the
 /// most recent one first.

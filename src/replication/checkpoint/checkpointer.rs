@@ -28,6 +28,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown, Worker};
+use cairnfs_base::types::{BackendId, Cid, VolumeId, WriterId};
+use cairnfs_metadata::checkpoint::{FileEntry, Manifest};
+use cairnfs_metadata::{JournalCover, Namespace, Note};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -38,20 +43,15 @@ use self::write::WrittenCheckpoint;
 use super::local_manifests::{highest_local, newest_local};
 use super::remote_check::RemoteChecks;
 use super::transfer::Source;
-use crate::backends::BackendSpec;
-use crate::metadata::checkpoint::{FileEntry, Manifest};
-use crate::metadata::{JournalCover, Namespace, Note};
-use crate::replication::alerts::events::Events;
-use crate::replication::backend::registry::Registry;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{BackendNote, Conflict, Conflicts, Head, LocalHistory, Version};
-use crate::replication::journal::streams::Streams;
-use crate::replication::machine::BackendAccess;
-use crate::replication::ownership::Ownership;
-use crate::replication::policy::Policy;
-use crate::replication::send::deadline::LevelDeadline;
-use crate::runtime::{Bridge, Clock, Shutdown, Worker};
-use crate::types::{BackendId, Cid, VolumeId, WriterId};
+use crate::alerts::events::Events;
+use crate::backend::registry::Registry;
+use crate::error::{ReplicationError, Result};
+use crate::history::{BackendNote, Conflict, Conflicts, Head, LocalHistory, Version};
+use crate::journal::streams::Streams;
+use crate::machine::BackendAccess;
+use crate::ownership::Ownership;
+use crate::policy::Policy;
+use crate::send::deadline::LevelDeadline;
 
 /// Interval at which waiters recheck the state of the backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,7 +61,7 @@ const PERIODIC_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) const INHERITED: &str = "inherited";
 
 /// The writer session that a checkpointer works for.
-pub(crate) struct Session {
+pub struct Session {
     /// The session's claims on the backends.
     pub ownership: Arc<Ownership>,
     /// The previous session of this volume directory.
@@ -80,7 +80,7 @@ pub(crate) struct Session {
 }
 
 /// The services on which a checkpointer's background work runs.
-pub(crate) struct CheckpointerRuntime {
+pub struct CheckpointerRuntime {
     pub bridge: Bridge,
     pub clock: Arc<dyn Clock>,
     pub shutdown: Shutdown,
@@ -312,7 +312,7 @@ impl Checkpointer {
     }
 
     /// Like [`Checkpointer::start`], for a session that the caller has prepared.
-    pub(crate) fn start_session(
+    pub fn start_session(
         namespace: Arc<Namespace>,
         registry: Arc<Registry>,
         policy: Policy,
@@ -384,7 +384,7 @@ impl Checkpointer {
 
     /// Notes that a caller waits for the checkpoint `sequence`, so that no backend delays its
     /// upload in order to save requests.
-    pub(in crate::replication) fn note_awaited(&self, sequence: u64) {
+    pub(crate) fn note_awaited(&self, sequence: u64) {
         let mut state = self.state.lock();
         if state.awaited < sequence {
             state.awaited = sequence;
@@ -493,32 +493,32 @@ impl Checkpointer {
     }
 
     /// Returns the folder of the local checkpoints.
-    pub(crate) fn dir(&self) -> &Path {
+    pub fn dir(&self) -> &Path {
         &self.options.dir
     }
 
-    pub(crate) fn policy(&self) -> Policy {
+    pub fn policy(&self) -> Policy {
         self.state.lock().policy.clone()
     }
 
-    pub(crate) fn history(&self) -> LocalHistory {
+    pub fn history(&self) -> LocalHistory {
         self.state.lock().history.clone()
     }
 
     /// Returns the unresolved conflicts, oldest first.
-    pub(crate) fn conflicts(&self) -> Vec<Conflict> {
+    pub fn conflicts(&self) -> Vec<Conflict> {
         self.diverged_heads().into_iter().filter(|conflict| !conflict.is_leftover).collect()
     }
 
     /// Returns the heads that the local history does not contain, oldest first. Unlike
     /// [`Self::conflicts`], it includes those marked [`Conflict::is_leftover`].
-    pub(crate) fn diverged_heads(&self) -> Vec<Conflict> {
+    pub fn diverged_heads(&self) -> Vec<Conflict> {
         // A follower's folder may still have the conflicts of its time as the writer.
         if self.registry.is_following() { Vec::new() } else { self.conflicts.list() }
     }
 
     /// Stops writing checkpoints, and waits for the one in progress.
-    pub(crate) fn suspend(&self) {
+    pub fn suspend(&self) {
         let mut state = self.state.lock();
         state.suspended = true;
         self.changed.wait_while(&mut state, |state| state.is_writing);
@@ -526,14 +526,14 @@ impl Checkpointer {
 
     /// Makes `head` the newest checkpoint of a follower, which writes none of its own. Its status
     /// then shows that checkpoint.
-    pub(crate) fn show(&self, head: &Head) {
+    pub fn show(&self, head: &Head) {
         let mut state = self.state.lock();
         state.manifest = Some(Arc::clone(&head.manifest));
         state.manifest_cid = Some(head.cid);
     }
 
     /// Resolves a conflict in favour of the local tree, by making the other head an ancestor.
-    pub(crate) fn discard(&self, conflict: &Conflict) -> Result<()> {
+    pub fn discard(&self, conflict: &Conflict) -> Result<()> {
         let history = {
             let mut state = self.state.lock();
             state.history.merge(&conflict.head.manifest.versions);
@@ -547,7 +547,7 @@ impl Checkpointer {
 
     /// Writes a checkpoint, and then records `version` as the last one that changed files. A
     /// recovery uses this so that its own changes do not conflict with the original volume.
-    pub(crate) fn checkpoint_as(&self, version: Version) -> Result<()> {
+    pub fn checkpoint_as(&self, version: Version) -> Result<()> {
         self.write_local()?;
         self.namespace.notes.write(&Note::LastChange, &Some(&version))?;
         self.state.lock().history.last_change = Some(version);
@@ -556,7 +556,7 @@ impl Checkpointer {
 
     /// Records that a sync or a close was acknowledged while only the local disk has its metadata.
     /// No backend counts as up to date until it has the next checkpoint.
-    pub(crate) fn note_local_sync(&self) {
+    pub fn note_local_sync(&self) {
         self.local_syncs.fetch_add(1, Ordering::Release);
     }
 
@@ -598,7 +598,7 @@ impl Checkpointer {
     }
 
     /// Returns whether files have changed since the last checkpoint.
-    pub(crate) fn has_unwritten_file_changes(&self) -> Result<bool> {
+    pub fn has_unwritten_file_changes(&self) -> Result<bool> {
         Ok(self.namespace.marks.has_file_changes(None)?)
     }
 
@@ -644,12 +644,12 @@ impl Checkpointer {
 
     /// Returns the sequence of the newest complete checkpoint that this session knows a backend to
     /// hold.
-    pub(crate) fn sequence_held_by(&self, id: &BackendId) -> u64 {
+    pub fn sequence_held_by(&self, id: &BackendId) -> u64 {
         self.state.lock().complete.get(id).copied().unwrap_or(0)
     }
 
     /// Returns the newest local manifest and its CID.
-    pub(crate) fn newest(&self) -> Option<(Arc<Manifest>, Cid)> {
+    pub fn newest(&self) -> Option<(Arc<Manifest>, Cid)> {
         let state = self.state.lock();
         state.manifest.clone().zip(state.manifest_cid)
     }

@@ -6,9 +6,10 @@
 
 use std::path::Path;
 
+use cairnfs_metadata::checkpoint::{FileEntry, Manifest, MergedDeltas};
+
 use super::transfer::has_content;
-use crate::metadata::checkpoint::{FileEntry, Manifest, MergedDeltas};
-use crate::replication::error::ReplicationError;
+use crate::error::ReplicationError;
 
 /// Nothing is merged until at least this many deltas can be, since a merge uploads their rows
 /// again.

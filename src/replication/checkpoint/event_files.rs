@@ -10,16 +10,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
+use cairnfs_base::runtime::{Bridge, Shutdown};
+use cairnfs_base::types::{BackendId, Cid, VolumeId, cid};
+use cairnfs_metadata::checkpoint::{Manifest, Table, load_events};
+use cairnfs_metadata::{EventFile, EventLog, Namespace, check_event_file, check_events_of};
 use parking_lot::Mutex;
 
 use super::transfer::{Source, upload};
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::metadata::checkpoint::{Manifest, Table, load_events};
-use crate::metadata::{EventFile, EventLog, Namespace, check_event_file, check_events_of};
-use crate::replication::backend::registry::Registry;
-use crate::replication::error::{ReplicationError, Result};
-use crate::runtime::{Bridge, Shutdown};
-use crate::types::{BackendId, Cid, VolumeId, cid};
+use crate::backend::registry::Registry;
+use crate::error::{ReplicationError, Result};
 
 /// Maximum time for which a backend call may make no progress.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
@@ -192,7 +192,7 @@ pub fn recover_events(
 }
 
 /// Loads the events of a checkpoint from number `first_unsealed` on. Event files hold the rest.
-pub(crate) fn load_checkpoint_events(
+pub fn load_checkpoint_events(
     manifest: &Manifest,
     checkpoints: &Path,
     first_unsealed: u64,

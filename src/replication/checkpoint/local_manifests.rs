@@ -6,14 +6,15 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::content::{Profile, import_file};
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_metadata::MetadataError;
+use cairnfs_metadata::checkpoint::{BaseEntry, FileEntry, Manifest, WrittenFile};
+
 use super::transfer::has_content;
-use crate::content::{Profile, import_file};
-use crate::metadata::MetadataError;
-use crate::metadata::checkpoint::{BaseEntry, FileEntry, Manifest, WrittenFile};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::policy::Policy;
-use crate::runtime::failpoint;
-use crate::types::{Cid, cid};
+use crate::error::{ReplicationError, Result};
+use crate::policy::Policy;
 
 /// Number of old manifests and deltas that stay after deltas have been merged. The trash reads them
 /// to find the paths of deleted files.
@@ -74,7 +75,7 @@ fn list_manifests(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// Returns the bytes of the newest local manifest that can be loaded, and the paths of the newer
 /// manifests, which cannot.
-pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf>)>> {
+pub fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf>)>> {
     let is_intact = |file: &FileEntry| {
         file.cid.parse().is_ok_and(|root| has_content(&dir.join(Manifest::local_name(file)), &root))
     };

@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_backends::wrap::discard_damaged;
+use cairnfs_backends::{ErrorKind, Presence};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{BackendId, Block, Cid, Timestamp, cid};
+use cairnfs_metadata::checkpoint::Manifest;
 use parking_lot::Mutex;
 
 use super::transfer::{Source, is_full, repair_marker};
-use crate::backends::wrap::discard_damaged;
-use crate::backends::{ErrorKind, Presence};
-use crate::content::parse_node;
-use crate::metadata::checkpoint::Manifest;
-use crate::replication::backend::registry::Registry;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{manifest_name, manifest_names, manifest_prefix, second_name};
-use crate::replication::machine::{apart, plus};
-use crate::runtime::Bridge;
-use crate::types::{BackendId, Block, Cid, Timestamp, cid};
+use crate::backend::registry::Registry;
+use crate::error::{ReplicationError, Result};
+use crate::history::{manifest_name, manifest_names, manifest_prefix, second_name};
+use crate::machine::{apart, plus};
 
 /// Interval between presence checks of a continuously reachable backend.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);

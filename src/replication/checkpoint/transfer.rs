@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, BackendError, Condition, ErrorKind, Presence, kind_named};
+use cairnfs_base::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, Cid, cid};
+use cairnfs_metadata::MetadataError;
 use parking_lot::Mutex;
 
-use crate::backends::{Backend, BackendError, Condition, ErrorKind, Presence, kind_named};
-use crate::content::{ContentError, Link, Node, Profile, import_file, leaves, parse_node};
-use crate::metadata::MetadataError;
-use crate::replication::error::{ReplicationError, Result};
-use crate::runtime::Bridge;
-use crate::types::{Block, Cid, cid};
+use crate::error::{ReplicationError, Result};
 
 /// Target size of one upload batch, in bytes.
 const BATCH_BYTES: usize = 4 << 20;
@@ -169,7 +169,7 @@ pub(crate) fn has_content(path: &Path, root: &Cid) -> bool {
 
 /// Returns true if the error means that stored data is missing or corrupt, as opposed to a failure
 /// that a retry may overcome.
-pub(crate) fn is_damage(error: &ReplicationError) -> bool {
+pub fn is_damage(error: &ReplicationError) -> bool {
     match error {
         ReplicationError::Backend(error) => {
             matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt)
@@ -209,7 +209,7 @@ pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
 
 /// A backend, with the bridge through which a thread makes blocking calls to it. It is used for
 /// writes as well as reads.
-pub(crate) struct Source<'s> {
+pub struct Source<'s> {
     pub backend: &'s Arc<dyn Backend>,
     pub bridge: &'s Bridge,
 }
@@ -224,12 +224,12 @@ impl Source<'_> {
     }
 
     /// Deletes a name that is no longer needed, unless the credentials allow no deletions.
-    pub fn discard_name(&self, name: &str) -> Result<()> {
+    pub(crate) fn discard_name(&self, name: &str) -> Result<()> {
         unless_deletion_is_refused(self.call(self.backend.delete_name(name)))
     }
 
     /// Lists the names under two prefixes concurrently.
-    pub fn names_of_both(
+    pub(crate) fn names_of_both(
         &self,
         first: &str,
         second: &str,
@@ -301,7 +301,7 @@ impl Source<'_> {
     }
 
     /// Like [`Source::file`], but takes the size from the root block.
-    pub fn whole_file(&self, root: &Cid, path: &Path) -> Result<()> {
+    pub(crate) fn whole_file(&self, root: &Cid, path: &Path) -> Result<()> {
         let data = self.block(root)?;
         let size = if root.codec() == cid::RAW {
             data.len() as u64

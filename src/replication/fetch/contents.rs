@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
+use cairnfs_base::content::{ContentError, parse_node, walk_post_order};
+use cairnfs_base::runtime::{Cancel, Worker};
+use cairnfs_base::types::Cid;
 
 use super::neighbours::fetch_neighbours;
 use super::prefetch::DagPrefetcher;
-use crate::content::{ContentError, parse_node, walk_post_order};
-use crate::replication::dag_walk;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::shared::Shared;
-use crate::runtime::{Cancel, Worker};
-use crate::types::Cid;
+use crate::dag_walk;
+use crate::error::{ReplicationError, Result};
+use crate::shared::Shared;
 
 /// Number of files that one worker downloads concurrently, since each small file costs a round
 /// trip.

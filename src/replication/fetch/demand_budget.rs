@@ -3,10 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::{BackendId, Block};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::types::{BackendId, Block};
 
 /// Limits the bytes of the blocks that are being downloaded on demand.
 ///

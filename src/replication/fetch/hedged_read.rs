@@ -16,6 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::runtime::WindowSlot;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::Cid;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -23,13 +27,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::demand_budget::DemandBudget;
 use super::fetcher::{Fetcher, Wanted};
-use crate::backends::{BackendError, ErrorKind};
-use crate::replication::backend::read_source::ReadSource;
-use crate::replication::machine::ReadFault;
-use crate::replication::scrub::suspects::Damage;
-use crate::runtime::WindowSlot;
-use crate::telemetry;
-use crate::types::Cid;
+use crate::backend::read_source::ReadSource;
+use crate::machine::ReadFault;
+use crate::scrub::suspects::Damage;
 
 /// The outcome of a [`HedgedRead`].
 pub(crate) struct ReadOutcome {

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{Block, Cid};
+use cairnfs_store::{Kept, LocalStore, PackTicket};
 use parking_lot::Mutex;
 
 use super::unstored::UnstoredBlocks;
-use crate::replication::error::ReplicationError;
-use crate::runtime::Bridge;
-use crate::store::{Kept, LocalStore, PackTicket};
-use crate::telemetry;
-use crate::types::{Block, Cid};
+use crate::error::ReplicationError;
 
 /// Stores downloaded blocks locally.
 ///

@@ -3,12 +3,13 @@
 //! When the local store is refilled, files are requested in an order that is unrelated to their
 //! packs. Fetching them one by one, with readahead, would download the same ranges many times.
 
-use crate::replication::error::ReplicationError;
-use crate::replication::policy::Strategy;
-use crate::replication::shared::Shared;
-use crate::runtime::progress;
-use crate::telemetry;
-use crate::types::Cid;
+use cairnfs_base::runtime::progress;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::Cid;
+
+use crate::error::ReplicationError;
+use crate::policy::Strategy;
+use crate::shared::Shared;
 
 /// The assumed size of one such download, for ranking the backends and checking free space.
 const TYPICAL_BYTES: u64 = 4 << 20;

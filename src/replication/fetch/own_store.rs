@@ -3,11 +3,12 @@
 //! Latency ranking cannot detect the local store, because an idle network responds as fast as a
 //! disk. The local store is still the better source, since all nodes share the network's bandwidth.
 
-use crate::backends::peer::members::node_of;
-use crate::replication::backend::read_source::ReadSource;
-use crate::replication::backend::registry::Registry;
-use crate::replication::backend::status::BackendState;
-use crate::replication::machine::Member;
+use cairnfs_backends::peer::members::node_of;
+
+use crate::backend::read_source::ReadSource;
+use crate::backend::registry::Registry;
+use crate::backend::status::BackendState;
+use crate::machine::Member;
 
 /// Moves this node's store to the front of `sources`, unless it is degraded or unresponsive.
 ///

@@ -4,12 +4,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::vec::IntoIter;
 
+use cairnfs_base::content::Node;
+use cairnfs_base::types::Cid;
+
 use super::fetcher::{Fetcher, PrefetchKind, Wanted};
 use super::replica_locations::ReplicaLocations;
-use crate::content::Node;
-use crate::replication::dag_walk::{Child, children};
-use crate::replication::error::ReplicationError;
-use crate::types::Cid;
+use crate::dag_walk::{Child, children};
+use crate::error::ReplicationError;
 
 /// Maximum concurrent prefetches per walk.
 const MAX_IN_FLIGHT: usize = 16;

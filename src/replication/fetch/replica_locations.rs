@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::replication::machine::Holds;
-use crate::replication::policy::Strategy;
-use crate::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
+
+use crate::machine::Holds;
+use crate::policy::Strategy;
 
 /// The known replica locations of a file's content. The default is unknown, in which case any
 /// backend may hold its blocks.
@@ -18,7 +19,7 @@ pub struct ReplicaLocations {
 
 /// A good replica on a backend, according to the content's record.
 #[derive(Debug)]
-pub(crate) struct RecordedReplica {
+pub struct RecordedReplica {
     pub backend: BackendId,
     pub holds: Holds,
 }
@@ -32,7 +33,7 @@ struct Replicas {
 
 impl ReplicaLocations {
     /// Creates the locations from the good replicas on backends. An empty list means unknown.
-    pub(crate) fn new(root: Cid, copies: Vec<RecordedReplica>, strategy: Strategy) -> Self {
+    pub fn new(root: Cid, copies: Vec<RecordedReplica>, strategy: Strategy) -> Self {
         if copies.is_empty() {
             return Self::default();
         }
@@ -49,7 +50,7 @@ impl ReplicaLocations {
     }
 
     /// Returns whether some backend is recorded as holding a replica.
-    pub(crate) fn is_replicated(&self) -> bool {
+    pub fn is_replicated(&self) -> bool {
         self.known.is_some() && !self.is_uploading()
     }
 

@@ -6,9 +6,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use parking_lot::Mutex;
-
-use crate::types::{Block, Cid};
 
 /// The limit on the number of blocks. It is low, because each read searches them linearly.
 const MAX_BLOCKS: usize = 64;

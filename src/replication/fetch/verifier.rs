@@ -7,11 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, cid, sha256};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
-
-use crate::runtime::Bridge;
-use crate::types::{Block, cid, sha256};
 
 /// The time for which a block waits for other downloads to fill its batch.
 const BATCH_DELAY: Duration = Duration::from_millis(10);

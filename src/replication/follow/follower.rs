@@ -16,6 +16,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
+use cairnfs_base::runtime::{Bridge, failpoint, in_parallel};
+use cairnfs_base::types::{BackendId, Ino, VolumeId};
+use cairnfs_metadata::checkpoint::{
+    Manifest, RowSet, TreeUpdate, continued_checkpoint, decode_rows, read_delta,
+};
+use cairnfs_metadata::{MetadataError, Namespace, Note};
 use parking_lot::Mutex;
 
 use super::mirror;
@@ -23,18 +30,11 @@ use super::patched::{PatchedFiles, patched_files};
 use super::peers::Watermark;
 use super::poll::BackendCursor;
 use super::spool::{Durability, RecordSpool};
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::metadata::checkpoint::{
-    Manifest, RowSet, TreeUpdate, continued_checkpoint, decode_rows, read_delta,
-};
-use crate::metadata::{MetadataError, Namespace, Note};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Head, Tombstone, Version};
-use crate::replication::journal::record::{Header, Record};
-use crate::replication::recovery::survey::ranked;
-use crate::runtime::{Bridge, failpoint, in_parallel};
-use crate::types::{BackendId, Ino, VolumeId};
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
+use crate::history::{Head, Tombstone, Version};
+use crate::journal::record::{Header, Record};
+use crate::recovery::survey::ranked;
 
 /// The time for which a replaced writer's changes are ignored while its successor has published
 /// nothing.
@@ -44,7 +44,7 @@ const MAX_RECEIVED_RECORDS: usize = 32_768;
 const MAX_RECEIVED_BYTES: u64 = 512 << 20;
 
 /// A reader of the tree, which caches parts of it.
-pub(crate) trait TreeReader {
+pub trait TreeReader {
     /// Called with `true` before an update and with `false` after it. Nothing that is read in
     /// between may stay cached.
     fn set_updating(&self, updating: bool);
@@ -59,7 +59,7 @@ pub(crate) trait TreeReader {
 
 /// Selects which of the changes on the polled backends an update applies.
 #[derive(Clone, Copy)]
-pub(crate) enum Scope<'s> {
+pub enum Scope<'s> {
     /// Applies everything that is newer than the tree.
     Newer,
     /// Applies only the changes that the leader's whole in-sync set has.
@@ -76,7 +76,7 @@ impl Scope<'_> {
 }
 
 /// The parameters of one update: the backends to read, and how to apply what they have.
-pub(crate) struct Poll<'p> {
+pub struct Poll<'p> {
     pub backends: &'p [(BackendId, Arc<dyn Backend>)],
     pub scope: Scope<'p>,
     /// Runs the asynchronous backend calls from the updating thread.
@@ -91,7 +91,7 @@ pub(crate) struct Poll<'p> {
 
 /// A follower's position and freshness.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FollowProgress {
+pub struct FollowProgress {
     /// The manifest that the tree was last updated to.
     pub head: Option<Head>,
     /// The last record of the head's writer that the tree contains, or 0.
@@ -137,7 +137,7 @@ pub(super) struct FollowState {
 /// Keeps a read-only tree up to date with the checkpoints and journal records of another machine.
 ///
 /// Lock order: `state`, then one of the others.
-pub(crate) struct Follower {
+pub struct Follower {
     pub(super) namespace: Arc<Namespace>,
     volume: VolumeId,
     /// The folder that holds the files of the followed checkpoint.

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use crate::backends::{BackendError, ErrorKind};
-use crate::content::{Profile, import_file};
-use crate::metadata::checkpoint::{FileEntry, Manifest};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
-use crate::runtime::Worker;
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::content::{Profile, import_file};
+use cairnfs_base::runtime::Worker;
+use cairnfs_metadata::checkpoint::{FileEntry, Manifest};
+
+use crate::checkpoint::transfer::Source;
+use crate::error::ReplicationError;
 
 /// Returns whether the file at `path` can be read and has the CID that the manifest lists.
 fn is_intact(path: &Path, file: &FileEntry) -> bool {

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_metadata::{Chain, InodeRecord, MetadataError, Namespace};
+use cairnfs_store::StagedLeaves;
+
 use super::spool::{RecordSpool, SpooledRecord};
-use crate::metadata::{Chain, InodeRecord, MetadataError, Namespace};
-use crate::store::StagedLeaves;
-use crate::types::{Cid, Ino};
 
 /// The files that must be read from their patches, by inode.
-pub(crate) type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
+pub type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
 
 /// A range of the patched file whose data is in a spooled journal record.
 #[derive(Debug, Clone)]
@@ -27,7 +28,7 @@ struct Extent {
 
 /// The data of one file: the base content of its chain, overlaid with ranges of spooled records.
 #[derive(Debug)]
-pub(crate) struct PatchedFile {
+pub struct PatchedFile {
     pub chain: Chain,
     /// Whether the writer has committed the file since, so that the inode's row already describes
     /// this data.
@@ -208,10 +209,11 @@ pub(super) fn patched_files(
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::{Timestamp, WriterId};
+
     use super::*;
-    use crate::replication::follow::spool::Durability;
-    use crate::replication::journal::record::{Edit, Header, Patch, Record};
-    use crate::types::{Timestamp, WriterId};
+    use crate::follow::spool::Durability;
+    use crate::journal::record::{Edit, Header, Patch, Record};
 
     #[test]
     fn patches_read_like_the_file_they_describe() {

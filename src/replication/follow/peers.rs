@@ -7,15 +7,14 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_backends::journal::vote::InSyncSet;
+use cairnfs_base::types::{BackendId, Cid, WriterId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::backends::journal::vote::InSyncSet;
-use crate::types::{BackendId, Cid, WriterId};
-
 /// Counts the copies of a journal record on the workers, which are the nodes other than the leader.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct WorkerCopies {
+pub struct WorkerCopies {
     /// The workers that have the record or are still expected to store it.
     pub reachable: usize,
     /// The workers that have stored the record.
@@ -24,7 +23,7 @@ pub(crate) struct WorkerCopies {
 
 /// The part of a leader's history that its whole in-sync set has, and that no failover takes back.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Watermark {
+pub struct Watermark {
     /// The leader's journal stream.
     pub stream: WriterId,
     /// The newest checkpoint that all members have.
@@ -37,7 +36,7 @@ pub(crate) struct Watermark {
 
 /// The services of a cluster that replication needs.
 #[async_trait]
-pub(crate) trait Peers: Send + Sync {
+pub trait Peers: Send + Sync {
     /// Returns a block from the local store of any peer. The caller verifies it.
     async fn block(&self, id: &Cid) -> Option<Bytes>;
 

@@ -6,18 +6,18 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use cairnfs_backends::{BackendError, ErrorKind, JournalMode};
+use cairnfs_base::types::{Cid, VolumeId};
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
 
 use super::spool::{Durability, RecordSpool};
-use crate::backends::{BackendError, ErrorKind, JournalMode};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
-use crate::replication::history::{Head, Heads, Tombstone, manifest_names, manifest_prefix};
-use crate::replication::journal::reader::batch_len;
-use crate::replication::journal::segments::{Segment, parse_listing};
-use crate::replication::ownership::Claims;
-use crate::types::{Cid, VolumeId};
+use crate::checkpoint::transfer::Source;
+use crate::error::ReplicationError;
+use crate::history::{Head, Heads, Tombstone, manifest_names, manifest_prefix};
+use crate::journal::reader::batch_len;
+use crate::journal::segments::{Segment, parse_listing};
+use crate::ownership::Claims;
 
 /// Timeout of the listings, during which the other backends' changes wait.
 const LIST_DEADLINE: Duration = Duration::from_secs(10);

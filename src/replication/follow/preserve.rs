@@ -9,17 +9,18 @@
 
 use std::ops::ControlFlow;
 
-use crate::backends::{BackendError, ErrorKind, Presence};
-use crate::content::{ContentError, inline_block, is_self_contained, walk_post_order};
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{ContentRecord, Namespace};
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::checkpoint::transfer::{Source, upload};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Conflict, Head, LocalHistory, Relation, conflict_id};
-use crate::replication::recovery::survey::Survey;
-use crate::replication::replicator::Replicator;
-use crate::types::{Block, Cid};
+use cairnfs_backends::{BackendError, ErrorKind, Presence};
+use cairnfs_base::content::{ContentError, inline_block, is_self_contained, walk_post_order};
+use cairnfs_base::types::{Block, Cid};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{ContentRecord, Namespace};
+
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::checkpoint::transfer::{Source, upload};
+use crate::error::{ReplicationError, Result};
+use crate::history::{Conflict, Head, LocalHistory, Relation, conflict_id};
+use crate::recovery::survey::Survey;
+use crate::replicator::Replicator;
 
 /// The size from which the collected blocks of a content are uploaded.
 const BATCH_BYTES: usize = 4 << 20;
@@ -79,7 +80,7 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
 }
 
 /// Returns how the newest state on the backends relates to a tree whose files are all committed.
-pub(crate) fn relation_to_backends(
+pub fn relation_to_backends(
     namespace: &Namespace,
     history: &LocalHistory,
     survey: &mut Survey,
@@ -103,7 +104,7 @@ pub(crate) fn relation_to_backends(
 /// Uploads a new checkpoint of the tree, and the data that no backend has, as a conflict. Returns
 /// its id. The backends of `survey` must be open for writing. `is_leftover` marks a conflict that
 /// holds only changes that were never acknowledged.
-pub(crate) fn preserve(
+pub fn preserve(
     checkpointer: &Checkpointer,
     replicator: &Replicator,
     survey: &Survey,
@@ -173,7 +174,7 @@ fn upload_content(replicator: &Replicator, source: &Source<'_>, root: &Cid) -> R
         &mut |id, data| {
             let bytes: usize = batch.iter().map(|block| block.data.len()).sum();
             // An inner node starts a new batch, so that its children are uploaded before it.
-            if id.codec() != crate::types::cid::RAW || bytes >= BATCH_BYTES {
+            if id.codec() != cairnfs_base::types::cid::RAW || bytes >= BATCH_BYTES {
                 upload_batch(&mut batch).map_err(to_walk_error)?;
             }
             batch.push(Block { cid: *id, data: data.clone() });

@@ -10,23 +10,24 @@ use std::fs;
 use std::io::Write;
 use std::ops::ControlFlow;
 
+use cairnfs_base::runtime::{Clock, SystemClock, failpoint, replace_file};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{Namespace, Note};
+
 use super::follower::Follower;
 use super::mirror;
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{Namespace, Note};
-use crate::replication::checkpoint::checkpointer::INHERITED;
-use crate::replication::checkpoint::event_files::recover_events;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{LocalHistory, Version};
-use crate::replication::journal::patches::{PATCH_FILE, SavedPatches};
-use crate::replication::recovery::availability::find_unrecorded_copies;
-use crate::replication::recovery::loss_list::LossList;
-use crate::replication::recovery::rollback::{
+use crate::checkpoint::checkpointer::INHERITED;
+use crate::checkpoint::event_files::recover_events;
+use crate::error::{ReplicationError, Result};
+use crate::history::{LocalHistory, Version};
+use crate::journal::patches::{PATCH_FILE, SavedPatches};
+use crate::recovery::availability::find_unrecorded_copies;
+use crate::recovery::loss_list::LossList;
+use crate::recovery::rollback::{
     RolledBack, remove_unsent, rewind_to_chains, roll_back, roll_back_open_files,
 };
-use crate::replication::recovery::survey::Survey;
-use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
-use crate::types::{BackendId, Cid};
+use crate::recovery::survey::Survey;
 
 /// A new writer skips some inode numbers: a multiple of this that depends on its fencing epoch. Two
 /// successors of one writer therefore use different numbers.

@@ -10,10 +10,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::replication::error::ReplicationError;
-use crate::replication::journal::reader::RecordKey;
-use crate::replication::journal::record::{Edit, Header, Record};
-use crate::types::WriterId;
+use cairnfs_base::types::WriterId;
+
+use crate::error::ReplicationError;
+use crate::journal::reader::RecordKey;
+use crate::journal::record::{Edit, Header, Record};
 
 /// Whether a spooled record must survive a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,6 +17,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, Topic};
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{BackendId, Cid, VolumeId, cid};
+use cairnfs_metadata::{ContentRecord, EventKind, MetadataError};
 use serde::{Deserialize, Serialize};
 
 use super::condemned::{self, Condemned};
@@ -24,21 +28,17 @@ use super::mark::Mark;
 use super::nodes::fetch_missing_roots;
 use super::sweep::{PinsByBlock, Sweep};
 use super::tracker::Tracker;
-use crate::backends::{Backend, Topic};
-use crate::metadata::{ContentRecord, EventKind, MetadataError};
-use crate::replication::backend::status::BackendState;
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::volume_of;
-use crate::replication::history_data::whole::is_recorded;
-use crate::replication::machine::{Content, Member};
-use crate::replication::replicator::Replicator;
-use crate::replication::send::deadline::LevelDeadline;
-use crate::replication::send::executor;
-use crate::replication::shared::Shared;
-use crate::runtime::failpoint;
-use crate::types::{BackendId, Cid, VolumeId, cid};
+use crate::backend::status::BackendState;
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
+use crate::history::volume_of;
+use crate::history_data::whole::is_recorded;
+use crate::machine::{Content, Member};
+use crate::replicator::Replicator;
+use crate::send::deadline::LevelDeadline;
+use crate::send::executor;
+use crate::shared::Shared;
 
 /// Number of blocks per listing page.
 const BLOCKS_PER_PAGE: usize = 1000;
@@ -98,7 +98,7 @@ pub enum CollectMode {
 
 /// Whether a pass obeys the setting `collect=0`, which turns off garbage collection on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CollectSetting {
+pub enum CollectSetting {
     Obey,
     /// The pass runs anyway, because the user has supplied credentials that can delete.
     Ignore,
@@ -177,7 +177,7 @@ impl BackendCollector {
 
     /// Like [`BackendCollector::collect`]. Passes the counts so far to `progress` after each page
     /// of the listing and each batch of deletions.
-    pub(crate) fn collect_with_progress(
+    pub fn collect_with_progress(
         &self,
         id: &BackendId,
         mode: CollectMode,

@@ -17,11 +17,10 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{if_exists, replace_file_with};
+use cairnfs_base::types::cid::sha256;
+use cairnfs_base::types::{BackendId, Cid};
 use serde::{Deserialize, Serialize};
-
-use crate::runtime::{if_exists, replace_file_with};
-use crate::types::cid::sha256;
-use crate::types::{BackendId, Cid};
 
 const FORMAT: u32 = 1;
 /// The last line, which shows that the file is not truncated.
@@ -148,8 +147,9 @@ pub(super) fn key(cid: &Cid) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     const GOLDEN: &str = include_str!("../../../tests/fixtures/golden/condemned-1.txt");
 

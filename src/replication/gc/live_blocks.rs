@@ -9,20 +9,21 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
+use cairnfs_backends::ErrorKind;
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{ContentRecord, Need};
+
 use super::collector::{Collected, Marked, Pass, ReleasedPin};
 use super::condemned::{self, Condemned};
 use super::mark::Mark;
 use super::nodes::NodeReader;
-use crate::backends::ErrorKind;
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{ContentRecord, Need};
-use crate::replication::checkpoint::event_files;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Heads, manifest_names, manifest_prefix};
-use crate::replication::history_data::retention::Retention;
-use crate::replication::ownership::claim_prefix;
-use crate::replication::recovery::lost::LostContents;
-use crate::types::{Cid, cid};
+use crate::checkpoint::event_files;
+use crate::error::{ReplicationError, Result};
+use crate::history::{Heads, manifest_names, manifest_prefix};
+use crate::history_data::retention::Retention;
+use crate::ownership::claim_prefix;
+use crate::recovery::lost::LostContents;
 
 /// Maximum number of released replicas handled per pass. The rest stay marked as live.
 const MAX_RELEASED: usize = 4096;

@@ -7,16 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, ScrubStep};
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::Note;
 use serde::{Deserialize, Serialize};
 
 use super::collector::BackendCollector;
-use crate::backends::{Backend, ScrubStep};
-use crate::metadata::Note;
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::apart;
-use crate::types::{BackendId, Timestamp};
+use crate::backend::calls::BackendCalls;
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
+use crate::machine::apart;
 
 /// The age of a volume from which its first scrub round begins at once. The packs of such a volume
 /// may come from an earlier release, which stored no copies of their headers.
@@ -52,7 +52,7 @@ impl BackendCollector {
 
     /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any
     /// of that is due. Makes no request otherwise. The volume was `created` at that time.
-    pub(crate) fn maintain(&self, id: &BackendId, created: Timestamp) -> Result<()> {
+    pub fn maintain(&self, id: &BackendId, created: Timestamp) -> Result<()> {
         let Some(WritableBackend { backend, calls }) = self.writable(id) else { return Ok(()) };
         // An error of the scrub is returned only at the end, so that it does not prevent the
         // maintenance.
@@ -93,7 +93,7 @@ impl BackendCollector {
     }
 
     /// Verifies the structure of a few packs whose names sort after `after`, and repairs it.
-    pub(crate) fn scrub_packs(&self, id: &BackendId, after: &str) -> Result<ScrubStep> {
+    pub fn scrub_packs(&self, id: &BackendId, after: &str) -> Result<ScrubStep> {
         let WritableBackend { backend, calls } =
             self.writable(id).ok_or(ReplicationError::WentDown)?;
         // The scrub is part of the interface of backends that can store a block twice.

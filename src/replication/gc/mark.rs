@@ -3,10 +3,9 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-
-use crate::content::{ContentError, inline_block, parse_node};
-use crate::store::MarkSet;
-use crate::types::{Cid, cid};
+use cairnfs_base::content::{ContentError, inline_block, parse_node};
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_store::MarkSet;
 
 /// Memory limit of a mark, enough for about 50 million blocks. Beyond that, some garbage is
 /// retained.
@@ -86,7 +85,7 @@ impl Mark {
     }
 
     /// Marks the blocks of a DAG, and skips the subtree of each node that `load` reports as absent.
-    pub(crate) fn partial_dag<E: From<ContentError>>(
+    pub fn partial_dag<E: From<ContentError>>(
         &mut self,
         root: &Cid,
         load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, E>,

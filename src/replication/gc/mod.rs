@@ -32,5 +32,5 @@ pub(super) mod tracker;
 
 pub use self::mark::Mark;
 
-pub(crate) use self::collector::CollectSetting;
+pub use self::collector::CollectSetting;
 pub use self::collector::{BackendCollector, CollectMode, Collected};

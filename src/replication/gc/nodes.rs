@@ -3,15 +3,15 @@
 //! The mark phase reads nodes one after another, which is slow if each must be downloaded. The root
 //! nodes that the local store lacks are therefore downloaded beforehand, many at a time.
 
+use cairnfs_backends::ErrorKind;
+use cairnfs_base::content::{inline_block, parse_node};
+use cairnfs_base::runtime::on_threads;
+use cairnfs_base::types::{Cid, cid};
 use parking_lot::Mutex;
 
-use crate::backends::ErrorKind;
-use crate::content::{inline_block, parse_node};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
-use crate::replication::shared::Shared;
-use crate::runtime::on_threads;
-use crate::types::{Cid, cid};
+use crate::checkpoint::transfer::Source;
+use crate::error::ReplicationError;
+use crate::shared::Shared;
 
 /// Number of content records that are read at a time.
 const RECORDS_PER_PAGE: usize = 1000;

@@ -8,8 +8,8 @@
 use futures_util::future::try_join_all;
 
 use super::collector::Pass;
-use crate::replication::error::Result;
-use crate::replication::history::{manifest_prefix, older_names};
+use crate::error::Result;
+use crate::history::{manifest_prefix, older_names};
 
 /// Number of manifests whose names stay. The upload of checkpoints deletes old names too, and keeps
 /// fewer than this, so a pass usually finds nothing to do.

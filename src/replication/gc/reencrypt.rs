@@ -10,11 +10,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
+use cairnfs_base::types::BackendId;
+
 use super::collector::BackendCollector;
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::types::BackendId;
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
 
 /// The time limit for the checkpoint that makes a journal obsolete.
 const CHECKPOINT_DEADLINE: Duration = Duration::from_secs(30);
@@ -32,7 +33,7 @@ impl BackendCollector {
 
     /// Stores the current keyring on a backend, and re-encrypts for a few seconds. Returns whether
     /// another step would make progress.
-    pub(crate) fn reencrypt_step(&self, id: &BackendId) -> Result<bool> {
+    pub fn reencrypt_step(&self, id: &BackendId) -> Result<bool> {
         if self.shared.is_stopped() {
             return Err(ReplicationError::ShuttingDown);
         }
@@ -53,7 +54,7 @@ impl BackendCollector {
 
     /// Re-encrypts a backend's packs step by step, until another step would make no progress. Calls
     /// `on_step` between the steps.
-    pub(crate) fn reencrypt(&self, id: &BackendId, on_step: &mut dyn FnMut()) -> Result<()> {
+    pub fn reencrypt(&self, id: &BackendId, on_step: &mut dyn FnMut()) -> Result<()> {
         while self.reencrypt_step(id)? {
             on_step();
         }
@@ -61,7 +62,7 @@ impl BackendCollector {
     }
 
     /// Deletes a backend's journal, which is never rewritten, once a checkpoint covers it.
-    pub(crate) fn retire_journal(&self, id: &BackendId) -> Result<()> {
+    pub fn retire_journal(&self, id: &BackendId) -> Result<()> {
         let backend = self.reachable_backend(id)?;
 
         // Stop appending to the newest journal file, so that it can be deleted too.

@@ -6,16 +6,17 @@
 
 use std::collections::{HashMap, HashSet};
 
+use cairnfs_backends::Layout;
+use cairnfs_base::content::{Node, inline_block, parse_node};
+use cairnfs_base::runtime::{failpoint, in_parallel};
+use cairnfs_base::types::{Cid, cid};
+
 use super::collector::{Collected, Pass, ReleasedPin};
 use super::condemned::{Condemned, MAX_CONDEMNED};
 use super::mark::Mark;
 use super::nodes::CONCURRENCY;
-use crate::backends::Layout;
-use crate::content::{Node, inline_block, parse_node};
-use crate::replication::error::Result;
-use crate::replication::machine::DeletionCheck;
-use crate::runtime::{failpoint, in_parallel};
-use crate::types::{Cid, cid};
+use crate::error::Result;
+use crate::machine::DeletionCheck;
 
 /// Blocks per deletion batch. Backends that group blocks into objects or records use the larger
 /// size, because a batch costs a few requests whatever its length.

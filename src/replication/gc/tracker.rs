@@ -13,12 +13,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Operation, Wrapped};
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
+use cairnfs_base::types::Cid;
+use cairnfs_store::MarkSet;
 use parking_lot::Mutex;
-
-use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::store::MarkSet;
-use crate::types::Cid;
 
 /// Size of the filter of touched blocks, enough for about 800,000 per pass. Beyond that, some
 /// garbage is retained.
@@ -203,9 +202,10 @@ impl Around for TrackingMiddleware {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_backends::{MemoryBackend, Presence};
+    use cairnfs_base::types::Block;
+
     use super::*;
-    use crate::backends::{MemoryBackend, Presence};
-    use crate::types::Block;
 
     fn block(n: u8) -> Block {
         Block::raw(vec![n; 10].into())

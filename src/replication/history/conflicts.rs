@@ -9,15 +9,15 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::replace_file;
+use cairnfs_base::types::VolumeId;
+use cairnfs_metadata::checkpoint::Manifest;
 use parking_lot::Mutex;
 
 use super::heads::{Head, conflict_prefix};
 use super::{LocalHistory, Version};
-use crate::metadata::checkpoint::Manifest;
-use crate::replication::checkpoint::transfer::{Source, is_damage};
-use crate::replication::error::ReplicationError;
-use crate::runtime::replace_file;
-use crate::types::VolumeId;
+use crate::checkpoint::transfer::{Source, is_damage};
+use crate::error::ReplicationError;
 
 const MANIFEST: &str = "manifest.json";
 /// The suffix of a leftover's name on the backends, which also marks its folder.
@@ -27,7 +27,7 @@ const ID_LEN: usize = 8;
 
 /// A head that diverged from the local history.
 #[derive(Debug, Clone)]
-pub(crate) struct Conflict {
+pub struct Conflict {
     pub id: String,
     pub head: Head,
     /// The directory that holds the checkpoint files.
@@ -59,7 +59,7 @@ impl Conflict {
 }
 
 /// The unresolved conflicts of a volume.
-pub(crate) struct Conflicts {
+pub struct Conflicts {
     dir: PathBuf,
     unresolved: Mutex<Vec<Conflict>>,
     /// Serialises changes to the folder. Unlike `unresolved`, it is held during downloads.
@@ -127,7 +127,7 @@ impl Conflicts {
     }
 
     /// Like [`Self::add`], for a head whose further changes were never acknowledged.
-    pub fn add_leftover(
+    pub(crate) fn add_leftover(
         &self,
         head: &Head,
         sources: &[Source<'_>],
@@ -136,7 +136,7 @@ impl Conflicts {
     }
 
     /// Like [`Self::add`], for a head that a backend lists under `name`. See [`Conflict::name`].
-    pub fn add_named(
+    pub(crate) fn add_named(
         &self,
         name: &str,
         head: &Head,
@@ -193,7 +193,7 @@ impl Conflicts {
     }
 
     /// Removes the conflicts whose heads have become part of `history`.
-    pub fn remove_resolved(&self, history: &LocalHistory) -> std::io::Result<()> {
+    pub(crate) fn remove_resolved(&self, history: &LocalHistory) -> std::io::Result<()> {
         let _changing = self.changing.lock();
         self.remove_where(|conflict| history.contains(&conflict.head.manifest))
     }

@@ -9,17 +9,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::{ByteSize, Cid, VolumeId, cid, counted};
+use cairnfs_metadata::MetadataError;
+use cairnfs_metadata::checkpoint::{Manifest, Table};
 
 use super::names::{manifest_names, manifest_prefix};
 use super::tombstone::Tombstone;
-use crate::backends::{BackendError, ErrorKind};
-use crate::metadata::MetadataError;
-use crate::metadata::checkpoint::{Manifest, Table};
-use crate::replication::checkpoint::transfer::{Source, has_content, is_damage};
-use crate::replication::error::Result;
-use crate::replication::journal::reader::{AppliedRecords, Changed, JournalCopy};
-use crate::runtime::{if_exists, replace_file};
-use crate::types::{ByteSize, Cid, VolumeId, cid, counted};
+use crate::checkpoint::transfer::{Source, has_content, is_damage};
+use crate::error::Result;
+use crate::journal::reader::{AppliedRecords, Changed, JournalCopy};
 
 /// Returns the prefix of the names under which a volume's diverged heads are preserved.
 pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
@@ -34,7 +34,7 @@ pub(crate) fn volume_of(name: &str) -> Option<VolumeId> {
 
 /// A decoded manifest with its CID and encoded bytes.
 #[derive(Debug, Clone)]
-pub(crate) struct Head {
+pub struct Head {
     pub cid: Cid,
     pub bytes: Bytes,
     pub manifest: Arc<Manifest>,
@@ -44,7 +44,7 @@ pub(crate) struct Head {
 
 /// The journal that was read for a head.
 #[derive(Debug, Clone)]
-pub(crate) struct AppliedJournal {
+pub struct AppliedJournal {
     /// The records that were downloaded.
     copy: Arc<JournalCopy>,
     /// The manifest's last delta, if it was built from records. No backend has that file.
@@ -87,14 +87,14 @@ impl Head {
 
     /// Returns whether the journal has lost a record to damage, before or after this checkpoint.
     /// That would explain why an edit of a file is missing.
-    pub fn has_damaged_journal(&self) -> Result<bool> {
+    pub(crate) fn has_damaged_journal(&self) -> Result<bool> {
         let Some(journal) = &self.journal else { return Ok(false) };
         journal.copy.has_inner_damage()
     }
 
     /// Returns whether a journal was applied to this head, and no backend's part of it was left
     /// unread.
-    pub fn has_read_journals(&self) -> bool {
+    pub(crate) fn has_read_journals(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| !journal.copy.is_partial())
     }
 
@@ -125,7 +125,7 @@ impl Head {
     }
 
     /// Like [`Self::download`], but omits the event log if no source has it intact.
-    pub fn download_essentials(&self, sources: &[Source<'_>], dir: &Path) -> Result<()> {
+    pub(crate) fn download_essentials(&self, sources: &[Source<'_>], dir: &Path) -> Result<()> {
         self.download_tables(sources, dir, Some(Table::Events))
     }
 
@@ -191,7 +191,7 @@ fn download_from_any(sources: &[Source<'_>], root: Cid, size: u64, path: &Path) 
 
 /// The heads of one volume on one backend.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Heads {
+pub struct Heads {
     /// The CID of each named manifest by its sequence, oldest first, including damaged ones.
     pub names: Vec<(u64, Cid)>,
     /// The newest manifest that is intact.
@@ -235,7 +235,7 @@ impl Heads {
 
 /// A volume that has checkpoints on a backend.
 #[derive(Debug, Clone)]
-pub(crate) struct VolumeSummary {
+pub struct VolumeSummary {
     pub id: VolumeId,
     /// Its newest intact manifest.
     newest: Option<Arc<Manifest>>,

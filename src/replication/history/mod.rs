@@ -17,18 +17,20 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub(super) use self::conflicts::id_of as conflict_id;
-pub(crate) use self::conflicts::{Conflict, Conflicts};
+pub use self::conflicts::{Conflict, Conflicts};
 pub(super) use self::heads::volume_of;
-pub(crate) use self::heads::{Head, Heads, VolumeSummary, volumes_on};
+pub use self::heads::{Head, VolumeSummary};
+pub(crate) use self::heads::{Heads, volumes_on};
 pub(super) use self::names::{
     is_second_name, manifest_name, manifest_names, manifest_prefix, older_names, second_name,
 };
-pub(crate) use self::tombstone::{BackendList, Tombstone};
+pub use self::tombstone::{BackendList, Tombstone};
+use cairnfs_base::types::{BackendId, WriterId};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{MarkToken, MetadataError, Namespace, Note};
+
 use super::checkpoint::local_manifests::{newest_local, newest_number};
 use super::error::ReplicationError;
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{MarkToken, MetadataError, Namespace, Note};
-use crate::types::{BackendId, WriterId};
 
 /// Sessions and journal streams that a version vector remembers. A head from a forgotten session
 /// looks diverged, which is safe: it is reported as a conflict.
@@ -36,7 +38,7 @@ const MAX_SESSIONS: usize = 256;
 
 /// Identifies one manifest within all histories of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Version {
+pub struct Version {
     /// The session that wrote the manifest.
     pub writer: String,
     pub sequence: u64,
@@ -48,14 +50,14 @@ impl Version {
     }
 
     /// Returns whether the manifest with this version vector is this version or descends from it.
-    pub fn is_in(&self, vector: &BTreeMap<String, u64>) -> bool {
+    pub(crate) fn is_in(&self, vector: &BTreeMap<String, u64>) -> bool {
         vector.get(&self.writer).is_some_and(|last| *last >= self.sequence)
     }
 }
 
 /// The relation of a head on a backend to the local history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Relation {
+pub enum Relation {
     /// The local history contains the head.
     Known,
     /// The head is newer and contains every local file change, so a fast-forward loses nothing.
@@ -67,7 +69,7 @@ pub(crate) enum Relation {
 /// The state of a backend when this volume directory last used it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct BackendNote {
+pub struct BackendNote {
     /// The random id that is stored on the backend to identify it, whatever its URL.
     pub marker: Option<Uuid>,
     /// Its URL, without credentials.
@@ -96,7 +98,7 @@ impl BackendNote {
 /// The ancestry of the local tree. It is stored with the tree, so it is right even if the
 /// checkpoint folder is lost.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct LocalHistory {
+pub struct LocalHistory {
     /// The newest sequence of each session that the tree descends from.
     pub vector: BTreeMap<String, u64>,
     /// The last manifest that changed files; later ones only record events and replica states.
@@ -202,7 +204,7 @@ impl LocalHistory {
 
     /// Compares `head` with this history. `dirty` means that files have changed since the last
     /// checkpoint.
-    pub fn relation(&self, head: &Manifest, dirty: bool) -> Relation {
+    pub(crate) fn relation(&self, head: &Manifest, dirty: bool) -> Relation {
         if self.contains(head) {
             return Relation::Known;
         }
@@ -238,13 +240,13 @@ impl LocalHistory {
     /// Returns whether files changed after the last checkpoint. If `until` is given, only the
     /// changes before that token was taken count. Creating the root directory of a new tree is not
     /// a change.
-    pub fn has_marked_changes(
+    pub(crate) fn has_marked_changes(
         &self,
         namespace: &Namespace,
         until: Option<&MarkToken>,
     ) -> Result<bool, MetadataError> {
-        let is_new =
-            self.last_change.is_none() && namespace.inode(crate::types::Ino::ROOT)?.entries == 0;
+        let is_new = self.last_change.is_none()
+            && namespace.inode(cairnfs_base::types::Ino::ROOT)?.entries == 0;
         Ok(!is_new && namespace.marks.has_file_changes(until)?)
     }
 
@@ -278,9 +280,10 @@ impl LocalHistory {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::{Timestamp, VolumeId};
+    use cairnfs_metadata::checkpoint::BaseEntry;
+
     use super::*;
-    use crate::metadata::checkpoint::BaseEntry;
-    use crate::types::{Timestamp, VolumeId};
 
     fn manifest(parent: Option<&Manifest>, sequence: u64) -> Manifest {
         let writer = WriterId::random();

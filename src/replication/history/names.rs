@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::types::{Cid, VolumeId, cid, hex};
+use cairnfs_base::types::{Cid, VolumeId, cid, hex};
 
 /// The bound on a valid sequence, because local checkpoint files have 12 digits for it.
 const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;

@@ -6,21 +6,21 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_backends::{Backend, ErrorKind};
+use cairnfs_base::types::{BackendId, Block, Cid, VolumeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::names::{manifest_names, manifest_prefix};
-use crate::backends::{Backend, ErrorKind};
-use crate::replication::checkpoint::transfer::{Source, is_damage};
-use crate::replication::error::Result;
-use crate::types::{BackendId, Block, Cid, VolumeId};
+use crate::checkpoint::transfer::{Source, is_damage};
+use crate::error::Result;
 
 const SUFFIX: &str = "-removed";
 
 /// A volume's backends, for the machines that may have missed a change to them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct BackendList {
+pub struct BackendList {
     /// The sequence of the writer's first checkpoint for which this list is valid.
     pub sequence: u64,
     /// The writer's URLs by id, without credentials.
@@ -34,7 +34,7 @@ pub(crate) struct BackendList {
 /// other backends are.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Tombstone {
+pub struct Tombstone {
     /// The writer's URL of the removed backend.
     pub url: String,
     #[serde(flatten)]

@@ -5,24 +5,25 @@
 //!
 //! Only the versions in listed restore points are moved.
 
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, MetadataError, Need};
+
 use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;
-use crate::metadata::{ContentRecord, MetadataError, Need};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::Candidate;
-use crate::replication::replicator::Replicator;
-use crate::replication::shared::Shared;
-use crate::types::{BackendId, Cid};
+use crate::error::{ReplicationError, Result};
+use crate::machine::Candidate;
+use crate::replicator::Replicator;
+use crate::shared::Shared;
 
 /// A number of earlier versions of files, and their size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct VersionTally {
+pub struct VersionTally {
     pub versions: u64,
     pub bytes: u64,
 }
 
 /// Counts and moves the earlier versions that the listed restore points keep.
-pub(crate) struct Evacuation<'e> {
+pub struct Evacuation<'e> {
     replicator: &'e Replicator,
     shared: &'e Shared,
 }

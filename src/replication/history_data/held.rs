@@ -11,15 +11,16 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, MetadataError, Need};
+
 use super::rounds::{Round, copy_in_rounds};
 use super::upload::upload;
-use crate::metadata::{ContentRecord, MetadataError, Need};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{DomainSet, Locations, Wanted, choose};
-use crate::replication::replicator::Replicator;
-use crate::replication::shared::Shared;
-use crate::runtime::Worker;
-use crate::types::{BackendId, Cid};
+use crate::error::{ReplicationError, Result};
+use crate::machine::{DomainSet, Locations, Wanted, choose};
+use crate::replicator::Replicator;
+use crate::shared::Shared;
 
 /// The longest time between two passes while a point is held.
 const MAX_PASS_INTERVAL: Duration = Duration::from_hours(1);
@@ -34,7 +35,7 @@ struct PassInputs {
 }
 
 /// Uploads the versions in held points, in background passes that run one at a time.
-pub(crate) struct HeldCopies {
+pub struct HeldCopies {
     shared: Arc<Shared>,
     last_inputs: PassInputs,
     last_start: Instant,

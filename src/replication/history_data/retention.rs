@@ -12,10 +12,11 @@
 
 use std::sync::Arc;
 
-use crate::metadata::{ContentRecord, MetadataError, Namespace, Need, PinState};
-use crate::replication::machine::Locations;
-use crate::store::MarkSet;
-use crate::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, MetadataError, Namespace, Need, PinState};
+use cairnfs_store::MarkSet;
+
+use crate::machine::Locations;
 
 const CONTENTS_PER_TRANSACTION: usize = 1024;
 /// A set of needed contents is a filter with false positives, each of which keeps a content that
@@ -26,7 +27,7 @@ const NEEDED_SET_MIN_ENTRIES: u64 = 1 << 18;
 const NEEDED_SET_BYTES: u64 = 8 << 20;
 
 /// The rules of retention, for one state of the locations.
-pub(crate) struct Retention<'r> {
+pub struct Retention<'r> {
     namespace: &'r Namespace,
     locations: Arc<Locations>,
 }
@@ -54,7 +55,7 @@ impl<'r> Retention<'r> {
     }
 
     /// Returns whether a backend must keep the blocks that it has of a content.
-    pub fn is_kept_on(
+    pub(crate) fn is_kept_on(
         &self,
         id: &BackendId,
         root: &Cid,

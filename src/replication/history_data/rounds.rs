@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::metadata::{ContentRecord, MetadataError};
-use crate::replication::error::Result;
-use crate::replication::machine::{DomainSet, Locations, Wanted, choose};
-use crate::replication::shared::Shared;
-use crate::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, MetadataError};
+
+use crate::error::Result;
+use crate::machine::{DomainSet, Locations, Wanted, choose};
+use crate::shared::Shared;
 
 /// The limit is high, because planning each round reads all versions.
 const MAX_COPIES_PER_ROUND: usize = 8192;

@@ -9,22 +9,22 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::Cid;
+use cairnfs_metadata::{ContentRecord, MetadataError, Need};
 use parking_lot::Mutex;
 
 use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;
-use crate::metadata::{ContentRecord, MetadataError, Need};
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::Locations;
-use crate::replication::replicator::Replicator;
-use crate::replication::shared::Shared;
-use crate::runtime::Worker;
-use crate::types::Cid;
+use crate::error::ReplicationError;
+use crate::machine::Locations;
+use crate::replicator::Replicator;
+use crate::shared::Shared;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Uploads the versions that only the local store has, in background passes that run one at a time.
-pub(crate) struct SoleCopies {
+pub struct SoleCopies {
     shared: Arc<Shared>,
     /// The thread of the latest pass, which may have finished.
     pass: Mutex<Option<JoinHandle<()>>>,

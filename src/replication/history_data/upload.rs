@@ -3,12 +3,13 @@
 //! These are earlier versions of files, which restore points still need. The uploads use the same
 //! executor as queued ones, but run on the caller's thread.
 
-use crate::metadata::CopyState;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Job, Outcome, Task};
-use crate::replication::send::executor::{self, UploadClass};
-use crate::replication::shared::Shared;
-use crate::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::CopyState;
+
+use crate::error::{ReplicationError, Result};
+use crate::machine::{Job, Outcome, Task};
+use crate::send::executor::{self, UploadClass};
+use crate::shared::Shared;
 
 /// Contents per batch, which is recorded in one transaction.
 const BATCH: usize = 64;

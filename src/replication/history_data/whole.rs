@@ -21,25 +21,25 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::{BackendId, ByteSize, Cid, Timestamp};
+use cairnfs_metadata::{
+    ContentRecord, CopyState, Holders, MetadataError, Namespace, PinOrder, Points, RestorePoint,
+    WholeMark,
+};
+use cairnfs_store::LocalStore;
 use parking_lot::Mutex;
 
 use super::backlog::BacklogTrend;
 use super::upload::upload;
-use crate::content::is_self_contained;
-use crate::metadata::{
-    ContentRecord, CopyState, Holders, MetadataError, Namespace, PinOrder, Points, RestorePoint,
-    WholeMark,
-};
-use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
-use crate::replication::backend::status::BackendState;
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Candidate, Locations};
-use crate::replication::replicator::Replicator;
-use crate::replication::shared::Shared;
-use crate::runtime::Worker;
-use crate::store::LocalStore;
-use crate::types::{BackendId, ByteSize, Cid, Timestamp};
+use crate::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
+use crate::backend::status::BackendState;
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::error::{ReplicationError, Result};
+use crate::machine::{Candidate, Locations};
+use crate::replicator::Replicator;
+use crate::shared::Shared;
 
 /// A backend that lacks more contents than this gets no goal until it has caught up further.
 const MAX_AWAITED_CONTENTS: u64 = 16_384;
@@ -53,7 +53,7 @@ const DISK_DIVISOR: u64 = 10;
 const CACHE_DIVISOR: u64 = 4;
 
 /// Returns whether a checkpoint on the backend has this mark.
-pub(in crate::replication) fn is_recorded(checkpointer: &Checkpointer, mark: &WholeMark) -> bool {
+pub(crate) fn is_recorded(checkpointer: &Checkpointer, mark: &WholeMark) -> bool {
     checkpointer.recorded_by(&mark.backend) > mark.after_checkpoint
 }
 
@@ -114,7 +114,7 @@ impl MissingContents {
 }
 
 /// Maintains the whole points of a volume's backends.
-pub(crate) struct WholePoints {
+pub struct WholePoints {
     shared: Arc<Shared>,
     checkpointer: Arc<Checkpointer>,
     store: Arc<LocalStore>,
@@ -192,7 +192,7 @@ impl WholePoints {
     }
 
     /// Returns the number of referenced contents that the backend has yet to receive.
-    pub fn lacking_count(&self, id: &BackendId) -> u64 {
+    pub(crate) fn lacking_count(&self, id: &BackendId) -> u64 {
         let locations = self.shared.registry.locations();
         self.namespace().whole.lacking_count(&|holders| self.is_awaited(&locations, id, holders))
     }

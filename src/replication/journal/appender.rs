@@ -12,17 +12,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_backends::{BackendError, ErrorKind, JournalMode, JournalStore};
+use cairnfs_base::runtime::{Cancel, failpoint};
+use cairnfs_base::types::BackendId;
 
 use super::segments::{MAX_SEGMENT_BYTES, Segment, SegmentId};
 use super::streams::Batch;
-use crate::backends::{BackendError, ErrorKind, JournalMode, JournalStore};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
-use crate::replication::shared::Shared;
-use crate::runtime::{Cancel, failpoint};
-use crate::types::BackendId;
+use crate::backend::calls::BackendCalls;
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::checkpoint::transfer::Source;
+use crate::error::ReplicationError;
+use crate::shared::Shared;
 
 /// A segment that takes appends is preallocated with zeros, so that flushing an append changes no
 /// filesystem metadata. Each segment is twice as long as the previous one, within these bounds.

@@ -1,9 +1,9 @@
 //! The body of the `journal_record` fuzz target, which needs private parsers.
 
 use bytes::Bytes;
+use cairnfs_metadata::checkpoint::decode_rows;
 
 use super::record::{Decoded, encode_parts};
-use crate::metadata::checkpoint::decode_rows;
 
 /// Parses `input` as a segment, and as the header, rows and data of a record, separated by NULs.
 ///

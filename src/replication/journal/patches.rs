@@ -11,23 +11,24 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::{Chain, Chains, MetadataError};
+
 use super::record::{Edit, PREFIX_LEN, Prefix, Record};
-use crate::metadata::{Chain, Chains, MetadataError};
-use crate::replication::error::Result;
-use crate::runtime::if_exists;
-use crate::types::Ino;
+use crate::error::Result;
 
 /// The name of the file in a checkpoint folder. It is a concatenation of records.
-pub(crate) const PATCH_FILE: &str = "patches";
+pub const PATCH_FILE: &str = "patches";
 
 /// An edit, and the offset of its data in the patch file.
-pub(crate) struct SavedEdit {
+pub struct SavedEdit {
     pub edit: Edit,
     offset: u64,
 }
 
 /// An index of the patch file, which lists the edits of each chain by the chain's id.
-pub(crate) struct SavedPatches {
+pub struct SavedPatches {
     path: PathBuf,
     chains: HashMap<u64, Vec<SavedEdit>>,
 }

@@ -3,12 +3,12 @@
 //! Besides the policy's level, an `fsync` waits for the *metadata quorum*, the number of failure
 //! domains that must have the metadata.
 
-use crate::replication::machine::{Candidate, LevelProgress, Locations};
-use crate::replication::policy::{Policy, Strategy};
+use crate::machine::{Candidate, LevelProgress, Locations};
+use crate::policy::{Policy, Strategy};
 
 /// The copies of a record that a caller waits for.
 #[derive(Debug, Clone)]
-pub(crate) struct Quorum {
+pub struct Quorum {
     pub policy: Policy,
     /// Whether the metadata quorum is required in addition to the level's copies, as for `fsync`.
     pub with_metadata: bool,

@@ -14,18 +14,18 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
+use cairnfs_backends::JournalStore;
+use cairnfs_base::types::{FileKind, Ino, Name, VolumeId, WriterId};
+use cairnfs_metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
+use cairnfs_metadata::{Change, Namespace};
 use futures_util::future::try_join_all;
 
 use super::patches::PATCH_FILE;
 use super::record::{Decoded, Header, Record};
 use super::segments::{self, Segment};
-use crate::backends::JournalStore;
-use crate::metadata::checkpoint::{DeltaWriter, Manifest, decode_rows};
-use crate::metadata::{Change, Namespace};
-use crate::replication::checkpoint::local_manifests::entry;
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::Result;
-use crate::types::{FileKind, Ino, Name, VolumeId, WriterId};
+use crate::checkpoint::local_manifests::entry;
+use crate::checkpoint::transfer::Source;
+use crate::error::Result;
 
 /// Limits on the segments that are downloaded at once.
 const BATCH_SEGMENTS: usize = 32;
@@ -53,7 +53,7 @@ impl From<&Record> for RecordKey {
 
 /// The intact records of one or more backends, in a temporary file.
 #[derive(Debug, Default)]
-pub(crate) struct JournalCopy {
+pub struct JournalCopy {
     /// Created when the first record is added.
     file: Option<File>,
     /// The length of `file`.
@@ -138,11 +138,11 @@ impl JournalCopy {
     }
 
     /// Notes that the records of a backend may be missing.
-    pub fn mark_partial(&mut self) {
+    pub(crate) fn mark_partial(&mut self) {
         self.is_partial = true;
     }
 
-    pub fn is_partial(&self) -> bool {
+    pub(crate) fn is_partial(&self) -> bool {
         self.is_partial
     }
 
@@ -173,7 +173,7 @@ impl JournalCopy {
     }
 
     /// Applies the records that follow `manifest`, up to the first one that is missing.
-    pub fn tail(&self, manifest: &Manifest) -> Result<Tail> {
+    pub(crate) fn tail(&self, manifest: &Manifest) -> Result<Tail> {
         let stream = manifest.writer.stream();
         // The sequence of the last record that is in the checkpoint or is known to be usable.
         let mut position = manifest.versions.get(&stream.to_string()).copied().unwrap_or(0);
@@ -272,7 +272,7 @@ impl JournalCopy {
 
     /// Returns whether a record in the middle of a stream is damaged or missing on every backend
     /// that was read. A crash explains a torn end of a stream, but not that.
-    pub fn has_inner_damage(&self) -> Result<bool> {
+    pub(crate) fn has_inner_damage(&self) -> Result<bool> {
         if self.after_damage.keys().any(|key| !self.records.contains_key(key)) {
             return Ok(true);
         }
@@ -324,7 +324,7 @@ struct AddedEntry {
 
 /// The files that a set of unusable records changes, so that a recovery can report them.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Changed {
+pub struct Changed {
     inodes: BTreeSet<Ino>,
     /// The ids of the patched *chains*, each of which is the sequence of edits to one file. A patch
     /// names only its chain, not its file.
@@ -362,7 +362,7 @@ impl Changed {
 
     /// Returns the paths of the files that the records create. A path starts with `.../` if the
     /// name of a directory is lost too.
-    pub fn created_paths(&self, namespace: &Namespace) -> Result<Vec<Vec<u8>>> {
+    pub(crate) fn created_paths(&self, namespace: &Namespace) -> Result<Vec<Vec<u8>>> {
         let mut paths = Vec::new();
         for (ino, AddedEntry { parent, name, kind }) in &self.added_entries {
             if *kind == FileKind::Directory || namespace.tree.linked_inode(*ino)?.is_some() {
@@ -393,7 +393,7 @@ impl Changed {
     }
 
     /// Returns the changed inodes, including the files of the patched chains.
-    pub fn inodes(mut self, namespace: &Namespace) -> BTreeSet<Ino> {
+    pub(crate) fn inodes(mut self, namespace: &Namespace) -> BTreeSet<Ino> {
         let chains = namespace.chains.all().into_iter();
         let patched = chains.filter(|(_, chain)| self.chains.contains(&chain.id));
         self.inodes.extend(patched.map(|(ino, _)| ino));

@@ -10,11 +10,10 @@
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
+use cairnfs_backends::{RECORD_MAGIC as MAGIC, RecordCipher};
+use cairnfs_base::types::{Timestamp, WriterId, cid};
+use cairnfs_metadata::MetadataError;
 use serde::{Deserialize, Serialize};
-
-use crate::backends::{RECORD_MAGIC as MAGIC, RecordCipher};
-use crate::metadata::MetadataError;
-use crate::types::{Timestamp, WriterId, cid};
 
 const FORMAT: u32 = 1;
 /// The length of the SHA-256 checksum that follows the magic.
@@ -27,7 +26,7 @@ pub(super) const PREFIX_LEN: usize = CHECKED_FROM + 4 * size_of::<u32>();
 
 /// A change to a file: truncate it to `keep`, extend it to `size`, then write the `ranges`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Edit {
+pub struct Edit {
     pub keep: u64,
     pub size: u64,
     pub ranges: Vec<Range<u64>>,
@@ -40,7 +39,7 @@ impl Edit {
     }
 }
 
-/// An edit and its position in a [`crate::metadata::Chain`], which is the sequence of edits to one
+/// An edit and its position in a [`cairnfs_metadata::Chain`], which is the sequence of edits to one
 /// file since its last commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Patch {

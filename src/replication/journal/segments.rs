@@ -5,14 +5,14 @@
 //! because a suspended writer can resume at any time.
 
 use bytes::Bytes;
+use cairnfs_backends::{BackendError, ErrorKind, JournalStore};
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{VolumeId, WriterId};
+use cairnfs_metadata::MetadataError;
 
 use super::record::Decoded;
-use crate::backends::{BackendError, ErrorKind, JournalStore};
-use crate::metadata::MetadataError;
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::Result;
-use crate::runtime::failpoint;
-use crate::types::{VolumeId, WriterId};
+use crate::checkpoint::transfer::Source;
+use crate::error::Result;
 
 /// The content of a fence. It is shorter than any record, so a listing identifies it.
 const FENCE: &[u8] = b"fenced\n";
@@ -30,7 +30,7 @@ const READ_ATTEMPTS: usize = 3;
 /// Identifies a segment: one object or file on a backend that holds consecutive records of a
 /// stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SegmentId {
+pub struct SegmentId {
     pub volume: VolumeId,
     pub stream: WriterId,
     pub number: u64,
@@ -42,7 +42,7 @@ impl SegmentId {
     }
 
     /// Returns the id of the segment `count` numbers later in the same stream.
-    pub fn plus(self, count: u64) -> Self {
+    pub(crate) fn plus(self, count: u64) -> Self {
         Self { number: self.number.saturating_add(count), ..self }
     }
 

@@ -13,17 +13,17 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_backends::Backend;
+use cairnfs_base::runtime::{Cancel, Clock, failpoint};
+use cairnfs_base::types::{BackendId, WriterId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
 use super::record::Header;
 use super::segments::{Segment, SegmentId};
 use super::write_times::WriteTimes;
-use crate::backends::Backend;
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::Result;
-use crate::runtime::{Cancel, Clock, failpoint};
-use crate::types::{BackendId, WriterId};
+use crate::checkpoint::transfer::Source;
+use crate::error::Result;
 
 /// A backend that falls this far behind ends its run.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
@@ -464,13 +464,14 @@ impl Streams {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::PausedClock;
+
     use super::*;
-    use crate::runtime::PausedClock;
 
     fn paced_run(last_write: Instant) -> ActiveRun {
         let run = Run { after: 0, stored: 1, anchor: 1 };
         ActiveRun {
-            backend: Weak::<crate::backends::MemoryBackend>::new(),
+            backend: Weak::<cairnfs_backends::MemoryBackend>::new(),
             down: Cancel::default(),
             run,
             queued: run,
@@ -482,7 +483,7 @@ mod tests {
 
     #[test]
     fn failed_backend_gets_no_records_until_the_retry_delay_ends() {
-        let clock = Arc::new(PausedClock::new());
+        let clock = Arc::new(PausedClock::default());
         let streams = Streams::new(clock.clone());
         let id: BackendId = "b".parse().unwrap();
         streams.by_backend.lock().insert(id.clone(), Stream::default());
@@ -498,7 +499,7 @@ mod tests {
 
     #[test]
     fn paced_queue_waits_unless_a_caller_needs_it() {
-        let clock = PausedClock::new();
+        let clock = PausedClock::default();
         let active = paced_run(clock.instant());
 
         clock.advance(Duration::from_secs(4));

@@ -6,9 +6,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::BackendId;
 use parking_lot::Mutex;
-
-use crate::types::BackendId;
 
 /// Writes up to this size say nothing about the speed of a link, and cost less than the requests
 /// that would upload their data as blocks.
@@ -91,14 +90,15 @@ impl WriteTimes {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::{Clock, PausedClock};
+
     use super::*;
-    use crate::runtime::{Clock, PausedClock};
 
     #[test]
     fn line_is_slow_for_what_takes_longer_than_a_request() {
         let times = WriteTimes::default();
         let id: BackendId = "b".parse().unwrap();
-        let now = PausedClock::new().instant();
+        let now = PausedClock::default().instant();
         let write = |bytes, millis| times.record(&id, bytes, Duration::from_millis(millis), now);
         write(300, 30);
         write(1_000_000, 1000);

@@ -13,6 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use cairnfs_backends::kind_named;
+use cairnfs_base::runtime::lock_order::{OrderedMutex, Rank};
+use cairnfs_base::runtime::{Cancel, Worker, failpoint};
+use cairnfs_base::types::{BackendId, Cid, Ino, WriterId};
+use cairnfs_metadata::{Chain, InodeRecord};
 use futures_util::future::OptionFuture;
 use tokio::sync::watch::Receiver;
 
@@ -20,23 +25,18 @@ use super::appender::Appender;
 use super::quorum::Quorum;
 use super::record::{Edit, Header, Patch};
 use super::streams::{Run, Target};
-use crate::backends::kind_named;
-use crate::metadata::{Chain, InodeRecord};
-use crate::replication::backend::registry::WaitProgress;
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::follow::peers::{Peers, Watermark};
-use crate::replication::machine::{
+use crate::backend::registry::WaitProgress;
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::error::{ReplicationError, Result};
+use crate::follow::peers::{Peers, Watermark};
+use crate::machine::{
     Candidate, Decision, LONG_DELAY, LevelProgress, Requirement, domains_of, is_aged,
 };
-use crate::replication::policy::{Domain, Level, Policy};
-use crate::replication::replicator::Replicator;
-use crate::replication::send::deadline::{LevelDeadline, UploadState};
-use crate::replication::shared::Shared;
-use crate::replication::voting::wait::{VoterWait, has_good_copy};
-use crate::runtime::lock_order::{OrderedMutex, Rank};
-use crate::runtime::{Cancel, Worker, failpoint};
-use crate::types::{BackendId, Cid, Ino, WriterId};
+use crate::policy::{Domain, Level, Policy};
+use crate::replicator::Replicator;
+use crate::send::deadline::{LevelDeadline, UploadState};
+use crate::shared::Shared;
+use crate::voting::wait::{VoterWait, has_good_copy};
 
 /// Beyond these limits, file data bypasses the journal. They bound the work of a recovery.
 const MAX_JOURNAL_BYTES: u64 = 256 << 20;
@@ -50,7 +50,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A point in the stream that a caller waits for.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Ticket {
+pub struct Ticket {
     /// The record that contains the caller's changes.
     record: u64,
     /// The oldest checkpoint to which that record can be applied.
@@ -80,7 +80,7 @@ impl Ticket {
 
 /// The result of waiting for a ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Receipt {
+pub enum Receipt {
     /// The quorum has stored the ticket.
     Stored,
     /// The deadline passed, and the policy accepts degraded writes.
@@ -122,7 +122,7 @@ static PENDING: Rank = LAST_CAPTURE.then("the journal's pending patches");
 /// The writing side of a volume's replicated journal. A caller adds file data with
 /// [`Journal::add_patch`], gets a [`Ticket`] from [`Journal::flush`], and passes that to
 /// [`Journal::wait`].
-pub(crate) struct Journal {
+pub struct Journal {
     shared: Arc<Shared>,
     checkpointer: Arc<Checkpointer>,
     pending: OrderedMutex<PendingPatches>,

@@ -3,9 +3,10 @@
 //! A content's replica on a backend is first marked as released, so that nothing relies on it any
 //! more. Its blocks are deleted next, and the replica's entry in the record is removed last.
 
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{CopyRecord, CopyState, MetadataError};
+
 use super::state::Machine;
-use crate::metadata::{CopyRecord, CopyState, MetadataError};
-use crate::types::{BackendId, Cid};
 
 /// Whether a root may be deleted from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

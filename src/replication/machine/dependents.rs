@@ -4,19 +4,20 @@
 //! or on a dead disk are never released, and those that are lost are not counted at all. So each
 //! content is judged by what the other locations hold.
 
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::{CopyRecord, CopyState, MetadataError, PinState};
+
 use super::planning::job::{Job, Plan};
 use super::planning::locations::{DomainSet, Standing};
 use super::planning::planner::{Content, Moment, Verdict, plan};
 use super::state::Machine;
-use crate::metadata::{CopyRecord, CopyState, MetadataError, PinState};
-use crate::types::BackendId;
 
 /// Contents per metadata page.
 const CONTENTS_PER_PAGE: usize = 1024;
 
 /// The contents that still depend on a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Dependents {
+pub struct Dependents {
     pub contents: u64,
     pub bytes: u64,
     /// How many of them have no job that could run now.
@@ -121,7 +122,7 @@ impl Departure<'_> {
 impl Machine {
     /// Counts the contents that still depend on the backend `id`. `successor` is the backend that
     /// replaces it, or `None` for a drain.
-    pub(crate) fn dependents_of(
+    pub fn dependents_of(
         &self,
         id: &BackendId,
         successor: Option<&BackendId>,

@@ -16,6 +16,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::types::{BackendId, Cid, Ino, Timestamp};
+use cairnfs_metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord};
+
 use super::migration_job::{CountTime, FillLevel, MigrationJob, MoveReport};
 use super::planning::locations::{Locations, Standing};
 use super::planning::migration_set::{Moves, WINDOW};
@@ -23,8 +26,6 @@ use super::planning::migration_stage::{Stage, TOO_FEW_VERIFIED};
 use super::planning::planner::{Content, Moment};
 use super::state::Machine;
 use super::time::since;
-use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord};
-use crate::types::{BackendId, Cid, Ino, Timestamp};
 
 /// Contents per metadata page.
 const CONTENTS_PER_PAGE: usize = 1024;

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::MoveRecord;
+
 use super::time::apart;
-use crate::metadata::MoveRecord;
-use crate::types::{BackendId, Cid, Timestamp};
 
 /// A count of all contents is repeated after this many times its duration, which bounds the CPU use.
 const COUNT_PAUSE_FACTOR: u32 = 10;
@@ -17,7 +18,7 @@ const COUNT_PAUSE_FACTOR: u32 = 10;
 const MAX_COUNT_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns how long to pause after a count of all contents that has taken `duration`.
-pub(crate) fn pause_after_count(duration: Duration) -> Duration {
+pub fn pause_after_count(duration: Duration) -> Duration {
     duration.saturating_mul(COUNT_PAUSE_FACTOR).min(MAX_COUNT_PAUSE)
 }
 

@@ -9,14 +9,15 @@
 
 use std::sync::atomic::Ordering;
 
+use cairnfs_metadata::{Holders, MetadataError, PlacementFacts};
+
 use super::state::Machine;
-use crate::metadata::{Holders, MetadataError, PlacementFacts};
-use crate::replication::policy::Policy;
+use crate::policy::Policy;
 
 impl Machine {
     /// Loads the rules, and decides those that are open. The backends and the policies must be
     /// known, and nothing may have been planned yet.
-    pub(crate) fn load_placement(&self) -> Result<(), MetadataError> {
+    pub fn load_placement(&self) -> Result<(), MetadataError> {
         let mut placement = self.namespace.facts.placement()?;
         let locations = self.locations();
 
@@ -46,7 +47,7 @@ impl Machine {
     }
 
     /// Notes that the volume has been written to, so that the next tick may store the rules.
-    pub(crate) fn note_write(&self) {
+    pub fn note_write(&self) {
         self.has_new_writes.store(true, Ordering::Release);
     }
 
@@ -65,12 +66,12 @@ impl Machine {
     }
 
     /// Gives every backend each file whose policy has at least this `target`.
-    pub(crate) fn start_mirroring(&self, target: u8) -> Result<(), MetadataError> {
+    pub fn start_mirroring(&self, target: u8) -> Result<(), MetadataError> {
         self.change_placement(|placement| placement.mirrored_target = Some(target))
     }
 
     /// Gives all files a copy off this machine, however old they are.
-    pub(crate) fn start_off_machine_copies(&self) -> Result<(), MetadataError> {
+    pub fn start_off_machine_copies(&self) -> Result<(), MetadataError> {
         self.change_placement(|placement| placement.off_machine_since_s = Some(0))
     }
 

@@ -5,14 +5,15 @@
 //! and the tasks afterwards. A caller that requests a verification can *watch* the content to get
 //! its outcomes.
 
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, MetadataError, QueueRecord, Risk};
+
 use super::planning::job::{Job, Plan};
 use super::planning::outcome::Outcome;
 use super::queue::task::Task;
 use super::scheduling::{CANCEL_DURATION, is_cancelled};
 use super::state::Machine;
 use super::time::plus;
-use crate::metadata::{ContentRecord, MetadataError, QueueRecord, Risk};
-use crate::types::{BackendId, Cid};
 
 /// Error text stored in the queue row of a cancelled content.
 pub(crate) const CANCELLED: &str = "cancelled by the user";

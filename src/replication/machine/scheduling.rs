@@ -11,6 +11,12 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{
+    ContentRecord, CopyRecord, CopyState, MetadataError, QueueRecord, Risk, TryRecord,
+};
+
 use super::backend::table::BackendAccess;
 use super::planning::job::{Job, Plan};
 use super::planning::locations::{Candidate, Locations, Standing};
@@ -21,11 +27,6 @@ use super::queue::task::Task;
 use super::state::Machine;
 use super::sweep::Sweep;
 use super::time::{apart, plus, since};
-use crate::backends::Scrub;
-use crate::metadata::{
-    ContentRecord, CopyRecord, CopyState, MetadataError, QueueRecord, Risk, TryRecord,
-};
-use crate::types::{BackendId, Cid, Timestamp};
 
 /// Maximum submitted roots planned per scheduler tick.
 const PLAN_BATCH: usize = 512;
@@ -756,7 +757,7 @@ impl Machine {
 
     /// Reconciles each of `roots`. This stores the reason in the queue rows of stuck contents, and
     /// deletes the rows of satisfied ones.
-    pub(crate) fn reconcile_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
+    pub fn reconcile_all(&self, roots: &[Cid]) -> Result<(), MetadataError> {
         if roots.is_empty() {
             return Ok(());
         }

@@ -12,6 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use cairnfs_backends::Micros;
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, MetadataError, Namespace};
 use parking_lot::{Mutex, RwLock};
 
 use super::backend::table::BackendTable;
@@ -22,12 +26,8 @@ use super::planning::planner::Moment;
 use super::queue::backend_queues::{BackendQueues, Taken};
 use super::queue::verifications::{SampleSchedule, VerificationQueue};
 use super::sweep::Sweep;
-use crate::backends::Micros;
-use crate::metadata::{ContentRecord, MetadataError, Namespace};
-use crate::replication::policy::Policy;
-use crate::replication::policy::book::PolicyBook;
-use crate::runtime::Clock;
-use crate::types::{BackendId, Cid};
+use crate::policy::Policy;
+use crate::policy::book::PolicyBook;
 
 /// Maximum pending `submit_and_audit` requests. A caller that waits for a content repeats its
 /// request.

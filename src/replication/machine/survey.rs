@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{
+    ContentRecord, CopyRecord, CopyState, MetadataError, PinState, VerifyMethod,
+};
+
 use super::planning::job::Plan;
 use super::planning::locations::{Locations, Standing};
 use super::planning::planner::{Moment, Verdict};
 use super::state::Machine;
-use crate::backends::Scrub;
-use crate::metadata::{
-    ContentRecord, CopyRecord, CopyState, MetadataError, PinState, VerifyMethod,
-};
-use crate::types::{BackendId, Cid};
 
 /// Contents per metadata page.
 const CONTENTS_PER_PAGE: usize = 1024;
@@ -85,7 +86,7 @@ impl VerificationCounts {
 impl SurveyCounts {
     /// Gives the contents that lack only a further location this `reason` instead, which makes them
     /// count as blocked. Returns whether there are any.
-    pub(crate) fn explain_lack_of_locations(&mut self, reason: String) -> bool {
+    pub fn explain_lack_of_locations(&mut self, reason: String) -> bool {
         let Some(stuck) = self.stuck.remove(NO_FURTHER_LOCATION) else { return false };
         self.stuck.insert(reason, stuck);
         true
@@ -99,7 +100,7 @@ impl SurveyCounts {
 
     /// Returns the number of contents with work that is pending or blocked. A target that the
     /// volume has too few backends for leaves no work.
-    pub(crate) fn unfinished(&self) -> u64 {
+    pub fn unfinished(&self) -> u64 {
         let blocked = self.stuck.iter().filter(|(reason, _)| *reason != NO_FURTHER_LOCATION);
         self.due + blocked.map(|(_, stuck)| stuck.contents).sum::<u64>()
     }

@@ -2,7 +2,7 @@
 //! against the policy. It finds the work that no write has queued, such as after a change of the
 //! backends or of the policy.
 
-use crate::types::{Cid, Timestamp};
+use cairnfs_base::types::{Cid, Timestamp};
 
 /// State of the sweep, which runs page by page between other work.
 #[derive(Debug, Default)]

@@ -13,12 +13,13 @@ mod tiers;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cairnfs_backends::{Micros, PlaceSettings, Price, Scrub};
+use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
+use cairnfs_metadata::CopyState::{Claimed, Corrupt, Lost, Released, Verified};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMethod};
+
 use super::*;
-use crate::backends::{Micros, PlaceSettings, Price, Scrub};
-use crate::metadata::CopyState::{Claimed, Corrupt, Lost, Released, Verified};
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMethod};
-use crate::replication::{BackendState, Domain, Level, Policy, Strategy, TierClock, TierRule};
-use crate::types::{BackendId, Cid, Timestamp, cid};
+use crate::{BackendState, Domain, Level, Policy, Strategy, TierClock, TierRule};
 
 const NOW: Timestamp = Timestamp { seconds: 10_000_000, nanoseconds: 0 };
 const DAY: Duration = Duration::from_hours(24);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::types::Timestamp;
+use cairnfs_base::types::Timestamp;
 
 /// Returns `time + by`, saturating on overflow.
 pub fn plus(time: Timestamp, by: Duration) -> Timestamp {

@@ -9,14 +9,15 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, MetadataError, VerifyMethod};
+
 use super::planning::locations::{Candidate, Locations, Standing};
 use super::planning::planner::Moment;
 use super::queue::verifications::MAX_QUEUED;
 use super::state::Machine;
 use super::time::{apart, plus, since};
-use crate::backends::Scrub;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, MetadataError, VerifyMethod};
-use crate::types::{BackendId, Cid, Timestamp, cid};
 
 /// Contents per page of the search for replicas that did not fit in the queue.
 const SEARCH_PAGE_LEN: usize = 256;

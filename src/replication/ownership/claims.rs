@@ -6,9 +6,10 @@
 //! A *ping*, `volumes/<volume>/life-ping-<session>`, requests the owner to show that it is alive.
 //! Claims and pings share a prefix, so that one listing returns both.
 
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::ReplicationError;
-use crate::types::{Cid, VolumeId};
+use cairnfs_base::types::{Cid, VolumeId};
+
+use crate::checkpoint::transfer::Source;
+use crate::error::ReplicationError;
 
 /// Returns the prefix that the names of a volume's claims and pings share.
 pub(crate) fn prefix(volume: &VolumeId) -> String {
@@ -25,7 +26,7 @@ pub(super) fn ping_name(volume: &VolumeId, session: &str) -> String {
 
 /// One session's claim. Claims are ordered by epoch; the session id breaks a tie.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Claim {
+pub struct Claim {
     pub epoch: u64,
     pub session: String,
     /// The block with the session's [`super::OwnerRecord`].
@@ -34,7 +35,7 @@ pub(crate) struct Claim {
 
 /// The claims on one backend.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Claims {
+pub struct Claims {
     /// All claims, in ascending order.
     pub(super) all: Vec<Claim>,
     /// Names of unanswered pings.

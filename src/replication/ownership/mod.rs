@@ -29,12 +29,13 @@ pub(super) use self::claims::prefix as claim_prefix;
 pub(crate) use self::claims::{Claim, Claims};
 use self::claims::{claim_name, ping_name};
 use self::record::Beacon;
-pub(crate) use self::record::{Host, OwnerRecord};
+pub use self::record::{Host, OwnerRecord};
+use cairnfs_backends::{BackendError, ErrorKind};
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::{BackendId, Block, Cid, Timestamp, VolumeId, cid};
+
 use super::checkpoint::transfer::{Source, relist};
 use super::error::{ReplicationError, Result};
-use crate::backends::{BackendError, ErrorKind};
-use crate::runtime::Shutdown;
-use crate::types::{BackendId, Block, Cid, Timestamp, VolumeId, cid};
 
 /// The longest interval at which an idle owner checks its claims and answers pings.
 const MAX_POLL: Duration = Duration::from_mins(3);
@@ -51,7 +52,7 @@ fn placeholder_record(session: &str) -> Cid {
 }
 
 /// The details that a session publishes in its owner record.
-pub(crate) struct Description {
+pub struct Description {
     pub host: Host,
     /// The path of the volume's directory on that host.
     pub folder: String,
@@ -61,7 +62,7 @@ pub(crate) struct Description {
 
 /// Whether a session owns a backend.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ClaimState<'c> {
+pub enum ClaimState<'c> {
     /// This session has the highest claim.
     Held,
     /// Not claimed yet, or the claim has vanished without a higher one taking its place.
@@ -91,7 +92,7 @@ enum ClaimStatus {
 }
 
 /// The claims of one writer session.
-pub(crate) struct Ownership {
+pub struct Ownership {
     volume: VolumeId,
     /// The random ID of this session.
     session: String,
@@ -115,7 +116,7 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     /// Creates a session that publishes no owner record.
-    pub fn anonymous(volume: VolumeId) -> Self {
+    pub(crate) fn anonymous(volume: VolumeId) -> Self {
         Self {
             volume,
             session: Uuid::new_v4().simple().to_string(),
@@ -147,11 +148,12 @@ impl Ownership {
 
     /// Makes this the session of the cluster leader that was elected at `epoch`, if one is given.
     /// Such a session replaces the claims of lower epochs only.
+    #[must_use]
     pub fn elected(self, epoch: Option<u64>) -> Self {
         Self { elected: epoch, ..self }
     }
 
-    pub fn session(&self) -> &str {
+    pub(crate) fn session(&self) -> &str {
         &self.session
     }
 
@@ -162,7 +164,7 @@ impl Ownership {
 
     /// Returns the longest interval between claim checks, which the owner record promises to
     /// others.
-    pub fn idle_poll(&self) -> Duration {
+    pub(crate) fn idle_poll(&self) -> Duration {
         self.max_poll_interval
     }
 
@@ -172,7 +174,7 @@ impl Ownership {
     }
 
     /// Notes that the session of `claim` has ended or was taken over.
-    pub fn supersede(&self, claim: &Claim) {
+    pub(crate) fn supersede(&self, claim: &Claim) {
         self.superseded.lock().insert(claim.session.clone());
     }
 
@@ -191,7 +193,7 @@ impl Ownership {
     }
 
     /// Lists the claims. A claim of this session is only reported missing after several listings.
-    pub fn claims(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims> {
+    pub(crate) fn claims(&self, id: &BackendId, source: &Source<'_>) -> Result<Claims> {
         relist(|| Claims::read(source, &self.volume), |claims| self.is_plausible(id, claims))
     }
 
@@ -233,7 +235,7 @@ impl Ownership {
     }
 
     /// Returns a message that names the session that took a backend from this one.
-    pub fn describe_loss(&self, id: &BackendId, source: &Source<'_>) -> String {
+    pub(crate) fn describe_loss(&self, id: &BackendId, source: &Source<'_>) -> String {
         let record = Claims::read(source, &self.volume).and_then(|claims| match claims.highest() {
             Some(claim) => OwnerRecord::read(source, claim),
             None => Ok(None),
@@ -299,7 +301,7 @@ impl Ownership {
     }
 
     /// Removes all of `claims` but the highest, which is this session's.
-    pub fn remove_lower(&self, source: &Source<'_>, claims: &Claims) -> Result<()> {
+    pub(crate) fn remove_lower(&self, source: &Source<'_>, claims: &Claims) -> Result<()> {
         for old in claims.all.iter().rev().skip(1) {
             let name = claim_name(&self.volume, old.epoch, &old.session);
             source.discard_name(&name)?;
@@ -411,7 +413,7 @@ impl Ownership {
     ///
     /// `own_sessions` are the IDs of the sessions that were started from this volume directory.
     /// `on_wait` is called before a ping, with the owner's record and the timeout.
-    pub fn live_owner(
+    pub(crate) fn live_owner(
         &self,
         source: &Source<'_>,
         claim: &Claim,

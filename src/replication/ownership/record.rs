@@ -7,13 +7,13 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::{Timestamp, cid, printable};
 use serde::{Deserialize, Serialize};
 
 use super::claims::Claim;
-use crate::replication::checkpoint::transfer::{Source, is_damage};
-use crate::replication::error::ReplicationError;
-use crate::runtime::Shutdown;
-use crate::types::{Timestamp, cid, printable};
+use crate::checkpoint::transfer::{Source, is_damage};
+use crate::error::ReplicationError;
 
 /// Number of successful connections after which a session counts as running. One is not enough,
 /// because the socket of a killed process outlives it briefly.
@@ -24,7 +24,7 @@ const LIVENESS_PROBE_PAUSE: Duration = Duration::from_millis(30);
 /// The host that a session runs on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Host {
+pub struct Host {
     pub name: String,
     /// A hash of the machine id; empty if the machine has none.
     machine: String,
@@ -76,7 +76,7 @@ impl Host {
 /// The description of an owner, stored in the block that its claim points to.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct OwnerRecord {
+pub struct OwnerRecord {
     pub host: Host,
     pub pid: u32,
     /// The volume folder.

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use cairnfs_backends::{Backend, MemoryBackend};
+use cairnfs_base::runtime::Bridge;
+
 use super::*;
-use crate::backends::{Backend, MemoryBackend};
-use crate::runtime::Bridge;
 
 struct Fixture {
     backend: Arc<dyn Backend>,

@@ -6,11 +6,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::Cid;
+use cairnfs_metadata::merge_policies;
+
 use super::book::PolicyBook;
-use crate::metadata::merge_policies;
-use crate::replication::error::ReplicationError;
-use crate::replication::replicator::Replicator;
-use crate::types::Cid;
+use crate::error::ReplicationError;
+use crate::replicator::Replicator;
 
 /// The policies to assign to one content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +30,7 @@ impl Replicator {
     }
 
     /// Applies the recorded successions of backends to all policies.
-    pub(crate) fn load_successions(&self) -> Result<(), ReplicationError> {
+    pub fn load_successions(&self) -> Result<(), ReplicationError> {
         self.shared.policies.set_successions(self.shared.namespace.facts.successions()?);
         Ok(())
     }

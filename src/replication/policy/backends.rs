@@ -7,14 +7,15 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::text_with_hint;
+use cairnfs_metadata::Succession;
+
 use super::Policy;
-use crate::metadata::Succession;
-use crate::types::BackendId;
-use crate::types::error::text_with_hint;
 
 /// Backends that a policy can keep a new file off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Barred<'p> {
+pub enum Barred<'p> {
     Backend(&'p BackendId),
     Tier(&'p str),
 }
@@ -31,7 +32,9 @@ impl fmt::Display for Barred<'_> {
 impl Policy {
     /// Returns this policy with each successor beside its predecessor in `exclude`, `prefer` and
     /// `weights`. A successor that has a weight keeps it.
-    pub(crate) fn with_successors(mut self, successions: &[Succession]) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_successors(mut self, successions: &[Succession]) -> Self {
         // A successor may have been replaced in turn, so repeat until nothing is added.
         let mut has_grown = !successions.is_empty();
         while has_grown {
@@ -54,7 +57,9 @@ impl Policy {
     }
 
     /// Returns this policy with the backends `ids` excluded too.
-    pub(crate) fn excluding(mut self, ids: &BTreeSet<BackendId>) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn excluding(mut self, ids: &BTreeSet<BackendId>) -> Self {
         self.exclude.extend(ids.iter().cloned());
         self.prefer.retain(|id| !ids.contains(id));
         self
@@ -72,7 +77,8 @@ impl Policy {
     }
 
     /// Returns the backends that this policy bars, and `other` does not.
-    pub(crate) fn barred_beyond<'p>(&'p self, other: &'p Self) -> impl Iterator<Item = Barred<'p>> {
+    #[doc(hidden)]
+    pub fn barred_beyond<'p>(&'p self, other: &'p Self) -> impl Iterator<Item = Barred<'p>> {
         let backends = self.exclude.iter().chain(self.weights.keys()).map(Barred::Backend);
         let tiers = self.tiers.iter().map(|rule| Barred::Tier(&rule.tier));
         backends.chain(tiers).filter(|named| self.bars(*named) && !other.bars(*named))
@@ -80,7 +86,7 @@ impl Policy {
 }
 
 /// Returns the message that refuses `rule`, which would keep a single file off `barred`.
-pub(crate) fn single_file_refusal(barred: Barred<'_>, rule: &str) -> String {
+pub fn single_file_refusal(barred: Barred<'_>, rule: &str) -> String {
     let problem = format!(
         "a rule cannot keep a single file off {barred}, because an editor saves under a \
          temporary name, which is uploaded first"

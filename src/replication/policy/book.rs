@@ -12,13 +12,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use cairnfs_base::types::{BackendId, printable};
+use cairnfs_metadata::Succession;
 use parking_lot::{Mutex, RwLock};
 
 use super::syntax::{canonical_rule, split_rule};
 use super::text::MAX_TEXT_BYTES;
 use super::{InvalidPolicy, Policy, TierClock};
-use crate::metadata::Succession;
-use crate::types::{BackendId, printable};
 
 /// The number of the empty expression, which stands for the volume's default policy.
 const DEFAULT_NUMBER: u32 = 0;
@@ -410,12 +410,12 @@ impl PolicyBook {
     }
 
     /// Returns `policy` with the successors of the backends that it names.
-    pub(crate) fn with_successors(&self, policy: Policy) -> Policy {
+    pub fn with_successors(&self, policy: Policy) -> Policy {
         policy.with_successors(&self.inner.read().successions)
     }
 
     /// Returns whether another backend has taken the place of `id`.
-    pub(crate) fn has_successor(&self, id: &BackendId) -> bool {
+    pub fn has_successor(&self, id: &BackendId) -> bool {
         self.inner.read().successions.iter().any(|succession| succession.old == *id)
     }
 
@@ -503,7 +503,7 @@ impl PolicyBook {
     }
 
     /// Returns the effective policy of every numbered expression, even if no file uses it now.
-    pub(crate) fn all(&self) -> Vec<Arc<Policy>> {
+    pub fn all(&self) -> Vec<Arc<Policy>> {
         self.inner.read().entries.values().map(|entry| Arc::clone(&entry.policy)).collect()
     }
 

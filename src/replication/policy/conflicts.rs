@@ -7,13 +7,14 @@
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
+use cairnfs_base::types::error::text_with_hint;
+use cairnfs_base::types::{FileKind, Ino, printable_path};
+use cairnfs_metadata::{MetadataError, Namespace};
+
 use super::book::PolicyBook;
 use super::syntax::split_rule;
 use super::{InvalidPolicy, Policy};
-use crate::metadata::{MetadataError, Namespace};
-use crate::replication::replicator::Replicator;
-use crate::types::error::text_with_hint;
-use crate::types::{FileKind, Ino, printable_path};
+use crate::replicator::Replicator;
 
 /// Maximum number of paths named in a message.
 const MAX_LISTED_PATHS: usize = 10;
@@ -136,7 +137,7 @@ impl<'s> Search<'s> {
 impl Replicator {
     /// Returns the reason to refuse the `proposed` default and named policies, if they contradict a
     /// rule.
-    pub(crate) fn objection_to_policies(
+    pub fn objection_to_policies(
         &self,
         proposed: &PolicyBook,
     ) -> Result<Option<String>, MetadataError> {
@@ -159,7 +160,7 @@ impl Replicator {
 
     /// Returns the reason to refuse a new rule on `directory`, if it contradicts a rule below.
     /// `current` and `proposed` are the rules that apply to the directory, root first.
-    pub(crate) fn objection_to_rules(
+    pub fn objection_to_rules(
         &self,
         directory: Ino,
         current: &[String],
@@ -181,7 +182,7 @@ impl Replicator {
     }
 
     /// Lists the paths whose rules use the named policy, or returns `None` if there are none.
-    pub(crate) fn paths_using_policy(&self, name: &str) -> Result<Option<String>, MetadataError> {
+    pub fn paths_using_policy(&self, name: &str) -> Result<Option<String>, MetadataError> {
         let namespace = &self.shared.namespace;
         let mut users = PathList::default();
         namespace.each_policy(&mut |ino, rule| {

@@ -16,10 +16,9 @@ mod text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::macros::named_enum;
 use serde::{Deserialize, Serialize};
-
-use crate::types::BackendId;
-use crate::types::macros::named_enum;
 
 named_enum! {
     /// The durability that `fsync` (or `close`) waits for before it returns.

@@ -4,8 +4,8 @@
 //! list. The *canonical* form, which is the stored one, has only commas between pairs and slashes
 //! between items.
 
-use crate::types::error::{Result, usage};
-use crate::types::input::word::keyword;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::word::keyword;
 
 /// The keys whose value is a list.
 const LIST_KEYS: [&str; 4] = ["weights", "prefer", "exclude", "tiers"];
@@ -127,7 +127,7 @@ pub(super) fn ensure_no_conflicting_keys(text: &str) -> Result<()> {
 
 /// Returns the canonical form of a rule, with the last value of each key. Text that does not parse
 /// is returned as it is, for validation to reject.
-pub(crate) fn canonical_rule(rule: &str) -> String {
+pub fn canonical_rule(rule: &str) -> String {
     let (name, rest) = split_rule(unquoted(rule));
     let Ok(pairs) = pairs(rest) else { return rule.to_owned() };
 
@@ -150,8 +150,8 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::replication::policy::Policy;
-    use crate::replication::policy::book::{PolicyBook, check_definition};
+    use crate::policy::Policy;
+    use crate::policy::book::{PolicyBook, check_definition};
 
     #[test]
     fn typed_policies_equal_their_canonical_form() {

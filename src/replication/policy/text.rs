@@ -9,14 +9,15 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use cairnfs_base::types::error::{Error, Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::input::word::{closest, keyword};
+use cairnfs_base::types::{BackendId, printable};
+
 use super::syntax::{Pair, ensure_no_conflicting_keys, pairs};
 use super::{
     Domain, InvalidPolicy, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
 };
-use crate::types::error::{Error, Result, usage};
-use crate::types::input::duration::parse_duration;
-use crate::types::input::word::{closest, keyword};
-use crate::types::{BackendId, printable};
 
 /// Maximum replica count in a policy.
 const MAX_COPIES: u8 = 100;
@@ -251,7 +252,8 @@ impl TierRule {
 impl Policy {
     /// Checks that `value` is valid for `key`. Does not check that it is consistent with other
     /// keys.
-    pub(crate) fn check_option(key: &str, value: &str) -> Result<()> {
+    #[doc(hidden)]
+    pub fn check_option(key: &str, value: &str) -> Result<()> {
         let text = format!("{key}={value}");
         pairs(&text)?.iter().try_for_each(|Pair { key, value }| Self::default().set(key, value))
     }
@@ -282,7 +284,8 @@ impl Policy {
 
     /// Like [`Self::overridden_by`], for text that a user has just entered: a key with two values
     /// is an error.
-    pub(crate) fn overridden_by_input(&self, text: &str) -> Result<Self, InvalidPolicy> {
+    #[doc(hidden)]
+    pub fn overridden_by_input(&self, text: &str) -> Result<Self, InvalidPolicy> {
         // Text that is too long is rejected by `overridden_by`, without being parsed.
         if text.len() <= MAX_TEXT_BYTES {
             ensure_no_conflicting_keys(text)

@@ -8,15 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 
-use super::loss_list::{Loss, LossList, path_of_entry};
-use super::survey::{Survey, Surveyed};
-use crate::backends::Presence;
-use crate::content::{inline_block, is_self_contained};
-use crate::metadata::{
+use cairnfs_backends::Presence;
+use cairnfs_base::content::{inline_block, is_self_contained};
+use cairnfs_base::types::{BackendId, Cid, Ino, Timestamp, printable_path};
+use cairnfs_metadata::{
     ContentRecord, CopyRecord, CopyState, MetadataError, Namespace, VerifyMethod,
 };
-use crate::replication::error::Result;
-use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
+
+use super::loss_list::{Loss, LossList, path_of_entry};
+use super::survey::{Survey, Surveyed};
+use crate::error::Result;
 
 /// Number of pins per presence query.
 const PINS_PER_QUERY: usize = 1000;
@@ -25,7 +26,7 @@ const MAX_LISTED_PATHS: usize = 100;
 
 /// A file that no reachable backend has.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub(crate) struct UnreadableFile {
+pub struct UnreadableFile {
     pub path: String,
     /// The unreachable backends that hold the file, according to the checkpoint.
     pub backends: Vec<BackendId>,
@@ -33,7 +34,7 @@ pub(crate) struct UnreadableFile {
 
 /// The files, outside snapshots, that cannot be read now.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub(crate) struct Unreadable {
+pub struct Unreadable {
     pub files: u64,
     /// The number of these files on each unreachable backend.
     pub by_backend: BTreeMap<BackendId, u64>,
@@ -222,7 +223,7 @@ fn query_presence<'s>(
 /// Reports the files that cannot be read now, and adds them to `losses`. These are the files whose
 /// good replicas are all on backends outside `reachable`, and those in `awaiting_journal`, whose
 /// latest edits are in a journal that has not been read.
-pub(crate) fn unreadable(
+pub fn unreadable(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
     awaiting_journal: &BTreeSet<Ino>,
@@ -283,7 +284,7 @@ fn stored_content(
 }
 
 /// Lists every name of the files that the local store lacks. Returns their number.
-pub(crate) fn list_not_downloaded(namespace: &Namespace, losses: &mut LossList) -> Result<u64> {
+pub fn list_not_downloaded(namespace: &Namespace, losses: &mut LossList) -> Result<u64> {
     let mut names = 0;
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         let record = stored_content(namespace, namespace.inode(entry.ino)?.content)?;

@@ -10,14 +10,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::backends::Backend;
-use crate::metadata::{ContentRecord, CopyState, MetadataError, Namespace, Note};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::error::ReplicationError;
-use crate::replication::scrub::audit::audit_sample;
-use crate::replication::scrub::read_back::Found;
-use crate::runtime::{Bridge, Cancel, in_parallel};
-use crate::types::{BackendId, Cid, Timestamp, cid};
+use cairnfs_backends::Backend;
+use cairnfs_base::runtime::{Bridge, Cancel, in_parallel};
+use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
+use cairnfs_metadata::{ContentRecord, CopyState, MetadataError, Namespace, Note};
+
+use crate::backend::calls::BackendCalls;
+use crate::error::ReplicationError;
+use crate::scrub::audit::audit_sample;
+use crate::scrub::read_back::Found;
 
 /// Number of contents that are read at a time.
 const CONTENTS_PER_PAGE: usize = 1000;
@@ -36,7 +37,7 @@ struct BadCopy {
 }
 
 /// The check of one tree. Its cursor is stored with the tree.
-pub(crate) struct BlockCheck<'c> {
+pub struct BlockCheck<'c> {
     pub namespace: &'c Namespace,
     /// The reachable backends. A copy on any other backend keeps its record.
     pub backends: &'c [(BackendId, Arc<dyn Backend>)],

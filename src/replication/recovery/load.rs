@@ -11,24 +11,25 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_backends::{Backend, BackendSpec};
+use cairnfs_base::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
+use cairnfs_base::types::{BackendId, Cid, Ino, VolumeId, cid};
+use cairnfs_metadata::checkpoint::{Manifest, Table, load_tables};
+use cairnfs_metadata::{Change, Namespace};
+
 use super::availability::{CheckedCopies, check_copies};
 use super::loss_list::LossList;
 use super::pending::PendingRollback;
 use super::rollback::{RolledBack, Unsent, rewind_to_chains, roll_back};
 use super::survey::{JournalFailure, Survey, Surveyed, ranked};
-use crate::backends::{Backend, BackendSpec};
-use crate::metadata::checkpoint::{Manifest, Table, load_tables};
-use crate::metadata::{Change, Namespace};
-use crate::replication::checkpoint::checkpointer::INHERITED;
-use crate::replication::checkpoint::local_manifests::newest_local;
-use crate::replication::checkpoint::transfer::{Source, is_damage};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Head, LocalHistory, VolumeSummary, manifest_name, volumes_on};
-use crate::replication::journal::patches::SavedPatches;
-use crate::replication::journal::reader::Changed;
-use crate::replication::policy::Policy;
-use crate::runtime::{Bridge, Clock, SystemClock, failpoint, replace_file, side_by_side};
-use crate::types::{BackendId, Cid, Ino, VolumeId, cid};
+use crate::checkpoint::checkpointer::INHERITED;
+use crate::checkpoint::local_manifests::newest_local;
+use crate::checkpoint::transfer::{Source, is_damage};
+use crate::error::{ReplicationError, Result};
+use crate::history::{Head, LocalHistory, VolumeSummary, manifest_name, volumes_on};
+use crate::journal::patches::SavedPatches;
+use crate::journal::reader::Changed;
+use crate::policy::Policy;
 
 /// The backend and volume to recover from.
 pub struct RecoverSource {
@@ -101,7 +102,7 @@ pub fn recover(
 }
 
 /// Lists the volumes that have checkpoints on a backend.
-pub(crate) fn volumes_on_backend(
+pub fn volumes_on_backend(
     backend: &Arc<dyn Backend>,
     bridge: &Bridge,
 ) -> Result<Vec<VolumeSummary>> {
@@ -109,7 +110,7 @@ pub(crate) fn volumes_on_backend(
 }
 
 /// Returns the volume that the user named, or else the only one on the backend.
-pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<VolumeId> {
+pub fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<VolumeId> {
     if let Some(volume) = source.volume {
         return Ok(volume);
     }
@@ -137,7 +138,7 @@ enum PatchSource {
 }
 
 /// A tree that was loaded from a checkpoint, with replica records that are not checked yet.
-pub(crate) struct Loaded {
+pub struct Loaded {
     pub recovered: Recovered,
     checkpoints: PathBuf,
     patch_source: PatchSource,
@@ -309,7 +310,7 @@ fn ensure_none_unread(failures: &mut Vec<FailedManifest>, after: u64) -> Result<
 
 /// Loads the newest head on the surveyed backends whose files are all intact on one of them, with
 /// the journal records after it. The journal of the first backend must be readable.
-pub(crate) fn load_newest(
+pub fn load_newest(
     survey: &mut Survey,
     namespace: &Namespace,
     checkpoints: &Path,
@@ -370,7 +371,7 @@ pub(crate) fn load_newest(
 }
 
 /// Returns the newest checkpoint in the volume's own directory, if all its files exist.
-pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>> {
+pub fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>> {
     let Some((manifest, _)) = newest_local(checkpoints)? else { return Ok(None) };
     if manifest.base.files.is_empty() {
         return Ok(None);
@@ -390,7 +391,7 @@ fn backend_specs(manifest: &Manifest) -> Vec<BackendSpec> {
 
 /// Loads a head, whose files are in `checkpoints`, into an empty tree. `is_own_checkpoint` means
 /// that this volume directory wrote the head, so its records of local replicas are kept.
-pub(crate) fn load_head(
+pub fn load_head(
     head: &Head,
     namespace: &Namespace,
     checkpoints: &Path,

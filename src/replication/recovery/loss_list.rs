@@ -7,12 +7,12 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use crate::metadata::{MetadataError, Namespace};
-use crate::types::{Ino, Name, printable_path};
+use cairnfs_base::types::{Ino, Name, printable_path};
+use cairnfs_metadata::{MetadataError, Namespace};
 
 /// The way in which a recovery has lost a file or its changes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Loss {
+pub enum Loss {
     /// The file has an earlier content than its last one.
     RolledBack,
     /// The file was removed, because no backend has its last content or a known earlier one.
@@ -41,7 +41,7 @@ impl Loss {
 /// Appends a line to the list for each loss. The file is created with the first line. The default
 /// value has no file, and records nothing.
 #[derive(Default)]
-pub(crate) struct LossList {
+pub struct LossList {
     path: Option<PathBuf>,
     file: Option<BufWriter<File>>,
 }

@@ -16,21 +16,21 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::pending::PendingRollback;
-use crate::backends::{Backend, Presence, has_encountered_archived};
-use crate::content::{inline_block, is_self_contained, parse_node};
-use crate::metadata::{
+use cairnfs_backends::{Backend, Presence, has_encountered_archived};
+use cairnfs_base::content::{inline_block, is_self_contained, parse_node};
+use cairnfs_base::types::{BackendId, Cid, Ino, cid, printable};
+use cairnfs_metadata::{
     ContentRecord, CopyRecord, CopyState, EventKind, MetadataError, Note, PinOrder, VerifyMethod,
 };
-use crate::replication::checkpoint::transfer::{Source, is_damage};
-use crate::replication::dag_walk::VisitedBlocks;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::replicator::Replicator;
-use crate::replication::scrub::audit::audit_sample;
-use crate::replication::scrub::read_back::Found;
-use crate::replication::shared::Shared;
-use crate::types::{BackendId, Cid, Ino, cid, printable};
+
+use super::pending::PendingRollback;
+use crate::checkpoint::transfer::{Source, is_damage};
+use crate::dag_walk::VisitedBlocks;
+use crate::error::{ReplicationError, Result};
+use crate::replicator::Replicator;
+use crate::scrub::audit::audit_sample;
+use crate::scrub::read_back::Found;
+use crate::shared::Shared;
 
 /// Number of contents per page of the metadata, and per presence query.
 const PAGE: usize = 1000;
@@ -54,7 +54,7 @@ struct LostContent {
 
 /// The names of the snapshots that have a file whose data is stored nowhere.
 #[derive(Debug, Default)]
-pub(crate) struct IncompleteSnapshots {
+pub struct IncompleteSnapshots {
     /// Those that were created by hand.
     pub manual: Vec<String>,
     /// The scheduled snapshots and the held restore points.
@@ -68,18 +68,18 @@ impl IncompleteSnapshots {
 }
 
 impl Replicator {
-    pub(crate) fn lost_contents(&self) -> LostContents<'_> {
+    pub fn lost_contents(&self) -> LostContents<'_> {
         LostContents::new(&self.shared)
     }
 }
 
 /// Finds, lists and revives the lost contents of a volume.
-pub(crate) struct LostContents<'l> {
+pub struct LostContents<'l> {
     shared: &'l Shared,
 }
 
 impl<'l> LostContents<'l> {
-    pub(in crate::replication) fn new(shared: &'l Shared) -> Self {
+    pub(crate) fn new(shared: &'l Shared) -> Self {
         Self { shared }
     }
 

@@ -10,19 +10,20 @@
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
 
+use cairnfs_base::content::inline_block;
+use cairnfs_base::types::{Cid, Timestamp};
+use cairnfs_metadata::{MetadataError, Namespace, Note};
+
 use super::availability::find_unrecorded_copies;
 use super::survey::Survey;
-use crate::content::inline_block;
-use crate::metadata::{MetadataError, Namespace, Note};
-use crate::replication::error::ReplicationError;
-use crate::types::{Cid, Timestamp};
+use crate::error::ReplicationError;
 
 /// Number of contents that are stored in one metadata note.
 const CONTENTS_PER_PAGE: usize = 10_000;
 
 /// A deferred rollback. It is stored in the metadata, so that it survives a restart.
 #[derive(Debug)]
-pub(crate) struct PendingRollback {
+pub struct PendingRollback {
     /// The number of notes over which `unrecorded` is stored.
     pages: usize,
     /// The contents for which the loaded tree recorded no replica.

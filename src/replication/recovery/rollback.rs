@@ -12,18 +12,19 @@
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
-use super::loss_list::{Loss, LossList, path_of_entry};
-use super::pending::contents_without_replica;
-use super::survey::Survey;
-use crate::content::is_self_contained;
-use crate::metadata::{
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
+use cairnfs_metadata::{
     Catalog, Chain, Chains, ContentCommit, ContentRecord, CopyState, Fallbacks, InodeRecord,
     MetadataError, Namespace, PinState,
 };
-use crate::replication::error::Result;
-use crate::replication::journal::patches::SavedPatches;
-use crate::store::StoreError;
-use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
+use cairnfs_store::StoreError;
+
+use super::loss_list::{Loss, LossList, path_of_entry};
+use super::pending::contents_without_replica;
+use super::survey::Survey;
+use crate::error::Result;
+use crate::journal::patches::SavedPatches;
 
 /// Maximum number of files listed by path.
 const MAX_LISTED_PATHS: usize = 100;
@@ -40,14 +41,14 @@ pub struct NamedFiles {
 impl NamedFiles {
     /// Returns the subject and the detail of an event for each path, and of one for the other
     /// files.
-    pub(crate) fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
+    pub fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.count - self.paths.len() as u64;
         let others = (unlisted > 0).then(|| ("volume", format!("{unlisted} more: {detail}")));
         self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
     }
 
     /// Counts a file, and lists its path if the list is not full.
-    pub(crate) fn add_path(&mut self, path: &[u8]) {
+    pub fn add_path(&mut self, path: &[u8]) {
         self.count += 1;
         if self.paths.len() < MAX_LISTED_PATHS {
             self.paths.push(String::from_utf8_lossy(path).into_owned());
@@ -55,7 +56,7 @@ impl NamedFiles {
     }
 
     /// Like [`Self::add_path`], for a directory entry. The path is resolved only if it is listed.
-    pub(crate) fn add(
+    pub fn add(
         &mut self,
         namespace: &Namespace,
         parent: Ino,
@@ -75,14 +76,14 @@ impl NamedFiles {
 pub struct Unsent {
     /// Files that were rolled back to a fallback, or restored only in part from the journal.
     pub earlier: NamedFiles,
-    /// Files with no fallback. They are removed by [`crate::volume::Volume::recover`], or when the
+    /// Files with no fallback. They are removed by [`cairnfs_volume::Volume::recover`], or when the
     /// volume adopts a newer checkpoint from a backend.
     pub missing: NamedFiles,
 }
 
 impl Unsent {
     /// Returns the subject and the detail of the events that report these files.
-    pub(crate) fn events(&self) -> impl Iterator<Item = (&str, String)> {
+    pub fn events(&self) -> impl Iterator<Item = (&str, String)> {
         let rolled_back =
             self.earlier.events("rolled back, because no backend has its latest version");
         let removed = self.missing.events("removed, because its data is on no backend");
@@ -164,7 +165,7 @@ fn is_better_than_replay(
 
 /// Undoes the commit that ended the chain `sealed`, by giving the file the chain's base content.
 /// Returns the chain that is then to be replayed. Changes nothing if no backend has the base.
-pub(crate) fn unseal(
+pub fn unseal(
     catalog: &Catalog,
     chains: &Chains,
     ino: Ino,
@@ -185,7 +186,7 @@ pub(crate) fn unseal(
 
 /// The result of [`roll_back`].
 #[derive(Debug, Default)]
-pub(crate) struct RolledBack {
+pub struct RolledBack {
     pub unsent: Unsent,
     /// Whether an undone change may have been acknowledged, that is, reported to a program as safe.
     /// The tree may then combine files from different points in time.
@@ -196,7 +197,7 @@ pub(crate) struct RolledBack {
 }
 
 /// Returns whether a program may have been told that the present content of a file is safe.
-pub(crate) fn may_be_acknowledged(
+pub fn may_be_acknowledged(
     namespace: &Namespace,
     inode: &InodeRecord,
 ) -> Result<bool, MetadataError> {
@@ -218,10 +219,7 @@ pub(crate) fn may_be_acknowledged(
 
 /// Returns whether the policy of a file's content was met by the copy on the lost disk alone,
 /// because the file was unpinned or had a rule to that effect.
-pub(crate) fn is_unpinned(
-    namespace: &Namespace,
-    inode: &InodeRecord,
-) -> Result<bool, MetadataError> {
+pub fn is_unpinned(namespace: &Namespace, inode: &InodeRecord) -> Result<bool, MetadataError> {
     let Some(root) = &inode.content else { return Ok(false) };
     let Some(record) = namespace.content(root)? else { return Ok(false) };
 
@@ -311,7 +309,7 @@ pub(crate) fn roll_back_open_files(namespace: &Namespace, lost: &HashSet<Cid>) -
 }
 
 /// A name of an inode whose content is `root`.
-pub(crate) struct ContentName {
+pub struct ContentName {
     pub parent: Ino,
     pub name: Name,
     pub ino: Ino,
@@ -320,7 +318,7 @@ pub(crate) struct ContentName {
 }
 
 /// Returns every name, outside snapshots, whose content is one of `roots`.
-pub(crate) fn names_of_contents(
+pub fn names_of_contents(
     namespace: &Namespace,
     roots: &HashSet<Cid>,
 ) -> Result<Vec<ContentName>, MetadataError> {
@@ -349,7 +347,7 @@ pub(crate) fn names_of_contents(
 /// Removes the files of a loaded tree that never reached a backend, as a power cut before their
 /// creation would have, and returns them. Every backend must have been queried. `is_cached` returns
 /// whether the local store has a content, for which a cache keeps no replica record.
-pub(crate) fn remove_unsent(
+pub fn remove_unsent(
     namespace: &Namespace,
     is_cached: impl Fn(&Cid) -> Result<bool, StoreError>,
     now: Timestamp,
@@ -372,7 +370,7 @@ pub(crate) fn remove_unsent(
 
 /// Gives a file the newest of its earlier contents that a backend has. Returns whether that
 /// succeeded.
-pub(crate) fn restore_fallback(
+pub fn restore_fallback(
     catalog: &Catalog,
     fallbacks: &Fallbacks,
     ino: Ino,

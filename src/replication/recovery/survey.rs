@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Operation, Wrapped};
+use cairnfs_backends::{Backend, BackendError};
+use cairnfs_base::runtime::progress::{self, unless_stalled_blocking};
+use cairnfs_base::runtime::{Bridge, Shutdown, in_parallel, side_by_side};
+use cairnfs_base::types::{BackendId, Cid, VolumeId};
 
-use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
-use crate::backends::{Backend, BackendError};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
+use crate::history::{
     Head, Heads, LocalHistory, Tombstone, Version, manifest_names, manifest_prefix,
 };
-use crate::replication::journal::reader::JournalCopy;
-use crate::replication::journal::segments::{self, Segment};
-use crate::replication::ownership::{Claim, Claims, OwnerRecord, Ownership, claim_prefix};
-use crate::runtime::progress::{self, unless_stalled_blocking};
-use crate::runtime::{Bridge, Shutdown, in_parallel, side_by_side};
-use crate::types::{BackendId, Cid, VolumeId};
+use crate::journal::reader::JournalCopy;
+use crate::journal::segments::{self, Segment};
+use crate::ownership::{Claim, Claims, OwnerRecord, Ownership, claim_prefix};
 
 /// The maximum number of times that a journal is downloaded because a newer checkpoint has
 /// appeared.
@@ -32,7 +32,7 @@ const JOURNAL_ATTEMPTS: usize = 4;
 /// The extent of a cluster node's survey of each backend. An election waits for every backend, so
 /// each round trip to the slowest one delays it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Reading {
+pub enum Reading {
     /// Reads the claims and the tombstone, but no head, in one round trip.
     Claims,
     /// Reads everything, in an order that gives a consistent result while an owner writes.
@@ -58,7 +58,7 @@ impl Around for ProgressReporter {
 
 /// The volume's claims and heads on one backend.
 #[derive(Clone)]
-pub(crate) struct Surveyed {
+pub struct Surveyed {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
     pub claims: Claims,
@@ -151,7 +151,7 @@ fn download_journal(
 
 /// Reads the newest manifest that a backend's names point to. Unlike a recovery, it does not fall
 /// back on an older one. `before_read` receives its CID.
-pub(crate) fn read_newest_manifest(
+pub fn read_newest_manifest(
     backend: &Arc<dyn Backend>,
     volume: &VolumeId,
     bridge: &Bridge,
@@ -173,7 +173,7 @@ struct BackendClaim<'s> {
 
 /// The claims and heads of every backend that responded.
 #[derive(Clone)]
-pub(crate) struct Survey {
+pub struct Survey {
     pub volume: VolumeId,
     pub bridge: Bridge,
     pub backends: Vec<Surveyed>,
@@ -242,7 +242,7 @@ impl Survey {
         Self { volume, bridge: bridge.clone(), backends }
     }
 
-    pub(crate) fn source<'s>(&'s self, surveyed: &'s Surveyed) -> Source<'s> {
+    pub fn source<'s>(&'s self, surveyed: &'s Surveyed) -> Source<'s> {
         Source { backend: &surveyed.backend, bridge: &self.bridge }
     }
 
@@ -424,6 +424,7 @@ impl Survey {
     }
 
     /// Returns the survey of some of the backends.
+    #[must_use]
     pub fn only(&self, ids: &[BackendId]) -> Self {
         let mut subset = self.clone();
         subset.backends.retain(|surveyed| ids.contains(&surveyed.id));
@@ -446,20 +447,20 @@ impl Survey {
 }
 
 /// The outcome of [`Survey::read_journal`].
-pub(crate) struct SurveyedJournal {
+pub struct SurveyedJournal {
     pub copy: Arc<JournalCopy>,
     /// The backends whose records may be missing from the copy.
     pub failures: Vec<JournalFailure>,
 }
 
 /// A backend whose journal could not be read.
-pub(crate) struct JournalFailure {
+pub struct JournalFailure {
     pub id: BackendId,
     pub error: ReplicationError,
 }
 
 /// The outcome of [`Survey::take_ownership`].
-pub(crate) enum Takeover {
+pub enum Takeover {
     /// No session of another volume directory had an unreleased claim.
     Unowned,
     /// Another volume directory's session was fenced. It may still have an upload in flight.

@@ -5,18 +5,19 @@
 
 use std::sync::Arc;
 
+use cairnfs_metadata::{CopyRecord, CopyState};
+
 use super::pins::{CopyStatus, recorded_status};
-use crate::metadata::{CopyRecord, CopyState};
-use crate::replication::machine::{Locations, Standing};
-use crate::replication::replicator::Replicator;
+use crate::machine::{Locations, Standing};
+use crate::replicator::Replicator;
 
 /// A snapshot of the backends' state, from which the status of any replica can be derived.
-pub(crate) struct CopyStates {
+pub struct CopyStates {
     locations: Arc<Locations>,
 }
 
 impl Replicator {
-    pub(crate) fn copy_states(&self) -> CopyStates {
+    pub fn copy_states(&self) -> CopyStates {
         CopyStates { locations: self.shared.registry.locations() }
     }
 }

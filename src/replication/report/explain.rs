@@ -8,19 +8,19 @@
 
 use std::collections::BTreeSet;
 
+use cairnfs_backends::Micros;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecord, VerifyMethod};
 use serde::Serialize;
 
 use super::status::ReplicationStatus;
-use crate::backends::Micros;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecord, VerifyMethod};
-use crate::replication::backend::status::BackendState;
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::{
+use crate::backend::status::BackendState;
+use crate::error::ReplicationError;
+use crate::machine::{
     Candidate, Content, Forecast, Job, LevelProgress, Locations, copy_count, forecast,
 };
-use crate::replication::policy::{Domain, Level, Policy};
-use crate::replication::replicator::Replicator;
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::policy::{Domain, Level, Policy};
+use crate::replicator::Replicator;
 
 /// The placement decision for one location.
 #[derive(Debug, Clone, Serialize)]

@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use cairnfs_metadata::{ContentRecord, PinOrder, PinRow};
+
 use super::pins::{PinQuery, ShownPins};
-use crate::metadata::{ContentRecord, PinOrder, PinRow};
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::Moment;
-use crate::replication::replicator::Replicator;
+use crate::error::ReplicationError;
+use crate::machine::Moment;
+use crate::replicator::Replicator;
 
 /// Maximum pins sorted in memory when a more selective index finds them all.
 const MAX_SORTED_IN_MEMORY: usize = 4096;
@@ -38,7 +39,7 @@ impl FromStr for PinSort {
 
 impl PinSort {
     /// Returns the index range that yields `query` in this order.
-    pub(crate) fn order(self, query: &PinQuery) -> PinOrder {
+    pub fn order(self, query: &PinQuery) -> PinOrder {
         let min_size = query.min_size.unwrap_or(0);
         let since = query.since_s.unwrap_or(i64::MIN);
         match self {

@@ -11,21 +11,21 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{
+    ContentRecord, CopyRecord, CopyState, PinOrder, PinRow, PinState, QueueRecord, VerifyMethod,
+};
 use serde::{Deserialize, Serialize};
 
 use super::explain::missing;
 use super::pin_sort::PinSort;
 use super::queue_estimate::EstimateInput;
 use super::status::ReplicationStatus;
-use crate::metadata::{
-    ContentRecord, CopyRecord, CopyState, PinOrder, PinRow, PinState, QueueRecord, VerifyMethod,
-};
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::{
+use crate::error::ReplicationError;
+use crate::machine::{
     CANCELLED, Candidate, Content, Job, Moment, Plan, Standing, Verdict, Work, plan,
 };
-use crate::replication::replicator::Replicator;
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::replicator::Replicator;
 
 /// Maximum rows examined per page.
 const MAX_EXAMINED_ROWS: usize = 8192;
@@ -119,7 +119,7 @@ impl FromStr for PinFilter {
 }
 
 impl CopyStatus {
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         COPY_STATES.iter().find(|(_, state)| *state == self).map_or("", |(name, _)| name)
     }
 }

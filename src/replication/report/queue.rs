@@ -3,14 +3,14 @@
 //! The queue has one row for each pin that needs work. A listing combines each row with the tasks
 //! that are queued or running for it in memory.
 
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, PinOrder};
 use serde::Serialize;
 
 use super::pins::{ShownPin, whole_seconds};
-use crate::metadata::{ContentRecord, PinOrder};
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::Work;
-use crate::replication::replicator::Replicator;
-use crate::types::{BackendId, Cid};
+use crate::error::ReplicationError;
+use crate::machine::Work;
+use crate::replicator::Replicator;
 
 /// Maximum rows examined per page.
 const MAX_EXAMINED_ROWS: usize = 4096;

@@ -11,12 +11,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::metadata::{QueueRecord, TryRecord};
-use crate::replication::backend::status::BackendState;
-use crate::replication::machine::{
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::{QueueRecord, TryRecord};
+
+use crate::backend::status::BackendState;
+use crate::machine::{
     CANCELLED, Candidate, Content, Job, Moment, Pace, Plan, Standing, Verdict, Work, since,
 };
-use crate::types::{BackendId, Timestamp};
 
 /// The estimate for one queue row.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,10 +2,9 @@
 //!
 //! `min` and the target are the replica counts that the content's policy requires.
 
+use cairnfs_base::types::macros::named_enum;
+use cairnfs_metadata::{ContentRecord, CopyState, PinState, QueueRecord};
 use serde::{Deserialize, Serialize};
-
-use crate::metadata::{ContentRecord, CopyState, PinState, QueueRecord};
-use crate::types::macros::named_enum;
 
 named_enum! {
     /// Replication status of a content.
@@ -52,9 +51,10 @@ impl ReplicationStatus {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Timestamp;
+    use cairnfs_metadata::{CopyRecord, VerifyMethod};
+
     use super::*;
-    use crate::metadata::{CopyRecord, VerifyMethod};
-    use crate::types::Timestamp;
 
     fn record(pin: PinState, states: &[CopyState]) -> ContentRecord {
         let copy = |(n, state): (usize, &CopyState)| CopyRecord {

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_backends::{Backend, BackendError, ErrorKind, Presence};
+use cairnfs_base::content::{ContentError, parse_node, walk_post_order};
+use cairnfs_base::types::{Cid, cid};
 
 use super::read_back::{Found, Inspection};
-use crate::backends::{Backend, BackendError, ErrorKind, Presence};
-use crate::content::{ContentError, parse_node, walk_post_order};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::{Child, VisitedBlocks, children, stopped};
-use crate::replication::error::ReplicationError;
-use crate::types::{Cid, cid};
+use crate::backend::calls::BackendCalls;
+use crate::dag_walk::{Child, VisitedBlocks, children, stopped};
+use crate::error::ReplicationError;
 
 /// Number of leaves that one audit reads. If 10% of a file's leaves are corrupt, 16 samples detect
 /// that with 81% probability.

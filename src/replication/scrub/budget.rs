@@ -4,11 +4,12 @@
 //! charges for them. The scrub reads a random selection of replicas in full, as far as the budget
 //! allows, and for the others mostly checks that their blocks exist.
 
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid};
+
 use super::audit::SAMPLE_LEAVES;
-use crate::backends::Scrub;
-use crate::replication::error::ReplicationError;
-use crate::replication::shared::Shared;
-use crate::types::{BackendId, Cid};
+use crate::error::ReplicationError;
+use crate::shared::Shared;
 
 /// The assumed size of a sampled leaf.
 const LEAF_BYTES: u64 = 1 << 20;

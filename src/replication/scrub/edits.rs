@@ -7,13 +7,14 @@
 
 use std::collections::HashSet;
 
-use crate::content::parse_node;
-use crate::metadata::{CopyRecord, CopyState, VerifyMethod};
-use crate::replication::dag_walk::children;
-use crate::replication::error::Result;
-use crate::replication::machine::{Standing, apart};
-use crate::replication::shared::Shared;
-use crate::types::{Cid, cid};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_metadata::{CopyRecord, CopyState, VerifyMethod};
+
+use crate::dag_walk::children;
+use crate::error::Result;
+use crate::machine::{Standing, apart};
+use crate::shared::Shared;
 
 /// Approximate limit on the blocks collected from the previous content. Shared blocks beyond it are
 /// read back like new ones.
@@ -39,7 +40,7 @@ pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) ->
 /// Each edit renews the time of verification, so a busy file would never be scrubbed. Each edit
 /// therefore has a chance of a full read, which grows with the time since `old` was verified. The
 /// digest stands in for a random number, so that the upload and the verification agree.
-pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &CopyRecord) -> bool {
+pub(crate) fn is_scrub_due(shared: &Shared, root: &Cid, old: &CopyRecord) -> bool {
     let digest = root.hash().digest().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
     let random_fraction = f64::from(digest) / f64::from(u32::MAX);
     let period = shared.machine.options().scrub_period;

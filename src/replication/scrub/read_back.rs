@@ -7,14 +7,14 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_backends::{Backend, ErrorKind};
+use cairnfs_base::content::{ContentError, walk_post_order};
+use cairnfs_base::types::{Block, Cid, cid, sha256};
 
-use crate::backends::{Backend, ErrorKind};
-use crate::content::{ContentError, walk_post_order};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::{VisitedBlocks, stopped};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::shared::Shared;
-use crate::types::{Block, Cid, cid, sha256};
+use crate::backend::calls::BackendCalls;
+use crate::dag_walk::{VisitedBlocks, stopped};
+use crate::error::{ReplicationError, Result};
+use crate::shared::Shared;
 
 /// A batch of at least this many leaves is hashed together with those of other workers. For a
 /// smaller one, waiting for them costs more than it saves.
@@ -83,7 +83,7 @@ impl<'a> UnhashedLeaves<'a> {
 }
 
 /// Downloads a replica and hashes every block, except the `verified` ones and their descendants.
-pub(in crate::replication) fn read_back(
+pub(crate) fn read_back(
     shared: &Shared,
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,

@@ -7,18 +7,19 @@
 
 use std::sync::Arc;
 
+use cairnfs_backends::{Backend, ErrorKind};
+use cairnfs_base::content::{is_self_contained, parse_node};
+use cairnfs_base::types::{BackendId, Cid, cid};
+use cairnfs_metadata::{ContentRecord, EventKind};
+use cairnfs_store::MarkSet;
+
 use super::audit::audit_sample;
 use super::read_back::Found;
 use super::verifier::current_copy;
-use crate::backends::{Backend, ErrorKind};
-use crate::content::{is_self_contained, parse_node};
-use crate::metadata::{ContentRecord, EventKind};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::{Child, VisitedBlocks, children};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::shared::Shared;
-use crate::store::MarkSet;
-use crate::types::{BackendId, Cid, cid};
+use crate::backend::calls::BackendCalls;
+use crate::dag_walk::{Child, VisitedBlocks, children};
+use crate::error::{ReplicationError, Result};
+use crate::shared::Shared;
 
 /// The number of blocks per listing page, and of contents per metadata page.
 const PAGE_LEN: usize = 1000;

@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::replication::machine::Outcome;
-use crate::types::{BackendId, ByteSize, Cid};
+use cairnfs_base::types::{BackendId, ByteSize, Cid};
+
+use crate::machine::Outcome;
 
 const REPORT_INTERVAL: Duration = Duration::from_hours(1);
 
@@ -62,9 +63,10 @@ impl ScrubSummary {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+    use cairnfs_metadata::{CopyState, VerifyMethod};
+
     use super::*;
-    use crate::metadata::{CopyState, VerifyMethod};
-    use crate::types::cid;
 
     #[test]
     fn summary_is_emitted_hourly() {

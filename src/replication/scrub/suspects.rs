@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use cairnfs_base::types::{BackendId, Cid};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::types::{BackendId, Cid};
 
 /// Maximum number of tracked suspects. The periodic scrub finds any others.
 const MAX_SUSPECTS: usize = 4096;
@@ -22,7 +21,7 @@ type Suspect = (Cid, BackendId);
 
 /// A fault that a read has found on a node that is not the leader.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Damage {
+pub struct Damage {
     pub backend: BackendId,
     /// The root of the replica or, if the reader knew of none, the corrupt block.
     pub cid: String,
@@ -102,8 +101,9 @@ impl SuspectReplicas {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     #[test]
     fn unresolved_suspects_are_bounded_and_block_none() {

@@ -12,21 +12,22 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::Backend;
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
+
 use super::audit::audit_sample;
 use super::budget::{Depth, choose_depth};
 use super::edits::verified_blocks;
 use super::read_back::{Found, Inspection, read_back};
 use super::return_check::check_returned_backends;
 use super::summary::ScrubSummary;
-use crate::backends::Backend;
-use crate::metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::fetch::fetcher::LocalReplica;
-use crate::replication::machine::Outcome;
-use crate::replication::shared::Shared;
-use crate::runtime::Worker;
-use crate::telemetry;
-use crate::types::{BackendId, Cid};
+use crate::error::{ReplicationError, Result};
+use crate::fetch::fetcher::LocalReplica;
+use crate::machine::Outcome;
+use crate::shared::Shared;
 
 /// Number of replicas taken from the machine at a time.
 const BATCH_LEN: usize = 512;

@@ -14,18 +14,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, QueueRecord, VerifyMethod};
+
 use super::deadline::{LevelDeadline, UploadState};
 use super::upload_watch::UploadWatch;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, QueueRecord, VerifyMethod};
-use crate::replication::backend::registry::WaitProgress;
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::{
+use crate::backend::registry::WaitProgress;
+use crate::error::ReplicationError;
+use crate::machine::{
     Candidate, Decision, LONG_DELAY, LevelProgress, Locations, Requirement, is_aged,
 };
-use crate::replication::policy::{Policy, WriteResult};
-use crate::replication::shared::Shared;
-use crate::replication::voting::wait::{VoterWait, has_good_copy};
-use crate::types::{BackendId, Cid};
+use crate::policy::{Policy, WriteResult};
+use crate::shared::Shared;
+use crate::voting::wait::{VoterWait, has_good_copy};
 
 /// Polling interval, needed because a backend going down does not wake waiters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,7 +56,7 @@ impl Drop for PriorityGuard<'_> {
 }
 
 /// Waits until the content `root` meets the level of `policy`, as `measure` counts its replicas.
-/// This implements [`crate::replication::Replicator::level`].
+/// This implements [`crate::Replicator::level`].
 pub(crate) async fn wait(
     shared: Arc<Shared>,
     root: Cid,

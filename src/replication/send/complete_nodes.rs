@@ -9,11 +9,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::Backend;
+use cairnfs_base::types::{BackendId, Cid};
 use parking_lot::Mutex;
 
 use super::evidence::Evidence;
-use crate::backends::Backend;
-use crate::types::{BackendId, Cid};
 
 /// Maximum cached nodes per backend. A dropped node is checked again.
 const MAX_NODES: usize = 16_384;

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::runtime::Clock;
+use cairnfs_base::runtime::Clock;
 
 /// The state of the uploads that a wait needs. That of several uploads is the greatest of theirs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,12 +46,13 @@ impl LevelDeadline {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::PausedClock;
+
     use super::*;
-    use crate::runtime::PausedClock;
 
     #[test]
     fn deadline_counts_from_the_last_progress() {
-        let paused = Arc::new(PausedClock::new());
+        let paused = Arc::new(PausedClock::default());
         let clock = Arc::clone(&paused) as Arc<dyn Clock>;
         let timeout = Duration::from_mins(1);
         let mut deadline = LevelDeadline::new(timeout, &clock);

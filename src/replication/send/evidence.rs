@@ -11,11 +11,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_base::content::{parse_node, walk_post_order};
+use cairnfs_base::types::{BackendId, Cid, cid};
 use parking_lot::Mutex;
 
-use crate::content::{parse_node, walk_post_order};
-use crate::replication::dag_walk::{children, stopped};
-use crate::types::{BackendId, Cid, cid};
+use crate::dag_walk::{children, stopped};
 
 /// Number of uploaded blocks in each of two generations, at 8 bytes each.
 const GENERATION_BLOCKS: usize = 1 << 17;

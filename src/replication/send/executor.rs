@@ -16,30 +16,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::wrap::{Express, Wrapped};
+use cairnfs_backends::{Backend, BackendError, ErrorKind, Layout, Presence};
+use cairnfs_base::runtime::{Cancel, failpoint};
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{CopyState, VerifyMethod};
 use parking_lot::Mutex;
 
 use super::complete_nodes::BackendNodes;
 use super::evidence::Skipped;
 use super::sender::{BATCH_BYTES, Sender};
 use super::space::SpaceGate;
-use crate::backends::wrap::{Express, Wrapped};
-use crate::backends::{Backend, BackendError, ErrorKind, Layout, Presence};
-use crate::metadata::{CopyState, VerifyMethod};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::error::ReplicationError;
-use crate::replication::fetch::contents::fetch_each;
-use crate::replication::machine::{
-    Content, EXPRESS_WORKER, Job, Outcome, Standing, Taken, Task, since,
-};
-use crate::replication::notifier::Notifier;
-use crate::replication::scrub::audit::audit;
-use crate::replication::scrub::edits::{is_scrub_due, verified_blocks};
-use crate::replication::scrub::read_back::{Inspection, read_back};
-use crate::replication::scrub::verifier;
-use crate::replication::shared::Shared;
-use crate::runtime::{Cancel, failpoint};
-use crate::telemetry;
-use crate::types::{BackendId, Cid};
+use crate::backend::calls::BackendCalls;
+use crate::error::ReplicationError;
+use crate::fetch::contents::fetch_each;
+use crate::machine::{Content, EXPRESS_WORKER, Job, Outcome, Standing, Taken, Task, since};
+use crate::notifier::Notifier;
+use crate::scrub::audit::audit;
+use crate::scrub::edits::{is_scrub_due, verified_blocks};
+use crate::scrub::read_back::{Inspection, read_back};
+use crate::scrub::verifier;
+use crate::shared::Shared;
 
 /// The interval at which a worker without a task checks whether it should exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,7 +53,7 @@ pub(super) type WorkerSlots = Mutex<HashMap<BackendId, HashSet<usize>>>;
 
 /// The class of an upload, which decides whether it may overtake others.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::replication) enum UploadClass {
+pub(crate) enum UploadClass {
     Regular,
     /// A very small batch that must not wait behind large uploads.
     Express,
@@ -445,7 +443,7 @@ fn are_skipped_blocks_verified(
 
 /// Uploads or repairs the contents of `tasks` on a backend. A task that was interrupted has no
 /// outcome.
-pub(in crate::replication) fn send(
+pub(crate) fn send(
     shared: &Shared,
     id: &BackendId,
     down: Cancel,

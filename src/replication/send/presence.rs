@@ -5,11 +5,12 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use crate::backends::{Backend, Presence};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::Child;
-use crate::replication::error::Result;
-use crate::types::Cid;
+use cairnfs_backends::{Backend, Presence};
+use cairnfs_base::types::Cid;
+
+use crate::backend::calls::BackendCalls;
+use crate::dag_walk::Child;
+use crate::error::Result;
 
 /// Number of blocks per presence query. Later blocks are queried while earlier ones upload.
 const PRESENCE_BATCH: usize = 128;

@@ -7,13 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::PlaceSettings;
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::BackendId;
+
 use super::executor::{WorkerSlot, WorkerSlots, run_worker};
-use crate::backends::PlaceSettings;
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::EXPRESS_WORKER;
-use crate::replication::shared::Shared;
-use crate::runtime::Worker;
-use crate::types::BackendId;
+use crate::error::ReplicationError;
+use crate::machine::EXPRESS_WORKER;
+use crate::shared::Shared;
 
 /// Interval at which the scheduler rechecks backoffs and backend states.
 const TICK: Duration = Duration::from_millis(50);

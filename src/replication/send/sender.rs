@@ -14,22 +14,22 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_backends::wrap::discard_damaged;
+use cairnfs_backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Source};
+use cairnfs_base::content::{is_self_contained, parse_node, walk_post_order};
+use cairnfs_base::runtime::progress::inherit_in_task;
+use cairnfs_base::types::{Block, Cid, cid};
 use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 
 use super::complete_nodes::BackendNodes;
 use super::evidence::Skipped;
 use super::presence::PresenceQueries;
-use crate::backends::wrap::discard_damaged;
-use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Source};
-use crate::content::{is_self_contained, parse_node, walk_post_order};
-use crate::replication::backend::calls::BackendCalls;
-use crate::replication::dag_walk::{children, outcome, stopped};
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::fetch::fetcher::Fetcher;
-use crate::replication::scrub::read_back::Found;
-use crate::runtime::progress::inherit_in_task;
-use crate::types::{Block, Cid, cid};
+use crate::backend::calls::BackendCalls;
+use crate::dag_walk::{children, outcome, stopped};
+use crate::error::{ReplicationError, Result};
+use crate::fetch::fetcher::Fetcher;
+use crate::scrub::read_back::Found;
 
 /// Size of one upload batch, in bytes. Each worker has at most `max_in_flight` batches uploading
 /// and one being filled.

@@ -20,17 +20,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt};
+use cairnfs_backends::{BackendError, ErrorKind, Operation};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::BackendId;
 use parking_lot::Mutex;
 
-use crate::backends::wrap::{Around, Attempt};
-use crate::backends::{BackendError, ErrorKind, Operation};
-use crate::replication::backend::registry::Registry;
-use crate::replication::backend::status::BackendState;
-use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Candidate, DomainSet};
-use crate::replication::policy::Policy;
-use crate::runtime::Bridge;
-use crate::types::BackendId;
+use crate::backend::registry::Registry;
+use crate::backend::status::BackendState;
+use crate::error::ReplicationError;
+use crate::machine::{Candidate, DomainSet};
+use crate::policy::Policy;
 
 /// The interval at which the leader queries each voter's free space.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -113,7 +113,7 @@ impl Voters {
 }
 
 /// The space that a leader's voting stores have for file data. Without voters it sets no limit.
-pub(crate) struct VoterSpace {
+pub struct VoterSpace {
     registry: Arc<Registry>,
     uploads: Mutex<BTreeMap<BackendId, Uploads>>,
     /// The last result of [`Self::free_space`], or `u64::MAX` if there is no limit. It spares most
@@ -163,7 +163,7 @@ impl VoterSpace {
     }
 
     /// Returns whether too few voters hold a content of `bytes` or have space for it.
-    pub fn is_too_small_for(&self, bytes: u64, holds: impl Fn(&BackendId) -> bool) -> bool {
+    pub(crate) fn is_too_small_for(&self, bytes: u64, holds: impl Fn(&BackendId) -> bool) -> bool {
         let fits = |voter: &Voter| voter.space_for_writes() >= bytes || holds(&voter.id);
         !self.admits(bytes) && self.voters().is_some_and(|voters| !voters.is_majority(fits))
     }
@@ -199,7 +199,7 @@ impl VoterSpace {
     }
 
     /// Queries the free space of the voters whose report is due. Never blocks.
-    pub fn request_reports(self: &Arc<Self>, bridge: &Bridge) {
+    pub(crate) fn request_reports(self: &Arc<Self>, bridge: &Bridge) {
         let Some(voters) = self.voters() else {
             self.last_free_bytes.store(u64::MAX, Ordering::Relaxed);
             return;

@@ -12,17 +12,17 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, BackendError, Layout, Leaves, Presence};
+use cairnfs_base::runtime::Cancel;
+use cairnfs_base::types::{BackendId, Cid};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::evidence::Evidence;
-use crate::backends::{Backend, BackendError, Layout, Leaves, Presence};
-use crate::replication::backend::registry::Registry;
-use crate::replication::machine::certain;
-use crate::replication::policy::Policy;
-use crate::replication::shared::Shared;
-use crate::runtime::Cancel;
-use crate::types::{BackendId, Cid};
+use crate::backend::registry::Registry;
+use crate::machine::certain;
+use crate::policy::Policy;
+use crate::shared::Shared;
 
 /// Concurrent runs per backend. Three keep a pipeline full: one run's presence is queried while a
 /// second is written and a third is synced.
@@ -62,7 +62,7 @@ impl Default for BackendPermits {
 }
 
 /// Starts uploading a run of leaves of a file that has `file_bytes` so far. This implements
-/// [`crate::replication::Replicator::send_early`].
+/// [`crate::Replicator::send_early`].
 ///
 /// Returns whether the uploads that were started, together with the local replica, reach the
 /// policy's target. No other backend will then need these leaves.

@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Operation, is_express};
+use cairnfs_backends::{Backend, BackendError, BackendSpec};
+use cairnfs_base::types::BackendId;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
 use super::upload_limit::UploadLimit;
-use crate::backends::wrap::{Around, Attempt, Operation, is_express};
-use crate::backends::{Backend, BackendError, BackendSpec};
-use crate::replication::machine::BackendTable;
-use crate::types::BackendId;
+use crate::machine::BackendTable;
 
 /// The rate is reported after this many bytes, even while other puts are in flight.
 const REPORT_BYTES: u64 = 16 << 20;
@@ -152,13 +152,13 @@ impl Around for Throttle {
 mod tests {
     use std::time::Duration;
 
+    use cairnfs_backends::MemoryBackend;
+    use cairnfs_backends::wrap::Wrapped;
+    use cairnfs_base::types::{Block, Timestamp};
+    use cairnfs_metadata::BackendRecord;
     use tokio::time::Instant;
 
     use super::*;
-    use crate::backends::MemoryBackend;
-    use crate::backends::wrap::Wrapped;
-    use crate::metadata::BackendRecord;
-    use crate::types::{Block, Timestamp};
 
     fn paced(url: &str) -> (Wrapped<Throttle>, Arc<RwLock<BackendTable>>, BackendId) {
         let spec = BackendSpec::parse(url, &[]).unwrap();

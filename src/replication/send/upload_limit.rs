@@ -6,10 +6,9 @@
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use cairnfs_backends::wrap::VariableRate;
+use cairnfs_base::types::input::timetable::Timetable;
 use parking_lot::RwLock;
-
-use crate::backends::wrap::VariableRate;
-use crate::types::input::timetable::Timetable;
 
 /// The interval at which a waiting upload checks for a change of the limit.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,10 +74,10 @@ impl UploadLimit {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_backends::BackendSpec;
     use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::backends::BackendSpec;
 
     fn timetable(url: &str) -> Timetable {
         BackendSpec::parse(url, &[]).unwrap().timetable()

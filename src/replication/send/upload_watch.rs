@@ -7,12 +7,13 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::TryRecord;
+
 use super::deadline::UploadState;
 use super::sender::BATCH_BYTES;
-use crate::metadata::TryRecord;
-use crate::replication::machine::{Candidate, Locations};
-use crate::replication::shared::Shared;
-use crate::types::{BackendId, Cid};
+use crate::machine::{Candidate, Locations};
+use crate::shared::Shared;
 
 /// After this many fruitless attempts in a row, retries no longer count as progress.
 const MAX_FAILURES: u32 = 3;
@@ -156,12 +157,13 @@ impl<'s> UploadWatch<'s> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::{Clock, PausedClock};
+
     use super::*;
-    use crate::runtime::{Clock, PausedClock};
 
     /// Returns how many attempts fail before the wait loses hope, if each one stores `bytes`.
     fn tolerated_failures(content_bytes: u64, bytes: u64) -> u32 {
-        let now = PausedClock::new().instant();
+        let now = PausedClock::default().instant();
         let earlier_attempts = 20;
         let mut sample = Sample { attempts: earlier_attempts, uploaded_bytes: 0, is_running: true };
         let mut attempts = Attempts::new(sample, content_bytes);

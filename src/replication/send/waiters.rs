@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::Cid;
 use tokio::sync::watch;
-
-use crate::types::Cid;
 
 /// Number of shards, enough that a result rarely wakes the waiters of other pins.
 const SHARDS: usize = 64;

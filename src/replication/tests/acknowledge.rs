@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::{BackendError, ErrorKind, Operation};
+use cairnfs_metadata::PinState;
+
 use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{BackendError, ErrorKind, Operation};
-use crate::metadata::PinState;
-use crate::replication::{ReplicationError, WriteResult};
+use crate::{ReplicationError, WriteResult};
 
 #[test]
 fn quorum_is_acknowledged_while_third_backend_hangs() {

@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, BackendSpec, ErrorKind, MemoryBackend, Operation};
+use cairnfs_base::runtime::{Clock, ManualClock};
+use cairnfs_base::types::{Cid, Ino, Name, Timestamp, cid};
+use cairnfs_metadata::{BackendRecord, CopyRecord, CopyState, VerifyMethod};
+use cairnfs_store::IndexChange;
+
 use super::harness::{World, blocks, bytes, eventually, policy, spec};
-use crate::backends::{Backend, BackendSpec, ErrorKind, MemoryBackend, Operation};
-use crate::metadata::{BackendRecord, CopyRecord, CopyState, VerifyMethod};
-use crate::replication::WriteResult;
-use crate::replication::scrub::audit::audit;
-use crate::replication::scrub::read_back::Found;
-use crate::replication::scrub::verifier::verify_local_copy;
-use crate::runtime::{Clock, ManualClock};
-use crate::store::IndexChange;
-use crate::types::{Cid, Ino, Name, Timestamp, cid};
+use crate::WriteResult;
+use crate::scrub::audit::audit;
+use crate::scrub::read_back::Found;
+use crate::scrub::verifier::verify_local_copy;
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -214,9 +215,9 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
     let memory = Arc::clone(&backends[0]);
     world.stop();
 
-    let calls = crate::replication::backend::calls::BackendCalls {
+    let calls = crate::backend::calls::BackendCalls {
         bridge: world.bridge.clone(),
-        stop: crate::runtime::Cancel::default(),
+        stop: cairnfs_base::runtime::Cancel::default(),
         deadline: Duration::from_secs(5),
         down: None,
     };
@@ -230,7 +231,7 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
 
     let restore = |id: &Cid| {
         let data = world.store.get(id).unwrap().unwrap();
-        let block = crate::types::Block { cid: *id, data };
+        let block = cairnfs_base::types::Block { cid: *id, data };
         memory.lose(id);
         world.bridge.wait(Duration::from_secs(5), memory.put(&block)).unwrap().unwrap();
     };

@@ -7,14 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, ErrorKind, MemoryBackend, Operation};
+use cairnfs_base::runtime::{Clock, ManualClock, Shutdown};
+use cairnfs_base::types::{Cid, Ino, Name, Timestamp, VolumeId, WriterId, cid};
+use cairnfs_metadata::{
+    ContentCommit, ContentRecord, Engine, EntryName, MemoryEngine, Namespace, PolicyEffects,
+    RenameMode,
+};
+
 use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{Backend, ErrorKind, MemoryBackend, Operation};
-use crate::metadata::{ContentCommit, ContentRecord, Engine, MemoryEngine, Namespace, RenameMode};
-use crate::replication::{
+use crate::{
     Checkpointer, CheckpointerOptions, RecoverSource, Recovered, ReplicationError, Unsent, recover,
 };
-use crate::runtime::{Clock, ManualClock, Shutdown};
-use crate::types::{Cid, Ino, Name, Timestamp, VolumeId, WriterId, cid};
 
 pub(super) struct TestSession {
     pub checkpointer: Arc<Checkpointer>,
@@ -358,11 +362,13 @@ fn recovery_rolls_back_unreplicated_content() {
         world.write(ino(&world.namespace, 1), b"new 1", &rules);
         world.commit(b"new 2", &rules);
 
-        let from = (Ino::ROOT, &name(4));
-        let to = (Ino::ROOT, &name(2));
+        let from = EntryName { parent: Ino::ROOT, name: &name(4) };
+        let to = EntryName { parent: Ino::ROOT, name: &name(2) };
         let now = world.clock.now();
+        let effects = PolicyEffects { walk: false, transfer: None };
+        let renamer = &world.namespace.renamer;
         let overwritten =
-            world.namespace.rename(from, to, RenameMode::Replace, now).unwrap().unwrap();
+            renamer.rename(from, to, RenameMode::Replace, now, &effects).unwrap().unwrap();
         world.namespace.reap(overwritten.ino).unwrap();
         let never_uploaded = world.commit(b"new 5", &rules);
         session.checkpointer.checkpoint(is_base).unwrap();

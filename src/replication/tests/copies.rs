@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{ErrorKind, Operation};
+use cairnfs_base::runtime::{Clock, ManualClock};
+use cairnfs_base::types::{Block, Timestamp};
+use cairnfs_metadata::{CopyState, PinState, VerifyMethod};
+
 use super::super::machine::Outcome;
 use super::harness::{World, blocks, bytes, eventually, policy};
-use crate::backends::{ErrorKind, Operation};
-use crate::metadata::{CopyState, PinState, VerifyMethod};
-use crate::runtime::{Clock, ManualClock};
-use crate::types::{Block, Timestamp};
 
 #[test]
 fn write_reaches_target_and_is_verified() {
@@ -80,7 +81,7 @@ fn verification_finds_and_replaces_corrupt_copy() {
     world
         .bridge
         .wait(Duration::from_secs(5), async {
-            crate::backends::Backend::put(backends[0].as_ref(), &block).await.unwrap();
+            cairnfs_backends::Backend::put(backends[0].as_ref(), &block).await.unwrap();
         })
         .unwrap();
     assert!(backends[0].corrupt(&block.cid));

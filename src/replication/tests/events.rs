@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{Backend, MemoryBackend};
-use crate::metadata::checkpoint::{BaseEntry, Manifest};
-use crate::metadata::tests::failing::{FailingEngine, Fails};
-use crate::metadata::{
+use cairnfs_backends::{Backend, MemoryBackend};
+use cairnfs_base::runtime::{Clock, ManualClock, Shutdown};
+use cairnfs_base::types::{BackendId, Timestamp, VolumeId, WriterId, cid};
+use cairnfs_metadata::checkpoint::{BaseEntry, Manifest};
+use cairnfs_metadata::{
     CopyState, EventKind, EventLog, EventQuery, EventRecord, MemoryEngine, Namespace, Severity,
     VerifyMethod,
 };
-use crate::replication::machine::Outcome;
-use crate::replication::{AlarmKind, EventFiles, Events, recover_events};
-use crate::runtime::{Clock, ManualClock, Shutdown};
-use crate::types::{BackendId, Timestamp, VolumeId, WriterId, cid};
+use cairnfs_metadata::{FailingEngine, Fails};
+
+use super::harness::{World, bytes, eventually, policy};
+use crate::machine::Outcome;
+use crate::{AlarmKind, EventFiles, Events, recover_events};
 
 fn empty_tree() -> Arc<Namespace> {
     Arc::new(Namespace::open(Arc::new(MemoryEngine::default()), Timestamp::default()).unwrap())
@@ -273,10 +274,10 @@ fn sealed_events_are_uploaded_and_recovered() {
     let base = checkpoints.join("base-000000000001");
     std::fs::create_dir_all(&base).unwrap();
 
-    let mut writer = crate::metadata::checkpoint::BaseWriter::create(&base, 1).unwrap();
+    let mut writer = cairnfs_metadata::checkpoint::BaseWriter::create(&base, 1).unwrap();
     for number in 110..=130 {
         let event = EventRecord::new(Timestamp::default(), EventKind::Mount, "row");
-        writer.push(&crate::metadata::Change::Event(number, event)).unwrap();
+        writer.push(&cairnfs_metadata::Change::Event(number, event)).unwrap();
     }
     writer.finish().unwrap();
 

@@ -5,14 +5,15 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, ErrorKind, MemoryBackend, Operation};
+use cairnfs_base::types::cid::RAW;
+use cairnfs_base::types::{BackendId, Block, Cid, Ino, Name, Timestamp};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMethod};
+use cairnfs_store::IndexChange;
+
 use super::harness::{World, blocks, bytes, eventually, policy};
-use crate::backends::{Backend, ErrorKind, MemoryBackend, Operation};
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, VerifyMethod};
-use crate::replication::machine::{Job, Outcome};
-use crate::replication::{Evictor, WriteResult};
-use crate::store::IndexChange;
-use crate::types::cid::RAW;
-use crate::types::{BackendId, Block, Cid, Ino, Name, Timestamp};
+use crate::machine::{Job, Outcome};
+use crate::{Evictor, WriteResult};
 
 const MIB: u64 = 1 << 20;
 /// Size of each test file, in bytes.
@@ -148,7 +149,7 @@ fn verified_content_is_evicted_lru_and_refetched() {
 /// Reads a whole content through the normal read path.
 fn read_whole(world: &World, root: &Cid) -> Vec<u8> {
     let mut data = Vec::new();
-    crate::content::walk_post_order(
+    cairnfs_base::content::walk_post_order(
         root,
         &mut |_| Ok(true),
         &mut |id| Ok(world.replicator().fetch(id).unwrap()),
@@ -267,7 +268,7 @@ fn downloads_are_dropped_without_downloading_them_again() {
 #[test]
 fn download_stays_if_a_backend_has_lost_its_copy() {
     let (world, backends, roots) = cache_of_old_downloads();
-    let bridge = crate::runtime::Bridge::start(1).unwrap();
+    let bridge = cairnfs_base::runtime::Bridge::start(1).unwrap();
     let deleted = bridge.wait_unless_stalled(Duration::from_mins(1), backends[1].delete(&roots[0]));
     deleted.unwrap().unwrap();
 
@@ -396,7 +397,7 @@ fn may_delete(
 
 #[test]
 fn cache_never_evicts_unverified_content() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
     for round in 0..12 {
         check_random_cache(seed.wrapping_add(round));

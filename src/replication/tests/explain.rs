@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cairnfs_backends::{Backend, BackendSpec, MemoryBackend};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{BackendRecord, ContentRecord};
+
 use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{Backend, BackendSpec, MemoryBackend};
-use crate::metadata::{BackendRecord, ContentRecord};
-use crate::replication::machine::{Content, Plan, plan};
-use crate::types::{BackendId, Cid};
+use crate::machine::{Content, Plan, plan};
 
 /// Two backends each in the `ssd` and `disk` tiers, one in `archive` and one without a tier.
 const BACKENDS: [(&str, &str); 6] = [

@@ -3,14 +3,14 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
+use cairnfs_backends::MemoryBackend;
+use cairnfs_backends::wrap::{Fault, FaultPlan, Wrapped};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::types::Cid;
+use cairnfs_metadata::CopyState;
 use proptest::prelude::*;
 
 use super::harness::{World, blocks, bytes, eventually, policy};
-use crate::backends::MemoryBackend;
-use crate::backends::wrap::{Fault, FaultPlan, Wrapped};
-use crate::content::parse_node;
-use crate::metadata::CopyState;
-use crate::types::Cid;
 
 /// Checks that every node was stored after all of its children.
 fn order_holds(world: &World, stored: &[Cid]) -> Result<(), String> {
@@ -48,7 +48,7 @@ fn records_hold(
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: crate::runtime::test_size(4, 12),
+        cases: cairnfs_base::runtime::test_size(4, 12),
         max_shrink_iters: 4,
         ..ProptestConfig::default()
     })]
@@ -122,15 +122,15 @@ fn put_falsely_reported_failed_yields_one_copy() {
 #[test]
 fn unreadable_content_does_not_fail_its_batch() {
     let (mut world, backends) = World::with(&["a"]);
-    backends[0].fail_all(crate::backends::ErrorKind::Unavailable);
+    backends[0].fail_all(cairnfs_backends::ErrorKind::Unavailable);
     let mut roots: Vec<Cid> = (0..10).map(|n| world.commit(&bytes(n, 20), &policy(""))).collect();
     let lost = roots.remove(4);
     eventually("all contents are queued", || world.namespace.stats().queued == 10);
 
     world.stop();
-    crate::store::BlockIndex::apply(
+    cairnfs_store::BlockIndex::apply(
         world.index.as_ref(),
-        &[crate::store::IndexChange::Remove(lost)],
+        &[cairnfs_store::IndexChange::Remove(lost)],
     )
     .unwrap();
     world.crash();
@@ -153,17 +153,17 @@ fn unreadable_content_does_not_fail_its_batch() {
 fn unreadable_source_leaf_is_not_a_backend_fault() {
     let (mut world, backends) = World::with(&["ab"]);
     backends[0].set_leaves_from(Some(16));
-    backends[0].fail_all(crate::backends::ErrorKind::Unavailable);
+    backends[0].fail_all(cairnfs_backends::ErrorKind::Unavailable);
 
     let mut roots: Vec<Cid> = (0..6).map(|n| world.commit(&bytes(n, 900), &policy(""))).collect();
     let broken = roots.remove(2);
     eventually("all contents are queued", || world.namespace.stats().queued == 6);
     let lost = blocks(&world, &broken)[7];
-    assert_eq!(lost.codec(), crate::types::cid::RAW);
+    assert_eq!(lost.codec(), cairnfs_base::types::cid::RAW);
 
     world.stop();
-    let change = crate::store::IndexChange::Remove(lost);
-    crate::store::BlockIndex::apply(world.index.as_ref(), &[change]).unwrap();
+    let change = cairnfs_store::IndexChange::Remove(lost);
+    cairnfs_store::BlockIndex::apply(world.index.as_ref(), &[change]).unwrap();
     world.crash();
     backends[0].heal();
     world.start();

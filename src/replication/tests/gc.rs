@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Wrapped};
+use cairnfs_backends::{Backend, BackendError, ErrorKind, ListPage, MemoryBackend, Operation};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::runtime::ManualClock;
+use cairnfs_base::types::{BackendId, Cid, Ino, Name, Timestamp, VolumeId, cid};
+use cairnfs_metadata::{BackendRecord, CopyState, PointKind};
+use cairnfs_store::IndexChange;
 use parking_lot::Mutex;
 
 use super::checkpoints::{self, TestSession};
 use super::harness::{World, blocks, bytes, eventually, policy, spec};
-use crate::backends::wrap::{Around, Attempt, Wrapped};
-use crate::backends::{Backend, BackendError, ErrorKind, ListPage, MemoryBackend, Operation};
-use crate::content::parse_node;
-use crate::metadata::{BackendRecord, CopyState, PointKind};
-use crate::replication::{BackendCollector, CollectMode, Collected, Events, ReplicationError};
-use crate::runtime::ManualClock;
-use crate::store::IndexChange;
-use crate::types::{BackendId, Cid, Ino, Name, Timestamp, VolumeId, cid};
+use crate::{BackendCollector, CollectMode, Collected, Events, ReplicationError};
 
 const DAY: Duration = Duration::from_hours(24);
 const NOW: Timestamp = Timestamp { seconds: 1_800_000_000, nanoseconds: 0 };
@@ -328,7 +328,7 @@ fn listing_or_read_error_aborts_gc_before_deletion() {
     backends[0].heal();
 
     // No location has a good copy of a live node.
-    volume.world.store.apply(&[crate::store::IndexChange::Remove(root)]).unwrap();
+    volume.world.store.apply(&[cairnfs_store::IndexChange::Remove(root)]).unwrap();
     backends[0].corrupt(&root);
     assert!(volume.gc_pass("a", Duration::ZERO).is_err());
     assert!(has_all(&backends[0], &dead));
@@ -664,7 +664,7 @@ fn recovery_works_after_old_checkpoints_are_collected() {
 /// no grace period. Every replica recorded as good must be complete.
 #[test]
 fn gc_keeps_counted_copies_under_concurrent_writes() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     eprintln!("seed {seed}");
     let mut world = World::new();
     let backends = ["a", "b"].map(|name| world.add_memory(name));

@@ -4,21 +4,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tempfile::TempDir;
-
-use crate::backends::{Backend, BackendSpec, MemoryBackend};
-use crate::content::{Profile, import_file};
-use crate::metadata::{
+use cairnfs_backends::{Backend, BackendSpec, MemoryBackend};
+use cairnfs_base::content::{Profile, import_file};
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown, SystemClock};
+use cairnfs_base::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{
     BackendRecord, ContentCommit, ContentRecord, CopyRecord, CopyState, Engine, MemoryEngine,
     Namespace, NewNode, PinState, QueueRecord, VerifyMethod,
 };
-use crate::replication::machine::MachineOptions;
-use crate::replication::{
-    Policy, Registry, ReplicationError, Replicator, ReplicatorOptions, WriteResult,
-};
-use crate::runtime::{Bridge, Clock, Shutdown, SystemClock};
-use crate::store::{BlockIndex, LocalStore, MemoryIndex, StoreOptions};
-use crate::types::{BackendId, Block, Cid, FileKind, Ino, Name, Timestamp};
+use cairnfs_store::{BlockIndex, LocalStore, MemoryIndex, StoreOptions};
+use tempfile::TempDir;
+
+use crate::machine::MachineOptions;
+use crate::{Policy, Registry, ReplicationError, Replicator, ReplicatorOptions, WriteResult};
 
 /// 32-byte leaves and four links per node, to build deep DAGs from little data.
 pub const TINY: Profile = Profile { chunk_size: 32, max_links: 4, ..Profile::UNIXFS_V1_2025 };
@@ -359,7 +357,7 @@ pub fn policy(text: &str) -> Policy {
 /// Returns the CIDs of a content's blocks, read from the local store.
 pub fn blocks(world: &World, root: &Cid) -> Vec<Cid> {
     let mut cids = Vec::new();
-    crate::content::walk_post_order(
+    cairnfs_base::content::walk_post_order(
         root,
         &mut |_| Ok(true),
         &mut |id| Ok(world.store.get(id).unwrap().unwrap()),

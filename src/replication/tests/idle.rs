@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{ErrorKind, MemoryBackend, Operation};
+use cairnfs_base::runtime::{Clock, ManualClock, SystemClock};
+
 use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{ErrorKind, MemoryBackend, Operation};
-use crate::runtime::{Clock, ManualClock, SystemClock};
 
 /// Enters the idle state, as the daemon does after a quiet period.
 fn make_idle(world: &World) {

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{ErrorKind, Operation};
-use crate::metadata::{
+use cairnfs_backends::{ErrorKind, Operation};
+use cairnfs_base::runtime::{Clock, ManualClock, SystemClock};
+use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
+use cairnfs_metadata::{
     Change, ContentRecord, CopyRecord, CopyState, EmbeddedEngine, Namespace, PinState, VerifyMethod,
 };
-use crate::replication::machine::{Job, Outcome};
-use crate::replication::{
-    CopyStatus, PinFilter, PinQuery, PinSort, Registry, ShownPin, WriteResult,
-};
-use crate::runtime::{Clock, ManualClock, SystemClock};
-use crate::types::{BackendId, Cid, Timestamp, cid};
+
+use super::harness::{World, bytes, eventually, policy};
+use crate::machine::{Job, Outcome};
+use crate::{CopyStatus, PinFilter, PinQuery, PinSort, Registry, ShownPin, WriteResult};
 
 fn id(name: &str) -> BackendId {
     name.parse().unwrap()
@@ -197,7 +196,7 @@ fn requested_verification_repairs_bad_copy() {
     assert!(machine.seen_of(&root).is_empty());
 
     let intact = world.store.get(&root).unwrap().unwrap();
-    let read = crate::backends::Backend::get(backends[0].as_ref(), &root, None);
+    let read = cairnfs_backends::Backend::get(backends[0].as_ref(), &root, None);
     assert_eq!(world.bridge.block_on(read).unwrap(), intact);
 }
 
@@ -458,7 +457,7 @@ fn queue_items_report_eta_or_blocker() {
 /// Generates `count` pins. In every 10,000, one lacks a replica and one has a corrupt replica.
 fn generated_pins(
     count: u64,
-) -> impl Iterator<Item = Result<Change, crate::metadata::MetadataError>> {
+) -> impl Iterator<Item = Result<Change, cairnfs_metadata::MetadataError>> {
     let now = Timestamp { seconds: 1_700_000_000, nanoseconds: 0 };
     let copy = move |name: &str, state| CopyRecord {
         backend: id(name),

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metadata::{
+use cairnfs_base::runtime::ManualClock;
+use cairnfs_base::types::{BackendId, Timestamp, cid};
+use cairnfs_metadata::{
     Change, ContentRecord, CopyRecord, CopyState, EmbeddedEngine, Namespace, PinState, VerifyMethod,
 };
-use crate::replication::PolicyBook;
-use crate::replication::machine::{BackendTable, Facts, Machine, MachineOptions, Plan};
-use crate::runtime::ManualClock;
-use crate::types::{BackendId, Timestamp, cid};
+
+use crate::PolicyBook;
+use crate::machine::{BackendTable, Facts, Machine, MachineOptions, Plan};
 
 const BACKENDS: u64 = 20;
 const NOW: Timestamp = Timestamp { seconds: 1_700_000_000, nanoseconds: 0 };
@@ -148,7 +149,7 @@ fn full_survey_queues_under_replicated_pins() {
     namespace.load_rows(&mut (0..count).map(change)).unwrap();
     namespace.engine().persist().unwrap();
 
-    let resident_before = crate::telemetry::resident_bytes().0;
+    let resident_before = cairnfs_base::telemetry::resident_bytes().0;
     machine.request_sweep();
     let started = Instant::now();
     while !machine.is_swept() {
@@ -156,7 +157,8 @@ fn full_survey_queues_under_replicated_pins() {
     }
 
     let elapsed = started.elapsed();
-    let resident_growth = crate::telemetry::resident_bytes().0.saturating_sub(resident_before);
+    let resident_growth =
+        cairnfs_base::telemetry::resident_bytes().0.saturating_sub(resident_before);
     assert_eq!(namespace.stats().queued, (count + 9_998) / 10_000);
     println!(
         "a look at all rows, one in 10,000 short: {:.0} pins/s; {:.0} bytes a pin on the disk, \

@@ -3,13 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairnfs_base::types::BackendId;
 use proptest::prelude::*;
 use proptest::strategy::Strategy as Generator;
 
-use crate::replication::{
-    Domain, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn,
-};
-use crate::types::BackendId;
+use crate::{Domain, Level, OnDegraded, Policy, Strategy, TierClock, TierRule, WaitOn};
 
 fn ids() -> impl Generator<Value = BTreeSet<BackendId>> {
     let id = "[a-c][a-z0-9._-]{0,3}".prop_map(|id| id.parse().unwrap());

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::metadata::MetadataError;
-use crate::replication::{
-    Domain, Level, Policy, PolicyBook, TooManyPolicies, check_definition, expression,
-};
+use cairnfs_metadata::MetadataError;
+
+use crate::{Domain, Level, Policy, PolicyBook, TooManyPolicies, check_definition, expression};
 
 type SavedExpressions = Vec<(u32, String)>;
 

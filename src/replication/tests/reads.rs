@@ -4,15 +4,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, ErrorKind, Operation};
+use cairnfs_base::types::{Block, Cid, VolumeId, cid};
+
 use super::harness::{World, bytes, eventually, policy};
-use crate::backends::{Backend, ErrorKind, Operation};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::ownership::{Claims, Ownership};
-use crate::replication::{Events, ReplicationError, Wanted};
-use crate::types::{Block, Cid, VolumeId, cid};
+use crate::checkpoint::transfer::Source;
+use crate::ownership::{Claims, Ownership};
+use crate::{Events, ReplicationError, Wanted};
 
 /// Creates a volume whose content is on `a` and `b` but not on the local disk.
-fn remote_only_content() -> (World, Vec<Arc<crate::backends::MemoryBackend>>, Cid, Vec<u8>) {
+fn remote_only_content() -> (World, Vec<Arc<cairnfs_backends::MemoryBackend>>, Cid, Vec<u8>) {
     let (mut world, backends) = World::with(&["a", "b"]);
     let data = bytes(5, 32);
     let root = world.commit(&data, &policy(""));
@@ -171,14 +172,14 @@ fn corrupt_blocks_are_replaced_and_never_served() {
     assert!(backends[0].corrupt(&root) && backends[1].contains(&root));
 
     // An earlier fault of `b` makes the read begin with the corrupt copy on `a`.
-    let fault = crate::replication::machine::ReadFault::WrongBytes;
+    let fault = crate::machine::ReadFault::WrongBytes;
     world.registry.note_read_fault(&"b".parse().unwrap(), fault);
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
 
     let block = Block::raw(data.into());
     let is_intact = || {
         let read = world.bridge.wait(Duration::from_secs(5), async {
-            crate::backends::Backend::get(backends[0].as_ref(), &root, None).await
+            cairnfs_backends::Backend::get(backends[0].as_ref(), &root, None).await
         });
         // The block is briefly absent while it is replaced.
         read.unwrap().is_ok_and(|bytes| bytes == block.data)

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Wrapped};
+use cairnfs_backends::{Backend, BackendError, ErrorKind, MemoryBackend, Operation};
+use cairnfs_base::types::{Timestamp, VolumeId};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{Engine, MemoryEngine, Namespace};
 
 use super::checkpoints::start;
 use super::harness::{World, policy};
-use crate::backends::wrap::{Around, Attempt, Wrapped};
-use crate::backends::{Backend, BackendError, ErrorKind, MemoryBackend, Operation};
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{Engine, MemoryEngine, Namespace};
-use crate::replication::{RecoverSource, Recovered, ReplicationError, recover};
-use crate::types::{Timestamp, VolumeId};
+use crate::{RecoverSource, Recovered, ReplicationError, recover};
 
 /// Counts the calls to a backend, and makes one of them fail.
 struct FailOneCall {

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-
-use super::harness::{NEVER, World, blocks, bytes as random_bytes, eventually, policy};
-use crate::backends::watched::{Watch, Watched};
-use crate::backends::wrap::{Around, Attempt, Fault, FaultPlan, Operation, Wrapped, standard};
-use crate::backends::{
+use cairnfs_backends::watched::{Watch, Watched};
+use cairnfs_backends::wrap::{Around, Attempt, Fault, FaultPlan, Operation, Wrapped, standard};
+use cairnfs_backends::{
     Backend, BackendError, BackendSpec, ErrorKind, MemoryBackend, PlaceSettings,
 };
-use crate::metadata::BackendRecord;
-use crate::replication::{ReplicaLocations, Wanted};
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
+use cairnfs_metadata::BackendRecord;
+
+use super::harness::{NEVER, World, blocks, bytes as random_bytes, eventually, policy};
+use crate::{ReplicaLocations, Wanted};
 
 /// Number of leaves in the test file.
 const LEAVES: usize = 40;
@@ -93,7 +93,7 @@ fn read_all(world: &World, root: &Cid, cids: &[Cid]) {
     let replicator = world.replicator();
     for id in cids {
         let data = world.complete(replicator.fetch_block(wanted(world, root, id))).unwrap();
-        assert!(crate::types::Block { cid: *id, data }.is_intact());
+        assert!(cairnfs_base::types::Block { cid: *id, data }.is_intact());
     }
 }
 
@@ -219,7 +219,7 @@ fn read_survives_any_fault_of_first_backend() {
 
 #[test]
 fn reads_are_correct_under_random_faults() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
     let plan = FaultPlan { refused: 0, short: 20, wrong: 20, slow: 2, ..FaultPlan::default() };
     let faults_active = Arc::new(AtomicBool::new(false));

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::replication::Policy;
-use crate::replication::machine::{BackendTable, Facts, Locations, certain};
-use crate::types::{BackendId, Timestamp};
+use cairnfs_base::types::{BackendId, Timestamp};
+
+use crate::Policy;
+use crate::machine::{BackendTable, Facts, Locations, certain};
 
 /// Returns the backends that are certain to be selected among `p0`, `p1`, … in these domains. Each
 /// has 1,000 bytes free, and the local store is in the domain `here`.

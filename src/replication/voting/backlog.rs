@@ -3,15 +3,15 @@
 //! An import, for example, only queues its contents. A failover would lose them until they are on
 //! the in-sync set, from which the next leader loads.
 
-use crate::replication::error::Result;
-use crate::replication::replicator::Replicator;
+use crate::error::Result;
+use crate::replicator::Replicator;
 
 /// Number of queue rows that are read at a time.
 const PAGE_SIZE: usize = 1024;
 
 /// Returns once a failover would keep the contents that were queued before the call, unless their
 /// policies wait for no backend.
-pub(crate) fn await_backlog(replicator: &Replicator) -> Result<()> {
+pub fn await_backlog(replicator: &Replicator) -> Result<()> {
     let namespace = &replicator.shared.namespace;
     let mut cursor = None;
     while replicator.registry().voting.has_voters() {

@@ -9,13 +9,13 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::journal::vote::{InSyncSet, Stores, Term, Vote, Voter};
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
 use futures_util::future::{BoxFuture, join_all};
 
 use super::rules::Election;
 use super::state::Voting;
-use crate::backends::journal::vote::{InSyncSet, Stores, Term, Vote, Voter};
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::replication::recovery::survey::{Survey, Surveyed};
+use crate::recovery::survey::{Survey, Surveyed};
 
 /// The timeout of a request. It is short, because votes are a few kilobytes and wait for no upload.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ pub(super) async fn with_deadline(request: Request<'_>) -> Result<Vote, BackendE
 
 /// The combined result of one request to all surveyed storage nodes.
 #[derive(Default)]
-pub(crate) struct Ballot {
+pub struct Ballot {
     /// The stores that have responded.
     responding: Stores,
     /// The newest in-sync set that is known after their responses.
@@ -111,6 +111,7 @@ impl Ballot {
 
     /// Begins `term` on the fenced stores, so that later leaders recognise what it leaves behind.
     /// Without a majority, as in a forced promotion, the volume has no voters from now on.
+    #[must_use]
     pub fn begin(self, survey: &Survey, voting: &Voting, term: Term) -> Self {
         // If the responding voters could not elect a leader, the takeover must have been forced.
         let is_forced = self.election().is_some_and(|election| election.obstacle().is_some());

@@ -11,17 +11,17 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::Presence;
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::ContentRecord;
 use uuid::Uuid;
 
 use super::wait::has_good_copy;
-use crate::backends::Presence;
-use crate::content::is_self_contained;
-use crate::metadata::ContentRecord;
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::replicator::Replicator;
-use crate::runtime::Shutdown;
-use crate::types::{BackendId, Cid};
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::error::{ReplicationError, Result};
+use crate::replicator::Replicator;
 
 /// Number of content records that are read at a time.
 const PAGE_SIZE: usize = 1024;

@@ -7,13 +7,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use cairnfs_backends::ErrorKind;
+use cairnfs_base::runtime::{Clock, Shutdown};
+use cairnfs_base::types::{BackendId, VolumeId};
+
 use super::ballot::{voter_of, with_deadline};
 use super::liveness::silence;
-use crate::backends::ErrorKind;
-use crate::replication::error::ReplicationError;
-use crate::replication::replicator::Replicator;
-use crate::runtime::{Clock, Shutdown};
-use crate::types::{BackendId, VolumeId};
+use crate::error::ReplicationError;
+use crate::replicator::Replicator;
 
 const INTERVAL: Duration = Duration::from_millis(200);
 /// The interval while the volume has no voters or the store is down.

@@ -11,6 +11,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::journal::vote::{InSyncSet, Stores};
+use cairnfs_base::runtime::{Shutdown, Worker};
+use cairnfs_base::types::BackendId;
 use futures_util::future::try_join_all;
 use uuid::Uuid;
 
@@ -19,15 +23,11 @@ use super::fill::Fill;
 use super::heartbeat::Heartbeat;
 use super::liveness::silence;
 use super::rules::{MIN_VOTERS, Roster, StoreObservations};
-use crate::backends::BackendSpec;
-use crate::backends::journal::vote::{InSyncSet, Stores};
-use crate::replication::backend::registry::Registry;
-use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::policy::Policy;
-use crate::replication::replicator::Replicator;
-use crate::runtime::{Shutdown, Worker};
-use crate::types::BackendId;
+use crate::backend::registry::Registry;
+use crate::checkpoint::checkpointer::Checkpointer;
+use crate::error::{ReplicationError, Result};
+use crate::policy::Policy;
+use crate::replicator::Replicator;
 
 /// The tick of a leader whose volume has storage nodes.
 const TICK: Duration = Duration::from_millis(50);
@@ -63,7 +63,7 @@ impl Drop for RunningFill {
 }
 
 /// Owns the heartbeat and fill threads of a session, and changes the in-sync set.
-pub(crate) struct Keeper {
+pub struct Keeper {
     replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,
     registry: Arc<Registry>,

@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Operation, Wrapped};
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::BackendId;
 use parking_lot::Mutex;
-
-use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::runtime::Clock;
-use crate::types::BackendId;
 
 /// A store is silent once another has answered a heartbeat that was sent this much later. A pause
 /// of this process or a queue on its own link therefore singles out no store.
@@ -32,7 +31,7 @@ struct Heartbeats {
 }
 
 /// Tracks the heartbeats that the stores have not answered.
-pub(crate) struct Liveness {
+pub struct Liveness {
     clock: Arc<dyn Clock>,
     heartbeats: Mutex<Heartbeats>,
 }
@@ -113,8 +112,9 @@ impl Around for FailWhenSilent {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::PausedClock;
+
     use super::*;
-    use crate::runtime::PausedClock;
 
     fn id(name: &str) -> BackendId {
         name.parse().unwrap()
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn store_is_silent_from_its_oldest_unanswered_heartbeat_until_it_responds() {
-        let clock = Arc::new(PausedClock::new());
+        let clock = Arc::new(PausedClock::default());
         let liveness = Liveness::new(clock.clone());
         liveness.sent(&id("a"), clock.instant());
         clock.advance(HEARTBEAT_TIMEOUT / 2);
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn store_is_silent_once_another_answers_a_later_heartbeat() {
-        let clock = Arc::new(PausedClock::new());
+        let clock = Arc::new(PausedClock::default());
         let liveness = Liveness::new(clock.clone());
         let start = clock.instant();
         liveness.sent(&id("a"), start);

@@ -23,7 +23,7 @@ mod rules;
 pub(super) mod state;
 pub(super) mod wait;
 
-pub(crate) use self::backlog::await_backlog;
-pub(crate) use self::ballot::Ballot;
-pub(crate) use self::keeper::Keeper;
-pub(crate) use self::rules::{Election, MIN_VOTERS};
+pub use self::backlog::await_backlog;
+pub use self::ballot::Ballot;
+pub use self::keeper::Keeper;
+pub use self::rules::{Election, MIN_VOTERS};

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairnfs_backends::journal::vote::{InSyncSet, Stores, Term, Vote};
+use cairnfs_base::types::{BackendId, VolumeId, WriterId};
 use fastrand::Rng;
 use uuid::Uuid;
 
 use super::rules::{Election, Roster, StoreObservations};
-use crate::backends::journal::vote::{InSyncSet, Stores, Term, Vote};
-use crate::types::{BackendId, VolumeId, WriterId};
 
 const MACHINES: usize = 4;
 const STEPS: usize = 600;

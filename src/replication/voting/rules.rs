@@ -10,13 +10,12 @@
 
 use std::collections::BTreeSet;
 
+use cairnfs_backends::journal::vote::{InSyncSet, Stores, Term};
+use cairnfs_base::types::BackendId;
 use uuid::Uuid;
 
-use crate::backends::journal::vote::{InSyncSet, Stores, Term};
-use crate::types::BackendId;
-
 /// Voting begins with this many stores, because fewer could not outlive one of them.
-pub(crate) const MIN_VOTERS: usize = 3;
+pub const MIN_VOTERS: usize = 3;
 /// The number of recent leaders whose journal streams a set lists. A *stream* identifies the
 /// journal records that one leader has written. If a leader is no longer listed, any of its records
 /// that no successor has applied count as a conflict.
@@ -24,7 +23,7 @@ const MAX_STREAMS: usize = 128;
 
 /// The voters that a candidate has reached, which decide whether it can take over.
 #[derive(Debug, Clone)]
-pub(crate) struct Election {
+pub struct Election {
     /// The newest set that etcd or any of the stores knows.
     pub set: InSyncSet,
     /// The voters that have responded.

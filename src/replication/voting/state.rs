@@ -7,19 +7,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_backends::journal::vote::{InSyncSet, Stores, Term};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, WriterId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::liveness::Liveness;
 use super::rules::Roster;
-use crate::backends::journal::vote::{InSyncSet, Stores, Term};
-use crate::runtime::Clock;
-use crate::types::{BackendId, WriterId};
 
 /// The voting state that the threads of one session share. The keeper and the heartbeats update it,
 /// and acknowledgements and status reports read it.
-pub(crate) struct Voting {
+pub struct Voting {
     clock: Arc<dyn Clock>,
     /// Tracks which stores have stopped answering heartbeats.
     pub liveness: Arc<Liveness>,
@@ -119,7 +119,7 @@ impl Voting {
     }
 
     /// Returns whether this leader's acknowledgements wait for particular stores.
-    pub fn is_enforced(&self) -> bool {
+    pub(crate) fn is_enforced(&self) -> bool {
         // Ask the roster about a write that no store has. If even that may be acknowledged, the
         // roster requires nothing.
         self.roster().is_some_and(|roster| !roster.may_acknowledge(|_, _| false))
@@ -127,12 +127,12 @@ impl Voting {
 
     /// Returns the backends that must have a write before this leader acknowledges it: the stores
     /// that are in sync, and those that are joining them.
-    pub fn awaited_backends(&self) -> Vec<BackendId> {
+    pub(crate) fn awaited_backends(&self) -> Vec<BackendId> {
         self.roster().iter().flat_map(|roster| roster.awaited()).map(|(_, id)| id.clone()).collect()
     }
 
     /// Returns the stores that this leader keeps in sync.
-    pub fn in_sync(&self) -> Stores {
+    pub(crate) fn in_sync(&self) -> Stores {
         self.roster().map(|roster| roster.in_sync.clone()).unwrap_or_default()
     }
 

@@ -6,14 +6,14 @@
 
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::ContentRecord;
 use uuid::Uuid;
 
-use crate::metadata::ContentRecord;
-use crate::replication::backend::registry::Registry;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Locations, Standing};
-use crate::replication::policy::{Level, Policy};
-use crate::types::BackendId;
+use crate::backend::registry::Registry;
+use crate::error::{ReplicationError, Result};
+use crate::machine::{Locations, Standing};
+use crate::policy::{Level, Policy};
 
 /// The least time that a *straggler* gets before it is dropped from the set. A straggler is a store
 /// that lacks a write which a majority already has.
@@ -124,12 +124,13 @@ impl<'w> VoterWait<'w> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::{Clock, PausedClock};
+
     use super::*;
-    use crate::runtime::{Clock, PausedClock};
 
     #[test]
     fn stragglers_get_as_long_as_the_majority_took() {
-        let started = PausedClock::new().instant();
+        let started = PausedClock::default().instant();
         let after = |seconds: u64| started + Duration::from_secs(seconds);
 
         assert_eq!(straggler_deadline(started, after(1)), after(6));

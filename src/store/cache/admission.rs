@@ -5,7 +5,7 @@
 //! The budget applies to blocks fetched from backends ([`LocalStore::keep`]), which are cached only
 //! if they fit. Locally written blocks are always accepted, because they have no replica yet. A
 //! higher layer, which knows the replica locations, chooses the blocks to evict. Eviction runs as a
-//! [`crate::store::Collection`] and is crash-safe like any other GC pass.
+//! [`crate::Collection`] and is crash-safe like any other GC pass.
 //!
 //! The last use of a file's content is the later of two times: when its root block was stored (a
 //! segment id is a timestamp) and when it was last read. Read times do not survive a restart.
@@ -18,15 +18,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{Block, Cid, SegmentId, cid};
+
 use super::budget::{Budget, free_share, now_us};
 use super::upcoming::UpcomingLeaves;
-use crate::store::error::{Result, StoreError};
-use crate::store::index::Location;
-use crate::store::local::{LocalStore, PackTicket};
-use crate::store::segments::pack::IfPending;
-use crate::store::used_bytes::Reservation;
-use crate::telemetry;
-use crate::types::{Block, Cid, SegmentId, cid};
+use crate::error::{Result, StoreError};
+use crate::index::Location;
+use crate::local::{LocalStore, PackTicket};
+use crate::segments::pack::IfPending;
+use crate::used_bytes::Reservation;
 
 /// Outcome of [`LocalStore::keep`] for a fetched block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -153,7 +154,7 @@ impl LocalStore {
     }
 
     /// Returns how much a cache can hold without evicting, or `None` for a full replica.
-    pub(crate) fn retained_capacity(&self) -> Result<Option<u64>> {
+    pub fn retained_capacity(&self) -> Result<Option<u64>> {
         let Some(budget) = &self.budget else { return Ok(None) };
         budget.fit_to_disk(&self.usage()?);
         Ok(Some(budget.low_watermark()))
@@ -161,7 +162,7 @@ impl LocalStore {
 
     /// Returns whether a write of `bytes` would use the share of the disk that a cache keeps free.
     /// `owed` is space that is promised to other writes; see [`LocalStore::admit`].
-    pub(crate) fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool> {
+    pub fn is_short_of_disk(&self, bytes: u64, owed: u64) -> Result<bool> {
         let Some(budget) = &self.budget else { return Ok(false) };
         let unavailable = |capacity| owed.saturating_add(free_share(capacity));
         let fits = self.take_credit(&budget.write_credit, bytes, unavailable)?;
@@ -170,12 +171,12 @@ impl LocalStore {
 
     /// Requests an eviction pass on behalf of a waiting writer. Returns the number of passes so
     /// far.
-    pub(crate) fn request_eviction(&self) -> u64 {
+    pub fn request_eviction(&self) -> u64 {
         self.budget.as_ref().map_or(0, Budget::request_eviction_for_writer)
     }
 
     /// Returns whether a writer has requested eviction since the last pass ended.
-    pub(crate) fn has_waiting_writer(&self) -> bool {
+    pub fn has_waiting_writer(&self) -> bool {
         self.budget.as_ref().is_some_and(Budget::has_waiting_writer)
     }
 
@@ -212,23 +213,23 @@ impl LocalStore {
 
     /// Registers a sequential reader, and returns the list in which it announces the leaves (data
     /// blocks) that it will need. Returns `None` if the store never evicts.
-    pub(crate) fn register_reader(&self) -> Option<Arc<UpcomingLeaves>> {
+    pub fn register_reader(&self) -> Option<Arc<UpcomingLeaves>> {
         Some(self.budget.as_ref()?.readers.register())
     }
 
     /// Returns how many bytes each reader may prefetch, or `None` if there is no limit.
-    pub(crate) fn readahead_share(&self) -> Option<u64> {
+    pub fn readahead_share(&self) -> Option<u64> {
         self.budget.as_ref().map(|budget| budget.readers.readahead_share(budget.effective_bytes()))
     }
 
     /// Returns the leaves that eviction should spare for sequential readers.
-    pub(crate) fn upcoming_leaves(&self) -> HashSet<Cid> {
+    pub fn upcoming_leaves(&self) -> HashSet<Cid> {
         let spared = |budget: &Budget| budget.readers.leaves_to_spare(budget.effective_bytes());
         self.budget.as_ref().map(spared).unwrap_or_default()
     }
 
     /// Records that the present copy of `block` came from a backend.
-    pub(in crate::store) fn record_download(&self, block: &Cid) -> Result<()> {
+    pub(crate) fn record_download(&self, block: &Cid) -> Result<()> {
         let Some(downloads) = &self.downloads else { return Ok(()) };
         if let Some(location) = self.find(block)?
             && let Err(error) = downloads.add(block, location.segment)
@@ -239,12 +240,12 @@ impl LocalStore {
     }
 
     /// Returns whether the copy of `block` at `location` is known to have come from a backend.
-    pub(crate) fn is_download(&self, block: &Cid, location: &Location) -> bool {
+    pub fn is_download(&self, block: &Cid, location: &Location) -> bool {
         self.downloads.as_ref().is_some_and(|downloads| downloads.contains(block, location.segment))
     }
 
     /// Returns whether the content at `root` was read within `period`.
-    pub(crate) fn was_read_within(&self, root: &Cid, period: Duration) -> bool {
+    pub fn was_read_within(&self, root: &Cid, period: Duration) -> bool {
         let last_read_us = self.budget.as_ref().and_then(|budget| budget.last_read(root));
         last_read_us
             .is_some_and(|read_us| Duration::from_micros(now_us().saturating_sub(read_us)) < period)
@@ -270,8 +271,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::store::index::MemoryIndex;
-    use crate::store::options::StoreOptions;
+    use crate::MemoryIndex;
+    use crate::options::StoreOptions;
 
     fn block(n: u32, len: usize) -> Block {
         Block::raw(Bytes::from(n.to_le_bytes().repeat(len / 4)))

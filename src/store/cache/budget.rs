@@ -9,11 +9,11 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::Cid;
 use parking_lot::{Condvar, Mutex};
 
 use super::upcoming::Readers;
-use crate::store::local::StoreUsage;
-use crate::types::Cid;
+use crate::local::StoreUsage;
 
 /// Fetched blocks are synced once this many bytes are pending. Unsynced blocks cannot be evicted.
 const SYNC_BYTES: u64 = 4 << 20;

@@ -13,10 +13,9 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::{Cid, SegmentId};
 use parking_lot::Mutex;
-
-use crate::runtime::if_exists;
-use crate::types::{Cid, SegmentId};
 
 const NEWER_FILE: &str = "downloaded";
 const OLDER_FILE: &str = "downloaded.1";
@@ -111,8 +110,9 @@ fn open_log(path: &Path) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     fn add(downloads: &Downloads, number: usize) {
         downloads.add(&cid::of_raw(b"block"), SegmentId(number as u64)).unwrap();

@@ -7,13 +7,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Cid, SegmentId};
 use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use crate::store::index::Location;
-use crate::store::options::StoreOptions;
-use crate::types::{Cid, SegmentId};
+use crate::index::Location;
+use crate::options::StoreOptions;
 
 /// Larger blocks are left to the kernel's page cache: most are file leaves
 /// that a stream reads once.
@@ -157,8 +157,9 @@ impl ReadCache {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     #[test]
     fn cached_block_does_not_retain_its_source_buffer() {

@@ -7,9 +7,8 @@ use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use cairnfs_base::types::Cid;
 use parking_lot::Mutex;
-
-use crate::types::Cid;
 
 /// A leaf that a reader will need.
 struct UpcomingLeaf {
@@ -28,7 +27,7 @@ struct RankedLeaf {
 
 /// One reader's leaves, in the order of the file.
 #[derive(Default)]
-pub(crate) struct UpcomingLeaves {
+pub struct UpcomingLeaves {
     leaves: Mutex<VecDeque<UpcomingLeaf>>,
 }
 
@@ -112,8 +111,9 @@ impl Readers {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     const MIB: u64 = 1 << 20;
 

@@ -8,15 +8,16 @@
 
 use std::collections::{HashMap, HashSet};
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{Block, Cid, SegmentId};
+
 use super::sweep::{CollectReport, PAGE_ROWS, SegmentUsage, punch_pages};
-use crate::runtime::failpoint;
-use crate::store::error::{Result, StoreError};
-use crate::store::index::Location;
-use crate::store::layout;
-use crate::store::layout::SegmentKind;
-use crate::store::local::LocalStore;
-use crate::store::segments::pack::IfPending;
-use crate::types::{Block, Cid, SegmentId};
+use crate::error::{Result, StoreError};
+use crate::index::Location;
+use crate::layout;
+use crate::layout::SegmentKind;
+use crate::local::LocalStore;
+use crate::segments::pack::IfPending;
 
 /// Maximum index entries compacted per GC pass, to bound memory and time.
 const MAX_ENTRIES_PER_PASS: u64 = 64 * 1024;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
 
 /// A set of CIDs in bounded memory (a Bloom filter). In the live set, a false positive only causes
 /// garbage to be retained.
@@ -84,8 +84,9 @@ impl MarkSet {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     #[test]
     fn no_false_negatives_and_few_false_positives() {

@@ -4,8 +4,9 @@
 //! commit may run in between and use a block that was not marked. The sweep therefore also keeps
 //! the blocks that are recorded here.
 
+use cairnfs_base::types::Cid;
+
 use super::mark_set::MarkSet;
-use crate::types::Cid;
 
 /// Filter size, enough for about 1.6 million blocks between GC passes. Beyond that, garbage is
 /// retained longer.

@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use cairnfs_base::types::Cid;
 use parking_lot::Mutex;
 
-use crate::store::local::LocalStore;
-use crate::types::Cid;
+use crate::local::LocalStore;
 
 /// The number of [`RetainedBlocks`] guards for each block. Its lock is taken after all others.
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl RetainCounts {
 
 /// Keeps blocks in the store until it is dropped. Unlike [`LocalStore::hold`], which suspends
 /// garbage collection, it lets all other blocks be collected.
-pub(crate) struct RetainedBlocks {
+pub struct RetainedBlocks {
     counts: Arc<RetainCounts>,
     blocks: Vec<Cid>,
 }
@@ -49,7 +49,7 @@ impl Drop for RetainedBlocks {
 impl LocalStore {
     /// Protects `blocks` until the guard is dropped. A block is safe only if it is found or stored
     /// after this call, because a running pass may already have dropped it.
-    pub(crate) fn retain(&self, blocks: Vec<Cid>) -> RetainedBlocks {
+    pub fn retain(&self, blocks: Vec<Cid>) -> RetainedBlocks {
         let mut counts = self.retained.by_block.lock();
         for block in &blocks {
             *counts.entry(*block).or_default() += 1;

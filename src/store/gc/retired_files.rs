@@ -6,11 +6,12 @@
 
 use std::sync::Arc;
 
-use crate::runtime::if_exists;
-use crate::store::disk::{DiskFile, OpenMode};
-use crate::store::error::StoreError;
-use crate::store::local::LocalStore;
-use crate::store::staging::retired::Aside;
+use cairnfs_base::runtime::if_exists;
+
+use crate::disk::{DiskFile, OpenMode};
+use crate::error::StoreError;
+use crate::local::LocalStore;
+use crate::staging::retired::Aside;
 
 /// Freeing a file larger than this takes longer than a sync.
 const FAST_FREE_BYTES: u64 = 1 << 20;

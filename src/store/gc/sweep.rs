@@ -18,17 +18,17 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{Cid, SegmentId};
 use parking_lot::MutexGuard;
 
-use crate::runtime::failpoint;
-use crate::store::disk::DiskFile;
-use crate::store::error::{Result, StoreError};
-use crate::store::index::{IndexChange, Location};
-use crate::store::layout;
-use crate::store::layout::SegmentKind;
-use crate::store::local::LocalStore;
-use crate::store::staging::page_map::PAGE;
-use crate::types::{Cid, SegmentId};
+use crate::disk::DiskFile;
+use crate::error::{Result, StoreError};
+use crate::index::{IndexChange, Location};
+use crate::layout;
+use crate::layout::SegmentKind;
+use crate::local::LocalStore;
+use crate::staging::page_map::PAGE;
 
 /// The number of entries in a *page* of the index, which is processed under one lock acquisition.
 pub(crate) const PAGE_ROWS: usize = 4096;
@@ -81,7 +81,8 @@ pub struct CollectReport {
 
 impl CollectReport {
     /// Returns the totals of this pass and the next.
-    pub(crate) fn followed_by(self, next: Self) -> Self {
+    #[must_use]
+    pub fn followed_by(self, next: Self) -> Self {
         Self {
             blocks_removed: self.blocks_removed + next.blocks_removed,
             bytes_removed: self.bytes_removed + next.bytes_removed,
@@ -143,7 +144,7 @@ impl LocalStore {
     }
 
     /// Stops appending to the open pack, so that a pass can remove its blocks once it is durable.
-    pub(crate) fn close_open_pack(&self) {
+    pub fn close_open_pack(&self) {
         for id in self.packs.active() {
             self.packs.stop_appending(id);
         }

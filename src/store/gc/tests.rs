@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, Ino};
 
-use crate::store::segments::passthrough::PASSTHROUGH_XATTR;
-use crate::store::*;
-use crate::types::{Block, Cid, Ino};
+use crate::segments::passthrough::PASSTHROUGH_XATTR;
+use crate::*;
 
 const LEAF: u64 = 65_536;
 

@@ -4,13 +4,13 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use cairnfs_base::types::{Cid, SegmentId};
 use quick_cache::sync::Cache;
 
-use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::{Result, StoreError};
-use crate::store::index::Location;
-use crate::store::layout::Layout;
-use crate::types::{Cid, SegmentId};
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{Result, StoreError};
+use crate::index::Location;
+use crate::layout::Layout;
 
 /// The cache holds at least this many descriptors, whatever limit is configured.
 const MIN_OPEN_FILES: usize = 8;

@@ -20,16 +20,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{Block, Checksum, Cid, RangeChecksums, SegmentId, cid};
 use parking_lot::{Condvar, Mutex};
 
-use crate::runtime::failpoint;
-use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::{Result, StoreError};
-use crate::store::index::{BlockIndex, IndexChange, Location};
-use crate::store::layout;
-use crate::store::layout::{Layout, SegmentKind};
-use crate::telemetry;
-use crate::types::{Block, Checksum, Cid, RangeChecksums, SegmentId, cid};
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{Result, StoreError};
+use crate::index::{BlockIndex, IndexChange, Location};
+use crate::layout;
+use crate::layout::{Layout, SegmentKind};
 
 /// Preallocation step in bytes. Syncing preallocated space is faster (measured: 115 instead of 158
 /// microseconds).

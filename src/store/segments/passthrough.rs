@@ -9,14 +9,14 @@
 use std::fs::File;
 use std::io;
 
+use cairnfs_base::types::SegmentId;
 use rustix::fs::{XattrFlags, fsetxattr, getxattr};
 use rustix::io::Errno;
 
-use crate::store::error::StoreError;
-use crate::store::index::Location;
-use crate::store::local::LocalStore;
-use crate::store::staging::overlay::SealedLeaf;
-use crate::types::SegmentId;
+use crate::error::StoreError;
+use crate::index::Location;
+use crate::local::LocalStore;
+use crate::staging::overlay::SealedLeaf;
 
 /// Versioned name of the extended attribute that holds the boot id.
 pub(crate) const PASSTHROUGH_XATTR: &str = "user.cairn.lent.1";

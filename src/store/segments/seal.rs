@@ -13,18 +13,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{Block, Cid, RangeChecksums, SegmentId};
 use parking_lot::Mutex;
 
-use crate::runtime::failpoint;
-use crate::store::disk::DiskFile;
-use crate::store::error::{Result, StoreError};
-use crate::store::index::{IndexChange, Location};
-use crate::store::local::LocalStore;
-use crate::store::segments::open_files::SealingFile;
-use crate::store::segments::pack::IfPending;
-use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
-use crate::telemetry;
-use crate::types::{Block, Cid, RangeChecksums, SegmentId};
+use crate::disk::DiskFile;
+use crate::error::{Result, StoreError};
+use crate::index::{IndexChange, Location};
+use crate::local::LocalStore;
+use crate::segments::open_files::SealingFile;
+use crate::segments::pack::IfPending;
+use crate::staging::overlay::{Body, SealedLeaf, Staging};
 
 /// Maximum concurrent syncs: enough to fill the disk's queue without starting a thread per file.
 const PARALLEL_SYNCS: usize = 4;
@@ -70,11 +70,7 @@ impl LocalStore {
     }
 
     /// Like [`LocalStore::seal`], with the checksums that were taken when the leaves were hashed.
-    pub(crate) fn seal_with_checksums(
-        &self,
-        items: &mut [Item<'_>],
-        checksums: &Checksums,
-    ) -> Result<()> {
+    pub fn seal_with_checksums(&self, items: &mut [Item<'_>], checksums: &Checksums) -> Result<()> {
         self.check_poison()?;
         for (staging, leaves) in items.iter() {
             check_leaves(staging, leaves)?;
@@ -95,7 +91,7 @@ impl LocalStore {
 
     /// Returns the segments that may still gain index entries: active packs and the files of live
     /// stagings, which are sealed again if their commit failed.
-    pub(crate) fn unfinished(&self) -> HashSet<SegmentId> {
+    pub fn unfinished(&self) -> HashSet<SegmentId> {
         let mut busy = self.packs.active();
         let mut sealing = self.sealing.lock();
         sealing.retain(SealingFile::is_open);
@@ -177,7 +173,7 @@ impl LocalStore {
                 }
             }
         };
-        crate::runtime::on_threads(items.len().min(PARALLEL_SYNCS), work);
+        cairnfs_base::runtime::on_threads(items.len().min(PARALLEL_SYNCS), work);
 
         let mut outcome = Ok(());
         for (index, error) in failed.into_inner() {

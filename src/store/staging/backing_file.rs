@@ -16,6 +16,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::runtime::{failpoint, if_exists};
+use cairnfs_base::types::{Ino, SegmentId};
+
 use super::base::BaseReader;
 use super::checksums::{CHUNK_BYTES, PageChecksum, pages_of};
 use super::frozen::FrozenReaders;
@@ -27,13 +30,11 @@ use super::recorded_checksums::{
     RecordedChecksums, has_checksums, open_regions, suspects_of_old_record, verify,
 };
 use super::tag::{Regions, TagSlot};
-use crate::runtime::{failpoint, if_exists};
-use crate::store::disk::{Disk, DiskFile, OpenMode};
-use crate::store::error::{Result, StoreError};
-use crate::store::file_pool::system_disk;
-use crate::store::layout;
-use crate::store::layout::{Layout, SegmentKind};
-use crate::types::{Ino, SegmentId};
+use crate::disk::{Disk, DiskFile, OpenMode};
+use crate::error::{Result, StoreError};
+use crate::file_pool::system_disk;
+use crate::layout;
+use crate::layout::{Layout, SegmentKind};
 
 const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// The most missing bytes that a file keeps as unreadable ones if its record does not say where its
@@ -203,7 +204,7 @@ impl Staging {
 
     /// Returns the path of the staging file that was missing after a crash, if one was, and the
     /// path at which a later mount would accept it.
-    pub(crate) fn missing_file(&self) -> Option<(&Path, PathBuf)> {
+    pub fn missing_file(&self) -> Option<(&Path, PathBuf)> {
         Some((self.record.missing_file.as_deref()?, self.staging_path()))
     }
 
@@ -412,7 +413,7 @@ impl Staging {
     }
 
     /// Starts writing the file's data to the disk, so that its sync has less to wait for.
-    pub(crate) fn start_writeback(&self) {
+    pub fn start_writeback(&self) {
         if let Body::File { file, .. } = &self.body
             && !self.synced
         {
@@ -498,7 +499,7 @@ impl Staging {
 
     /// Removes the staging file. A file whose sync was acknowledged is instead retired to the
     /// segment directory, unindexed, where recovery can find it by id if a crash restores its
-    /// record. See [`crate::store::Aside`].
+    /// record. See [`crate::Aside`].
     ///
     /// # Errors
     /// `Io`.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use crate::store::error::{Result, StoreError};
+use crate::error::{Result, StoreError};
 
 /// Reads the committed content under a staging overlay. Bytes past its end read as 0.
 pub trait BaseReader {

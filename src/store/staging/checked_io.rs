@@ -13,7 +13,7 @@ use super::overlay::{Body, Staging};
 use super::page_map::PAGE;
 use super::recorded_checksums::{hash_of, pages_in};
 use super::tag::Regions;
-use crate::store::error::{Result, StoreError};
+use crate::error::{Result, StoreError};
 
 impl Staging {
     fn checked_file(&self) -> Result<CheckedFile<'_>> {
@@ -190,14 +190,14 @@ impl Staging {
 
     /// Returns the range from the first to the last page that was found damaged. After a failed
     /// read it includes all pages of that read, until [`Staging::find_damage`] has run.
-    pub(crate) fn damage(&self) -> Option<Range<u64>> {
+    pub fn damage(&self) -> Option<Range<u64>> {
         let damaged = self.damaged.lock();
         Some(damaged.first()? * PAGE..self.len.min((damaged.last()? + 1) * PAGE))
     }
 
     /// Verifies the whole file. Returns the damaged pages for which [`Staging::repair_page`] can
     /// recognise the right bytes.
-    pub(crate) fn find_damage(&self) -> Vec<u64> {
+    pub fn find_damage(&self) -> Vec<u64> {
         let Ok(file) = self.checked_file() else { return Vec::new() };
         let all_pages = pages_of(&(0..self.len));
         let suspects = self.damaged.lock().clone();
@@ -218,7 +218,7 @@ impl Staging {
     }
 
     /// Returns the bytes of `page`, for another staging's [`Staging::repair_page`].
-    pub(crate) fn read_page(&self, page: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
+    pub fn read_page(&self, page: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
         let mut bytes = vec![0; PAGE_BYTES];
         let count = self.read_at(page * PAGE, &mut bytes, base)?;
         bytes.truncate(count);
@@ -227,7 +227,7 @@ impl Staging {
 
     /// Rewrites a damaged page from `earlier`, its bytes in an earlier version of the file, if the
     /// result matches the page's checksum. Returns whether it does.
-    pub(crate) fn repair_page(&mut self, page: u64, earlier: &[u8]) -> Result<bool> {
+    pub fn repair_page(&mut self, page: u64, earlier: &[u8]) -> Result<bool> {
         let Range { start, end } = self.stored_part(page);
         if start == end || !self.damaged.lock().contains(&page) {
             return Ok(false);
@@ -260,12 +260,12 @@ impl Staging {
 
     /// Returns the chunks that were found damaged after a crash, and for which
     /// [`Staging::repair_chunk`] can recognise the right bytes.
-    pub(crate) fn lost_chunks(&self) -> Vec<u64> {
+    pub fn lost_chunks(&self) -> Vec<u64> {
         self.checksums.lost.keys().copied().collect()
     }
 
     /// Returns the bytes of a chunk, for another staging's [`Staging::repair_chunk`].
-    pub(crate) fn read_chunk(&self, number: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
+    pub fn read_chunk(&self, number: u64, base: &dyn BaseReader) -> Result<Vec<u8>> {
         let mut bytes = vec![0; CHUNK_BYTES as usize];
         let count = self.read_at(number * CHUNK_BYTES, &mut bytes, base)?;
         bytes.truncate(count);
@@ -274,7 +274,7 @@ impl Staging {
 
     /// Rewrites the lost pages of a chunk from `earlier`, its bytes in an earlier version of the
     /// file, if they match what was recorded. Returns whether they do.
-    pub(crate) fn repair_chunk(&mut self, number: u64, mut earlier: Vec<u8>) -> Result<bool> {
+    pub fn repair_chunk(&mut self, number: u64, mut earlier: Vec<u8>) -> Result<bool> {
         let Some(&lost) = self.checksums.lost.get(&number) else { return Ok(false) };
         let start = number * CHUNK_BYTES;
         earlier.resize(self.len.saturating_sub(start).min(CHUNK_BYTES) as usize, 0);

@@ -9,11 +9,12 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::Checksum;
+
 use super::page_map::PAGE;
-use crate::runtime::buffers;
-use crate::store::disk::{DiskFile, Region};
-use crate::store::error::{Result, StoreError};
-use crate::types::Checksum;
+use crate::disk::{DiskFile, Region};
+use crate::error::{Result, StoreError};
 
 pub(super) const PAGE_BYTES: usize = PAGE as usize;
 /// The number of pages in a *chunk*, whose checksums are kept together.
@@ -80,7 +81,7 @@ fn chunks_of(pages: &Range<u64>) -> Range<u64> {
 
 /// The checksums of all pages of one staging file.
 #[derive(Debug, Default)]
-pub(crate) struct PageChecksums {
+pub struct PageChecksums {
     /// By chunk number. A chunk without an entry is a hole.
     chunks: BTreeMap<u64, Chunk>,
     /// The chunks that have changed since the file was last recorded in the metadata.

@@ -6,16 +6,16 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::Ino;
 use tempfile::TempDir;
 
 use super::backing_file::StagedSizes;
 use super::base::NoBase;
 use super::overlay::Body;
-use crate::store::disk::{Disk, OpenMode};
-use crate::store::file_pool::system_disk;
-use crate::store::sim::SimDisk;
-use crate::store::{BaseReader, StagedPages, Staging, StagingOptions, StoreError};
-use crate::types::Ino;
+use crate::disk::{Disk, OpenMode};
+use crate::file_pool::system_disk;
+use crate::sim::SimDisk;
+use crate::{BaseReader, StagedPages, Staging, StagingOptions, StoreError};
 
 const OPTIONS: StagingOptions = StagingOptions { memory_limit: 0, leaf_size: 65_536 };
 const LEN: usize = 200_000;

@@ -13,16 +13,16 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use cairnfs_base::runtime::descriptor_share;
+use cairnfs_base::types::SegmentId;
 use parking_lot::Mutex;
 
 use super::base::BaseReader;
 use super::overlay::{Body, StagedLeaves, Staging};
 use super::page_map::{PAGE, PageMap, PageRun};
-use crate::runtime::descriptor_share;
-use crate::store::disk::{Disk, DiskFile, FileStat, OpenMode, Region};
-use crate::store::error::Result;
-use crate::store::layout::{self, SegmentKind};
-use crate::types::SegmentId;
+use crate::disk::{Disk, DiskFile, FileStat, OpenMode, Region};
+use crate::error::Result;
+use crate::layout::{self, SegmentKind};
 
 /// Bytes copied at a time, and the unit of the bitmaps of saved pages.
 const COPY_BYTES: u64 = 1 << 20;
@@ -62,7 +62,7 @@ impl Drop for PinPermit {
 }
 
 /// A read-only [`Staging`] that later writes do not change.
-pub(crate) struct FrozenStaging {
+pub struct FrozenStaging {
     staging: Staging,
 }
 
@@ -72,6 +72,7 @@ impl FrozenStaging {
         self.staging.id
     }
 
+    #[expect(clippy::len_without_is_empty, reason = "the length of a file")]
     pub fn len(&self) -> u64 {
         self.staging.len
     }
@@ -309,7 +310,7 @@ impl DiskFile for FrozenFile {
 
 /// The frozen readers of a staging's current file.
 #[derive(Default)]
-pub(crate) struct FrozenReaders {
+pub struct FrozenReaders {
     readers: Vec<Weak<FrozenFile>>,
 }
 
@@ -338,13 +339,13 @@ impl FrozenReaders {
 
     /// Saves the old data of `range` for each reader. It must be called before the range is
     /// written.
-    pub fn before_write(&self, range: &Range<u64>) {
+    pub(crate) fn before_write(&self, range: &Range<u64>) {
         self.for_each_reader(|reader, saved| reader.save_pages(saved, range.clone()));
     }
 
     /// Saves the old data of `range` for each reader. It must be called before the range is punched
     /// out or truncated away.
-    pub fn before_discard(&self, range: &Range<u64>) {
+    pub(crate) fn before_discard(&self, range: &Range<u64>) {
         self.for_each_reader(|reader, saved| reader.save_pages_with_data(saved, range.clone()));
     }
 
@@ -360,7 +361,7 @@ impl FrozenReaders {
 
 impl Staging {
     /// Returns the staged bytes as they are now. It takes no I/O.
-    pub(crate) fn freeze(&mut self) -> FrozenStaging {
+    pub fn freeze(&mut self) -> FrozenStaging {
         let body = match &self.body {
             Body::Nothing => Body::Nothing,
             Body::Memory(bytes) => Body::Memory(bytes.clone()),
@@ -405,9 +406,10 @@ impl Staging {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Ino;
+
     use super::*;
-    use crate::store::StagingOptions;
-    use crate::types::Ino;
+    use crate::StagingOptions;
 
     const OPTIONS: StagingOptions = StagingOptions { memory_limit: 8192, leaf_size: 16384 };
     const SPAN: u64 = 100_000;

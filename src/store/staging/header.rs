@@ -2,7 +2,7 @@
 //!
 //! The header identifies the staging file, and gives the size of the base.
 
-use crate::types::SegmentId;
+use cairnfs_base::types::SegmentId;
 
 /// A decoded header.
 pub(super) struct Header {

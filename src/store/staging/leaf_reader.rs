@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::buffers;
 
 use super::checksums::{CheckedFile, PageChecksums};
-use crate::runtime::buffers;
-use crate::store::disk::DiskFile;
-use crate::store::error::StoreError;
+use crate::disk::DiskFile;
+use crate::error::StoreError;
 
 /// Reads one leaf of a staging file concurrently with its writer.
 #[derive(Debug, Clone)]

@@ -14,6 +14,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::{Cid, Ino, SegmentId};
 use parking_lot::Mutex;
 
 use super::base::{BaseReader, NoBase};
@@ -23,13 +25,11 @@ use super::leaf_reader::LeafReader;
 use super::page_map::{Generations, PAGE, PageMap, PageRun};
 use super::record::Record;
 use super::retired::RetiredFiles;
-use crate::runtime::buffers;
-use crate::store::disk::{Disk, DiskFile, OpenMode, Region};
-use crate::store::error::{Result, StoreError};
-use crate::store::file_pool::system_disk;
-use crate::store::layout;
-use crate::store::layout::SegmentKind;
-use crate::types::{Cid, Ino, SegmentId};
+use crate::disk::{Disk, DiskFile, OpenMode, Region};
+use crate::error::{Result, StoreError};
+use crate::file_pool::system_disk;
+use crate::layout;
+use crate::layout::SegmentKind;
 
 /// Estimated disk overhead of a block in a *pack* (a file of small blocks), with its index entry.
 const PACK_OVERHEAD_BYTES: u64 = 512;
@@ -80,7 +80,7 @@ pub struct SealedLeaf {
 }
 
 /// Storage for the changed bytes.
-pub(crate) enum Body {
+pub enum Body {
     /// Nothing was written, so every byte is zero or comes from the base.
     Nothing,
     /// The whole file is in memory, including a copy of its small base.
@@ -111,43 +111,43 @@ struct ByteRun {
 /// An overlay is used instead of a reflink (FICLONE) because it works on every filesystem.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Staging {
-    pub(crate) disk: Arc<dyn Disk>,
-    pub(crate) dir: PathBuf,
+    pub disk: Arc<dyn Disk>,
+    pub dir: PathBuf,
     /// The store's queue of discarded files whose removal must wait for the metadata.
     pub(crate) retired: Arc<RetiredFiles>,
-    pub(crate) ino: Ino,
+    pub ino: Ino,
     /// The file's future segment id, assigned at creation.
-    pub(crate) id: SegmentId,
-    pub(crate) options: StagingOptions,
-    pub(crate) len: u64,
+    pub id: SegmentId,
+    pub options: StagingOptions,
+    pub len: u64,
     /// The length of the base that is still visible after any truncation.
-    pub(crate) base_size: u64,
+    pub base_size: u64,
     /// Full size of the base, according to its DAG.
-    pub(crate) original_size: u64,
-    pub(crate) body: Body,
+    pub original_size: u64,
+    pub body: Body,
     /// The pages of the base that the staging file replaces.
     pub(crate) valid: PageMap,
     /// What each page of the staging file must contain.
-    pub(crate) checksums: PageChecksums,
+    pub checksums: PageChecksums,
     /// The pages of the staging file that could not be read. Its frozen views report here too.
-    pub(crate) damaged: Arc<Mutex<BTreeSet<u64>>>,
+    pub damaged: Arc<Mutex<BTreeSet<u64>>>,
     /// A change counter for each leaf.
-    pub(crate) generations: Generations,
+    pub generations: Generations,
     /// The state of the *record*, the metadata from which a crash recovers this staging.
-    pub(crate) record: Record,
+    pub record: Record,
     /// The point-in-time views of the file, for which old data is saved before each change.
-    pub(crate) frozen: FrozenReaders,
+    pub frozen: FrozenReaders,
     /// The file's data is durable.
-    pub(crate) synced: bool,
+    pub synced: bool,
     /// The file's directory entry is durable.
     pub(crate) dir_synced: bool,
     /// A sync failed, so the file's contents are unknown.
     pub(crate) poisoned: bool,
     /// A sync was acknowledged, so a record may refer to this file until the metadata that replaces
     /// the record is persisted.
-    pub(crate) recorded: bool,
+    pub recorded: bool,
     /// The file has become a segment and is immutable.
-    pub(crate) sealed: bool,
+    pub sealed: bool,
 }
 
 impl Staging {
@@ -168,7 +168,7 @@ impl Staging {
     }
 
     /// Like [`Staging::over`], but on `disk` instead of the real filesystem.
-    pub(crate) fn on(
+    pub fn on(
         disk: Arc<dyn Disk>,
         dir: &Path,
         ino: Ino,
@@ -361,7 +361,7 @@ impl Staging {
         self.resize(len)
     }
 
-    pub(crate) fn resize(&mut self, len: u64) -> Result<()> {
+    pub fn resize(&mut self, len: u64) -> Result<()> {
         Self::checked_end(len, 0)?;
         if len == self.len {
             return Ok(());

@@ -283,7 +283,7 @@ struct Tail {
 /// Per-leaf change counters, used to detect that a hash computed concurrently with writes is stale.
 /// Large ranges share one counter, which at worst causes an unnecessary rehash.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Generations {
+pub struct Generations {
     /// The latest generation. Every change increases it.
     latest: u64,
     /// The generation of the last change to each leaf.
@@ -306,7 +306,7 @@ impl Generations {
     }
 
     /// Records a change to all leaves from `first` onwards.
-    pub fn touch_from(&mut self, first: u64) {
+    pub(crate) fn touch_from(&mut self, first: u64) {
         self.latest += 1;
         let first = self.tail.map_or(first, |tail| tail.first_leaf.min(first));
         drop(self.leaves.split_off(&first));

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use super::overlay::{Body, Staging};
 use super::recorded_checksums::{GENERATION_LEAF, RecordedChecksums, changed_pages};
-use crate::store::error::StoreError;
+use crate::error::StoreError;
 
 /// Maximum bytes inlined in a record per sync. They are written twice, which is cheaper than a
 /// second flush.
@@ -40,7 +40,7 @@ pub enum StagedPages {
 
 /// A staging's view of its metadata record, from which the next update is computed.
 #[derive(Default)]
-pub(crate) struct Record {
+pub struct Record {
     /// A copy of the record's pages, without checksums and inlined file data. Reading them from the
     /// database would slow down with each sync, because a scan visits every old version of a page.
     pages: BTreeMap<u64, Vec<u8>>,
@@ -65,7 +65,7 @@ struct Tail {
 
 impl Record {
     /// Returns the size up to which a file is inlined in its record.
-    pub fn inline_limit(&self) -> usize {
+    pub(crate) fn inline_limit(&self) -> usize {
         let is_first_record = self.pages.is_empty();
         if self.allows_large_inline && is_first_record {
             MAX_FIRST_INLINE_BYTES
@@ -95,7 +95,7 @@ impl Record {
 impl Staging {
     /// Lets the first record inline a larger file. Most files are written only once, and a staging
     /// file of their own would cost two more flushes.
-    pub(crate) fn allow_large_row(&mut self) {
+    pub fn allow_large_row(&mut self) {
         self.record.allows_large_inline = true;
     }
 
@@ -185,7 +185,7 @@ impl Staging {
 
     /// Lets a recovery rely on the recorded checksums again, unless the file has been overwritten
     /// since its record. The commit timer calls this in each tick.
-    pub(crate) fn close_tag(&mut self) {
+    pub fn close_tag(&mut self) {
         if let Body::File { file, .. } = &self.body {
             self.record.checksums.tick(file.as_ref());
         }

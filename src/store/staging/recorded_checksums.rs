@@ -28,7 +28,7 @@ use super::checksums::{
 };
 use super::page_map::PAGE;
 use super::tag::{Regions, Tag, TagSlot};
-use crate::store::disk::{Disk, DiskFile};
+use crate::disk::{Disk, DiskFile};
 
 /// The reserved leaf index of the generation, 8 bytes little endian. The following indexes have the
 /// checksums of one MiB each, as encoded [`Entry`] values.

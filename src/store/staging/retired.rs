@@ -11,10 +11,10 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::types::{Ino, SegmentId};
 use parking_lot::Mutex;
 
 use super::header::parse_header;
-use crate::types::{Ino, SegmentId};
 
 /// Maximum number of retired files tracked.
 const MAX_TRACKED_FILES: usize = 4096;
@@ -26,14 +26,14 @@ const MAX_BATCH_FILES: usize = 64;
 pub struct Aside {
     /// The inode whose record may refer to the file.
     pub ino: Ino,
-    pub(crate) id: SegmentId,
+    pub id: SegmentId,
     /// The disk space that the file occupies.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 impl Aside {
-    /// Returns whether `header`, the page that [`crate::store::Staging::pages`] stores under
-    /// [`crate::store::Staging::HEADER_LEAF`], refers to this file. Also returns true if the header
+    /// Returns whether `header`, the page that [`crate::Staging::pages`] stores under
+    /// [`crate::Staging::HEADER_LEAF`], refers to this file. Also returns true if the header
     /// cannot be parsed, so that the file is kept.
     #[must_use]
     pub fn is_named_by(&self, header: &[u8]) -> bool {

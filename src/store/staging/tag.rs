@@ -9,14 +9,14 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::runtime::if_exists;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::checksums::CHUNK_BYTES;
-use crate::runtime::if_exists;
-use crate::store::disk::{Disk, DiskFile, OpenMode};
+use crate::disk::{Disk, DiskFile, OpenMode};
 
 /// The extension that turns the name of a staging file into that of its tag file.
-pub(in crate::store) const TAG_EXTENSION: &str = "tag";
+pub(crate) const TAG_EXTENSION: &str = "tag";
 
 /// The most ranges in a tag. With more, ext4 could not keep the attribute in the inode.
 const MAX_RANGES: usize = 6;

@@ -1,9 +1,9 @@
 //! Tests of [`Staging`], including a comparison with an in-memory model.
 
+use cairnfs_base::types::Ino;
 use proptest::prelude::*;
 
-use crate::store::*;
-use crate::types::Ino;
+use crate::*;
 
 /// Committed content that is held in memory.
 struct Slice(Vec<u8>);
@@ -179,7 +179,7 @@ fn record_finds_data_after_sealing() {
     staging.complete_leaf(1, &base).unwrap();
     let mut leaf = Vec::new();
     staging.read_leaf(1, &mut leaf).unwrap();
-    let cid = crate::types::cid::of_raw(&leaf);
+    let cid = cairnfs_base::types::cid::of_raw(&leaf);
     let sealed = vec![SealedLeaf { cid, offset: 16_384, len: 16_384 }];
     store.seal(&mut [(&mut staging, sealed)]).unwrap();
     staging.discard_unless_sealed().unwrap();

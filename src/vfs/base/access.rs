@@ -8,18 +8,19 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_replication::Checkpointer;
+
 use super::following::FollowedTree;
-use crate::replication::Checkpointer;
-use crate::types::Ino;
-use crate::types::macros::component;
-use crate::vfs::cut::bursts::Bursts;
-use crate::vfs::error::VfsError;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::cut::bursts::Bursts;
+use crate::error::VfsError;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 component! {
     /// Refuses changes on a mount that is read-only, a follower, frozen or fenced.
-    pub(crate) struct WriteAccess(shared: &Shared, following: &Arc<FollowedTree>) {
+    pub struct WriteAccess(shared: &Shared, following: &Arc<FollowedTree>) {
         /// Changes are refused, as in a fenced session, but pending ones are still replicated.
         frozen: AtomicBool = AtomicBool::default(),
         /// The mounts of a cluster have yet to send this new leader their unsynced writes.
@@ -34,7 +35,7 @@ component! {
 impl WriteAccess {
     /// Fails with `EROFS` if the mount refuses changes, or if any of `inos` is immutable, as the
     /// inodes of a snapshot are.
-    pub fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
+    pub(crate) fn refuse_read_only(&self, inos: &[Ino]) -> Result<(), VfsError> {
         if self.options.read_only || inos.iter().any(|ino| ino.is_frozen()) {
             return Err(rustix::io::Errno::ROFS.into());
         }
@@ -45,7 +46,7 @@ impl WriteAccess {
 
     /// Fails if the mount is fenced, frozen or a follower. Such a mount accepts no new data, not
     /// even through descriptors that are already open.
-    pub fn refuse_fenced(&self) -> Result<(), VfsError> {
+    pub(crate) fn refuse_fenced(&self) -> Result<(), VfsError> {
         if self.following.is_following() || self.is_frozen() || self.checkpointer.is_fenced() {
             return Err(rustix::io::Errno::ROFS.into());
         }

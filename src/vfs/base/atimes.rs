@@ -14,18 +14,19 @@
 
 use std::sync::Arc;
 
-use crate::metadata::{InodeEditor, InodeRecord};
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::types::{AccessTimes, Ino, Timestamp};
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::pending_atimes::{
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{AccessTimes, Ino, Timestamp};
+use cairnfs_metadata::{InodeEditor, InodeRecord};
+
+use crate::cache::inodes::InodeCache;
+use crate::cache::pending_atimes::{
     ATIME_BATCH_ROWS, MAX_PENDING_ATIMES, PendingAtime, PendingAtimes,
 };
-use crate::vfs::error::VfsError;
-use crate::vfs::node::NodeTable;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::error::VfsError;
+use crate::node::NodeTable;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 /// Age in seconds at which an access time is always updated.
 const DAY_S: i64 = 24 * 60 * 60;
@@ -40,7 +41,7 @@ fn needs_update(atime: Timestamp, record: &InodeRecord, now: Timestamp) -> bool 
 
 component! {
     /// Decides which reads update an atime, and writes the new times in batches.
-    pub(crate) struct AtimeTracker(shared: &Shared) {
+    pub struct AtimeTracker(shared: &Shared) {
         pending: PendingAtimes = PendingAtimes::new(shared.options.access_times),
         inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
@@ -52,13 +53,13 @@ component! {
 
 impl AtimeTracker {
     /// Chooses the kinds of inode whose atime a read updates.
-    pub fn set_mode(&self, mode: AccessTimes) {
+    pub(crate) fn set_mode(&self, mode: AccessTimes) {
         self.pending.set_mode(mode);
     }
 
     /// Records a read of an inode, given its stored or in-memory record. Returns true if the
     /// `relatime` rule updated its atime.
-    pub fn note_read(&self, ino: Ino, record: &InodeRecord) -> bool {
+    pub(crate) fn note_read(&self, ino: Ino, record: &InodeRecord) -> bool {
         if self.options.read_only || ino.is_frozen() || !self.pending.is_enabled_for(record.kind) {
             return false;
         }
@@ -85,7 +86,7 @@ impl AtimeTracker {
     }
 
     /// Returns the atime of `ino` that is not written yet, if any.
-    pub fn pending(&self, ino: Ino) -> Option<PendingAtime> {
+    pub(crate) fn pending(&self, ino: Ino) -> Option<PendingAtime> {
         self.pending.get(ino)
     }
 
@@ -95,7 +96,7 @@ impl AtimeTracker {
     }
 
     /// Writes the pending atimes if their delay has expired.
-    pub fn write_due(&self) {
+    pub(crate) fn write_due(&self) {
         let max_batches = MAX_PENDING_ATIMES.div_ceil(ATIME_BATCH_ROWS);
         if self.pending.is_due(self.clock.now())
             && let Err(error) = self.write_batches(max_batches)
@@ -105,7 +106,7 @@ impl AtimeTracker {
     }
 
     /// Writes at most `max_batches` batches of pending atimes, each in one transaction.
-    pub fn write_batches(&self, max_batches: usize) -> Result<(), VfsError> {
+    pub(crate) fn write_batches(&self, max_batches: usize) -> Result<(), VfsError> {
         for _ in 0..max_batches {
             let batch = self.pending.next_batch();
             if batch.is_empty() {

@@ -6,17 +6,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::metadata::{Checks, QuotaMeter};
-use crate::replication::Replicator;
-use crate::runtime::{Held, Spool};
-use crate::store::{LocalStore, Staging, StagingOptions, StoreError};
-use crate::types::Ino;
-use crate::types::macros::component;
-use crate::vfs::error::Result;
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use cairnfs_base::runtime::{Held, Spool};
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Checks, QuotaMeter};
+use cairnfs_replication::Replicator;
+use cairnfs_store::{LocalStore, Staging, StagingOptions, StoreError};
+
+use crate::error::Result;
+use crate::node::{Node, NodeTable};
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 /// Returns by how much a file of `len` bytes exceeds its stored size, which is what quotas are
 /// charged before the commit. It is negative if the file shrinks.
@@ -28,7 +29,7 @@ fn growth_to(state: &NodeState, len: u64) -> i64 {
 component! {
     /// The memory and disk space that all dirty files use. Each file keeps its own share of these
     /// totals in its `NodeState`.
-    pub(crate) struct DirtyBudget(shared: &Shared) {
+    pub struct DirtyBudget(shared: &Shared) {
         /// Staged data that is in memory.
         memory_bytes: AtomicU64 = AtomicU64::default(),
         /// Disk space that commits will need.
@@ -66,23 +67,23 @@ impl DirtyBudget {
         (dirty, self.memory_bytes())
     }
 
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.memory_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the disk space that the commits of the dirty files will need.
-    pub fn owed_bytes(&self) -> u64 {
+    pub(crate) fn owed_bytes(&self) -> u64 {
         self.owed_bytes.load(Ordering::Relaxed)
     }
 
     /// Updates the dirty-memory and disk-space totals from the file's staging.
-    pub fn account_dirty_bytes(&self, state: &mut NodeState) {
+    pub(crate) fn account_dirty_bytes(&self, state: &mut NodeState) {
         state.account(&self.memory_bytes, &self.owed_bytes);
         self.changes.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the disk space that a write and its commit need.
-    pub fn cost_of(&self, state: &NodeState, offset: u64, len: u64) -> u64 {
+    pub(crate) fn cost_of(&self, state: &NodeState, offset: u64, len: u64) -> u64 {
         match state.staging() {
             Some(staging) => staging.cost_of(offset, len),
             None => Staging::first_cost(state.record().size, &self.staging_options(), offset, len),
@@ -100,14 +101,14 @@ impl DirtyBudget {
         Ok(self.store.admit(cost, self.owed_bytes())?)
     }
 
-    pub fn staging_options(&self) -> StagingOptions {
+    pub(crate) fn staging_options(&self) -> StagingOptions {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         StagingOptions { memory_limit: self.options.memory_file_bytes.min(leaf_size), leaf_size }
     }
 
     /// Charges quotas for a file that is about to be `len` bytes long. Fails if that exceeds one,
     /// unless `checks` exempts the change.
-    pub fn reserve_growth(
+    pub(crate) fn reserve_growth(
         &self,
         ino: Ino,
         state: &NodeState,
@@ -119,13 +120,13 @@ impl DirtyBudget {
     }
 
     /// Charges quotas for the size that a file already has, even if that exceeds one.
-    pub fn charge_current_size(&self, ino: Ino, state: &NodeState) -> Result<()> {
+    pub(crate) fn charge_current_size(&self, ino: Ino, state: &NodeState) -> Result<()> {
         let forced = true;
         Ok(self.quota_meter.stage_growth(ino, growth_to(state, state.record().size), forced)?)
     }
 
     /// Buffers the data of a write that has to wait, in memory or on disk.
-    pub fn buffer_write(&self, bytes: &[u8]) -> Result<Held> {
+    pub(crate) fn buffer_write(&self, bytes: &[u8]) -> Result<Held> {
         if let Some(held) = self.spool.in_memory(bytes) {
             return Ok(held);
         }

@@ -8,20 +8,20 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino};
+use cairnfs_metadata::{PolicyRows, Renamer, Tree};
+use cairnfs_replication::{Policy, Replicator};
 use parking_lot::Mutex;
 
 use super::policies::Policies;
 use super::policy_walker::MAX_RULED_FILES;
-use crate::metadata::{PolicyRows, Renamer, Tree};
-use crate::replication::{Policy, Replicator};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino};
-use crate::vfs::error::Result;
-use crate::vfs::shared::Shared;
+use crate::error::Result;
+use crate::shared::Shared;
 
 component! {
     /// Tracks the single files that a rule keeps off a backend.
-    pub(crate) struct FileExclusions(shared: &Shared, policies: &Arc<Policies>) {
+    pub struct FileExclusions(shared: &Shared, policies: &Arc<Policies>) {
         /// The files that were found last. `None` until the inodes have been scanned.
         known: Mutex<Option<BTreeSet<Ino>>> = Mutex::default(),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),

@@ -17,20 +17,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{InodeRecord, MetadataError, Tree};
+use cairnfs_replication::{PatchedFile, PatchedFiles, ReplicationError, TreeReader};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::locks::FileLocks;
-use crate::metadata::{InodeRecord, MetadataError, Tree};
-use crate::replication::{PatchedFile, PatchedFiles, ReplicationError, TreeReader};
-use crate::types::Ino;
-use crate::types::macros::component;
-use crate::vfs::cache::directory_cids::DirectoryCidCache;
-use crate::vfs::cache::external_creates::CreateScope;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::handle::HandleTable;
-use crate::vfs::node::NodeTable;
-use crate::vfs::shared::Shared;
+use crate::cache::directory_cids::DirectoryCidCache;
+use crate::cache::external_creates::CreateScope;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::handle::HandleTable;
+use crate::node::NodeTable;
+use crate::shared::Shared;
 
 /// The time for which a deleted inode can still be opened.
 const DELETED_RETENTION: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ struct LastState {
 
 component! {
     /// The part of a follower's tree that is not in its metadata.
-    pub(crate) struct FollowedTree(
+    pub struct FollowedTree(
         shared: &Shared,
         kernel: &Arc<KernelCaches>,
         locks: &Arc<FileLocks>,
@@ -92,27 +92,27 @@ impl FollowedTree {
 
     /// On a follower, returns a guard during which no update becomes visible. Call it with no lock
     /// held.
-    pub fn stable_view(&self) -> Option<RwLockReadGuard<'_, ()>> {
+    pub(crate) fn stable_view(&self) -> Option<RwLockReadGuard<'_, ()>> {
         let following = self.following.as_ref()?;
         following.was_read.store(true, Ordering::Relaxed);
         Some(following.barrier.read())
     }
 
     /// Returns whether a follower's tree was read since the last call, or has an open file.
-    pub fn take_use(&self) -> bool {
+    pub(crate) fn take_use(&self) -> bool {
         let Some(following) = &self.following else { return false };
         following.was_read.swap(false, Ordering::Relaxed) || self.handles.count() > 0
     }
 
     /// Returns the patches of a follower's file, if its data must be read from them.
-    pub fn patched(&self, ino: Ino) -> Option<Arc<PatchedFile>> {
+    pub(crate) fn patched(&self, ino: Ino) -> Option<Arc<PatchedFile>> {
         let following = self.following.as_ref()?;
         let file = following.files.read().get(&ino).cloned();
         file.or_else(|| following.deleted.read().get(&ino)?.patched.clone())
     }
 
     /// Returns the stored record of an inode. On a follower, it may have just been deleted.
-    pub fn stored_record(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
+    pub(crate) fn stored_record(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
         match self.tree.inode(ino) {
             Err(MetadataError::NotFound) => self.deleted_record(ino).ok_or(MetadataError::NotFound),
             record => record,
@@ -149,7 +149,7 @@ impl FollowedTree {
     }
 
     /// Adds the changes that are only in the journal to a record.
-    pub fn apply_patches(&self, ino: Ino, record: &mut InodeRecord) {
+    pub(crate) fn apply_patches(&self, ino: Ino, record: &mut InodeRecord) {
         // A sealed file has been committed by the writer, so its record includes the patches.
         if let Some(file) = self.patched(ino).filter(|file| !file.is_sealed) {
             record.ctime = record.ctime_with(file.chain.mtime);

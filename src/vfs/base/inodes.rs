@@ -6,19 +6,20 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::lock_order::{OrderedMutex, OrderedMutexGuard};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Ino, printable_path};
+use cairnfs_metadata::{InodeFlags, InodeRecord, MetadataError, Tree};
+
 use super::following::FollowedTree;
-use crate::metadata::{InodeFlags, InodeRecord, MetadataError, Tree};
-use crate::runtime::lock_order::{OrderedMutex, OrderedMutexGuard};
-use crate::types::macros::component;
-use crate::types::{Ino, printable_path};
-use crate::vfs::cache::directory_cids::DirectoryCidCache;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::Result;
-use crate::vfs::lock_order::DIRECTORY_STRIPE;
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::shared::Shared;
+use crate::cache::directory_cids::DirectoryCidCache;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::error::Result;
+use crate::lock_order::DIRECTORY_STRIPE;
+use crate::node::{Node, NodeTable};
+use crate::node_state::NodeState;
+use crate::shared::Shared;
 
 /// Number of lock stripes that the directories share.
 const STRIPES: usize = 256;
@@ -40,7 +41,7 @@ pub(crate) struct DirectoryPairGuard<'g> {
 
 component! {
     /// The inodes as readers see them, and the directories' locks.
-    pub(crate) struct Inodes(
+    pub struct Inodes(
         shared: &Shared,
         kernel: &Arc<KernelCaches>,
         following: &Arc<FollowedTree>,
@@ -58,7 +59,7 @@ component! {
 
 impl Inodes {
     /// Returns the inode's path for use in an event, or its number if a short search finds no path.
-    pub fn event_subject(&self, ino: Ino) -> String {
+    pub(crate) fn event_subject(&self, ino: Ino) -> String {
         match self.tree.path_within(ino, MAX_PATH_SEARCH_ENTRIES).unwrap_or_default() {
             Some(path) => printable_path(&path),
             None => format!("inode {ino}"),
@@ -67,12 +68,12 @@ impl Inodes {
 
     /// Takes the lock that serializes changes to a directory's entries. Several directories share
     /// each lock.
-    pub fn lock_directory(&self, directory: Ino) -> OrderedMutexGuard<'_, ()> {
+    pub(crate) fn lock_directory(&self, directory: Ino) -> OrderedMutexGuard<'_, ()> {
         self.stripes[stripe_of(directory)].lock()
     }
 
     /// Locks two directories, in a fixed order to avoid deadlock.
-    pub fn lock_two_directories(&self, from: Ino, to: Ino) -> DirectoryPairGuard<'_> {
+    pub(crate) fn lock_two_directories(&self, from: Ino, to: Ino) -> DirectoryPairGuard<'_> {
         let from_stripe = stripe_of(from);
         let to_stripe = stripe_of(to);
         if from_stripe == to_stripe {
@@ -137,25 +138,25 @@ impl Inodes {
     }
 
     /// Waits for the changes of directories that are in progress.
-    pub fn await_directory_changes(&self) {
+    pub(crate) fn await_directory_changes(&self) {
         for stripe in &self.stripes {
             drop(stripe.lock());
         }
     }
 
     /// Invalidates the CIDs of a directory and its ancestors.
-    pub fn invalidate_directory_cids(&self, directory: Ino) -> Result<()> {
+    pub(crate) fn invalidate_directory_cids(&self, directory: Ino) -> Result<()> {
         self.directory_cids.invalidate_path(directory, |ino| Ok(self.record(ino)?.parent))
     }
 
     /// Invalidates all cached directory CIDs. The next request recomputes a CID and stores its DAG
     /// nodes again, since no record keeps those in the store.
-    pub fn forget_directory_cids(&self) {
+    pub(crate) fn forget_directory_cids(&self) {
         self.directory_cids.invalidate_all();
     }
 
     /// Invalidates the CIDs of all directories that contain a file whose content changed.
-    pub fn content_changed(&self, ino: Ino) -> Result<()> {
+    pub(crate) fn content_changed(&self, ino: Ino) -> Result<()> {
         if self.directory_cids.note_change() {
             for parent in self.tree.parents(ino)? {
                 self.invalidate_directory_cids(parent)?;
@@ -165,7 +166,7 @@ impl Inodes {
     }
 
     /// Looks up an inode by its number. Fails with `NotFound` if it has no name.
-    pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord)> {
+    pub(crate) fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord)> {
         let record = self.record(ino)?;
         if record.nlink == 0 {
             return Err(MetadataError::NotFound.into());
@@ -183,7 +184,7 @@ impl Inodes {
 
     /// Like [`Self::flags`], for a file that the caller has locked. The flags are cached in
     /// `state`, so that not every write reads them from the metadata.
-    pub fn flags_of_locked(&self, node: &Node, state: &mut NodeState) -> Result<InodeFlags> {
+    pub(crate) fn flags_of_locked(&self, node: &Node, state: &mut NodeState) -> Result<InodeFlags> {
         debug_assert!(node.state.is_locked_exclusive(), "the file is not locked");
         Ok(state.flags_or(|| self.tree.flags(node.ino))?)
     }

@@ -10,21 +10,22 @@
 
 use std::sync::Arc;
 
-use crate::metadata::Catalog;
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::vfs::cache::pending_reads::{
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::Catalog;
+use cairnfs_replication::Replicator;
+
+use crate::cache::pending_reads::{
     MAX_PENDING_READS, PendingReads, READ_BATCH_ROWS, READ_RESOLUTION_S, ReadThrottle,
 };
-use crate::vfs::error::VfsError;
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::error::VfsError;
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 component! {
     /// Buffers the last-read time of each pin, and writes the times to the catalog in batches.
-    pub(crate) struct LastReadTracker(shared: &Shared) {
+    pub struct LastReadTracker(shared: &Shared) {
         pending: PendingReads = PendingReads::default(),
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
@@ -36,7 +37,7 @@ component! {
 impl LastReadTracker {
     /// Records a read of the file's content, unless the handle that owns `throttle` has reported
     /// one recently.
-    pub fn note_read(&self, throttle: &ReadThrottle, state: &NodeState) {
+    pub(crate) fn note_read(&self, throttle: &ReadThrottle, state: &NodeState) {
         let Some(root) = state.record().content else { return };
         let now_s = self.clock.now().seconds;
         if !throttle.should_report(now_s) {
@@ -48,7 +49,7 @@ impl LastReadTracker {
     }
 
     /// Writes the pending last-read times if they are due.
-    pub fn write_due(&self) {
+    pub(crate) fn write_due(&self) {
         if self.pending.is_due(self.clock.now())
             && let Err(error) = self.write_all()
         {

@@ -9,20 +9,20 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cairnfs_base::runtime::lock_order::{OrderedReadGuard, OrderedWriteGuard};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_metadata::Tree;
+use cairnfs_replication::Replicator;
 use rustix::io::Errno;
 use tokio::sync::watch;
 
-use crate::metadata::Tree;
-use crate::replication::Replicator;
-use crate::runtime::lock_order::{OrderedReadGuard, OrderedWriteGuard};
-use crate::types::macros::component;
-use crate::types::{Ino, Name};
-use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::Result;
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
-use crate::vfs::shared::Shared;
+use crate::cut::capture::Captures;
+use crate::error::Result;
+use crate::node::{Node, NodeTable};
+use crate::node_state::NodeState;
+use crate::read::demand_fetch::{Missing, can_defer, defer};
+use crate::shared::Shared;
 
 /// The longest that a thread blocks for a commit before its caller checks again.
 const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
@@ -30,7 +30,7 @@ const COMMIT_POLL: std::time::Duration = std::time::Duration::from_secs(1);
 component! {
     /// Tracks which files are busy. It also lets a cut in progress (a view of the tree at one
     /// moment) capture each file's state before the file changes.
-    pub(crate) struct FileLocks(shared: &Shared) {
+    pub struct FileLocks(shared: &Shared) {
         /// Number of files that are being committed or synced.
         busy_nodes: AtomicUsize = AtomicUsize::default(),
         /// Counts the calls of `wake_readers`. Receivers wait for it to change.
@@ -44,7 +44,7 @@ component! {
 
 impl FileLocks {
     /// Returns a receiver that fires at each [`Self::wake_readers`], as at the end of a commit.
-    pub fn watch_commits(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_commits(&self) -> watch::Receiver<u64> {
         self.commits_ended.subscribe()
     }
 
@@ -54,7 +54,7 @@ impl FileLocks {
         self.commits_ended.send_modify(|count| *count += 1);
     }
 
-    pub fn has_busy_files(&self) -> bool {
+    pub(crate) fn has_busy_files(&self) -> bool {
         self.busy_nodes.load(Ordering::Acquire) > 0
     }
 
@@ -62,7 +62,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
-    pub fn read_node<'n>(&self, node: &'n Node) -> Result<OrderedReadGuard<'n, NodeState>> {
+    pub(crate) fn read_node<'n>(&self, node: &'n Node) -> Result<OrderedReadGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         Ok(node.state.read())
     }
@@ -71,7 +71,10 @@ impl FileLocks {
     ///
     /// # Errors
     /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
-    pub fn write_node<'n>(&self, node: &'n Node) -> Result<OrderedWriteGuard<'n, NodeState>> {
+    pub(crate) fn write_node<'n>(
+        &self,
+        node: &'n Node,
+    ) -> Result<OrderedWriteGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         let mut state = node.state.write();
         self.captures.before_change(node.ino, &mut state);
@@ -84,7 +87,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
-    pub fn refuse_busy(&self, ino: Ino) -> Result<()> {
+    pub(crate) fn refuse_busy(&self, ino: Ino) -> Result<()> {
         let Some(node) = self.nodes.get(ino) else { return Ok(()) };
         self.refuse_if_busy(&node)
     }
@@ -94,7 +97,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Inside `DemandFetch::with_fetched`, fails if the file is busy, and is retried later.
-    pub fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<()> {
+    pub(crate) fn refuse_busy_name(&self, parent: Ino, name: &Name) -> Result<()> {
         // Usually no file is busy, and the lookup can be skipped.
         if !self.has_busy_files() || !can_defer() {
             return Ok(());
@@ -104,14 +107,14 @@ impl FileLocks {
     }
 
     /// Calls [`Node::mark_busy`] and counts the node as busy.
-    pub fn mark_busy(&self, node: &Node, state: &NodeState) {
+    pub(crate) fn mark_busy(&self, node: &Node, state: &NodeState) {
         debug_assert!(node.state.is_locked_exclusive(), "a file is marked busy without its lock");
         self.busy_nodes.fetch_add(1, Ordering::Release);
         node.mark_busy(state);
     }
 
     /// Calls [`Node::clear_busy`] and stops counting the node as busy.
-    pub fn clear_busy(&self, node: &Node) {
+    pub(crate) fn clear_busy(&self, node: &Node) {
         debug_assert!(node.state.is_locked_exclusive(), "a file was unlocked while it was busy");
         node.clear_busy();
         let previous_count = self.busy_nodes.fetch_sub(1, Ordering::Release);
@@ -132,7 +135,7 @@ impl FileLocks {
 
     /// Blocks until `ended` fires, for at most `COMMIT_POLL`. Inside `DemandFetch::with_fetched`,
     /// it fails at once instead, and the work runs again when `ended` fires.
-    pub fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<()> {
+    pub(crate) fn await_commit(&self, mut ended: watch::Receiver<u64>) -> Result<()> {
         if !can_defer() {
             // The caller checks again in any case.
             drop(self.replicator.bridge().wait(COMMIT_POLL, ended.changed()));

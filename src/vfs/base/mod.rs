@@ -30,7 +30,7 @@ use super::read::demand_fetch::DemandFetch;
 use super::shared::Shared;
 
 /// The shared components. Each may use those that are listed before it.
-pub(crate) struct Base {
+pub struct Base {
     /// Invalidates the kernel's caches.
     pub kernel: Arc<KernelCaches>,
     /// Accounts for the memory and disk space of uncommitted data.

@@ -11,6 +11,15 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino};
+use cairnfs_metadata::{
+    EventKind, InodeRecord, MetadataError, PolicyRows, Tree, TreeView, merge_policies,
+};
+use cairnfs_replication::{
+    Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression,
+    single_file_refusal, split_rule,
+};
 use parking_lot::RwLock;
 use rustix::io::Errno;
 
@@ -18,19 +27,10 @@ use super::access::WriteAccess;
 use super::inodes::Inodes;
 use super::locks::FileLocks;
 use super::policy_walker::PolicyWalker;
-use crate::metadata::{
-    EventKind, InodeRecord, MetadataError, PolicyRows, Tree, TreeView, merge_policies,
-};
-use crate::replication::{
-    Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression,
-    single_file_refusal, split_rule,
-};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, FileKind, Ino};
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::Node;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::error::{Result, VfsError};
+use crate::node::Node;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 /// Maximum pins per transaction.
 const BATCH_PINS: usize = 512;
@@ -128,7 +128,7 @@ impl Walk<'_> {
 
 component! {
     /// The mount's policy, and the walks that apply changed rules.
-    pub(crate) struct Policies(
+    pub struct Policies(
         shared: &Shared,
         locks: &Arc<FileLocks>,
         access: &Arc<WriteAccess>,
@@ -150,7 +150,7 @@ component! {
 
 impl Policies {
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
-    pub fn start_walks(self: &Arc<Self>) -> Result<()> {
+    pub(crate) fn start_walks(self: &Arc<Self>) -> Result<()> {
         let pending_walks = !self.policy_rows.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
         let started = self
@@ -172,7 +172,7 @@ impl Policies {
     }
 
     /// Returns the number of [`Self::policy_changed`] calls so far.
-    pub fn policy_changes(&self) -> u64 {
+    pub(crate) fn policy_changes(&self) -> u64 {
         self.policy_walker.version()
     }
 
@@ -190,12 +190,12 @@ impl Policies {
 
     /// Returns the files that walks have met since the last call, and whose own rule may keep them
     /// off a backend.
-    pub fn take_ruled_files(&self) -> BTreeSet<Ino> {
+    pub(crate) fn take_ruled_files(&self) -> BTreeSet<Ino> {
         self.policy_walker.take_ruled_files()
     }
 
     /// Like [`Self::policy_of`], but combines the policies of a file's names, as its pin does.
-    pub fn policy_of_all_names(&self, ino: Ino, record: &InodeRecord) -> Result<Policy> {
+    pub(crate) fn policy_of_all_names(&self, ino: Ino, record: &InodeRecord) -> Result<Policy> {
         if has_one_name(record) {
             return self.policy_of(ino);
         }
@@ -210,7 +210,11 @@ impl Policies {
     }
 
     /// Returns the policy of an inode in `directory` that has `own_rule`, which may be empty.
-    pub fn policy_in_directory(&self, directory: Option<Ino>, own_rule: &str) -> Result<Policy> {
+    pub(crate) fn policy_in_directory(
+        &self,
+        directory: Option<Ino>,
+        own_rule: &str,
+    ) -> Result<Policy> {
         let rules = self.effective_rules(directory, own_rule)?;
         let base = self.policy.read().clone();
         if rules.is_empty() {
@@ -221,7 +225,7 @@ impl Policies {
 
     /// Returns the policy of a file whose state the caller has locked. Its ancestors must not be
     /// locked.
-    pub fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy> {
+    pub(crate) fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy> {
         self.policy_in_directory(Some(record.parent), &record.policy)
     }
 
@@ -283,13 +287,13 @@ impl Policies {
     }
 
     /// Returns false if no inode has a rule, so that the search of its ancestors can be skipped.
-    pub fn may_have_rules(&self) -> bool {
+    pub(crate) fn may_have_rules(&self) -> bool {
         self.policy_walker.may_have_rules() || !self.replicator.policies().is_plain()
     }
 
     /// Returns the policy number for `rules`, or 0 (the volume's policy) if all numbers are in use.
     /// `mount` is the rule from the mount options, which precedes all others.
-    pub fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32> {
+    pub(crate) fn number_of(&self, mount: &str, rules: &[String]) -> Result<u32> {
         match self.replicator.policy_number(&expression(mount, rules)) {
             Err(error @ ReplicationError::TooManyPolicies(_)) => {
                 tracing::warn!(%error, "too many policies; falling back to the volume's policy");
@@ -300,7 +304,7 @@ impl Policies {
     }
 
     /// Returns the policy numbers of a file, one for each directory that links to it.
-    pub fn policy_numbers(&self, ino: Ino, record: &InodeRecord) -> Result<Vec<u32>> {
+    pub(crate) fn policy_numbers(&self, ino: Ino, record: &InodeRecord) -> Result<Vec<u32>> {
         if self.options.mount_rule.is_empty() && !self.may_have_rules() {
             return Ok(Vec::new());
         }
@@ -308,7 +312,7 @@ impl Policies {
     }
 
     /// Like `policy_numbers`, by the rules in `view`.
-    pub fn policy_numbers_in(
+    pub(crate) fn policy_numbers_in(
         &self,
         view: &TreeView<'_>,
         ino: Ino,
@@ -422,7 +426,7 @@ impl Policies {
     }
 
     /// Returns whether a move between these directories changes the rules that apply.
-    pub fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool> {
+    pub(crate) fn have_different_rules(&self, from: Ino, to: Ino) -> Result<bool> {
         Ok(from != to
             && self.may_have_rules()
             && self.effective_rules(Some(from), NO_RULE)?
@@ -431,7 +435,7 @@ impl Policies {
 
     /// Applies the destination's policy after a rename or link. Unless `is_walk_requested`, it
     /// requests the walk itself.
-    pub fn reapply_policy_after_move(
+    pub(crate) fn reapply_policy_after_move(
         &self,
         inos: &[Ino],
         old_parent: Ino,
@@ -502,7 +506,7 @@ impl Policies {
 
     /// Sets an inode's rule, which overrides its inherited policy. An empty rule restores
     /// inheritance. Existing pins are updated in the background.
-    pub fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<()> {
+    pub(crate) fn set_policy_at(&self, ino: Ino, rule: &str) -> Result<()> {
         self.set_rule(ino, rule)?;
         self.announce_rule(ino, rule);
         Ok(())
@@ -533,7 +537,7 @@ impl Policies {
 
     /// Like [`Self::set_policy_at`], for the rule that a new inode has in an archive or had before
     /// its deletion. It may keep a single file off a backend.
-    pub fn import_rule(&self, ino: Ino, rule: &str) -> Result<()> {
+    pub(crate) fn import_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.check_consistency(ino, rule)?;
         self.store_rule(ino, &canonical_rule(rule))?;
         self.announce_rule(ino, rule);
@@ -548,7 +552,7 @@ impl Policies {
 
     /// Validates and stores an inode's rule. Unlike [`Self::set_policy_at`], it leaves the walk to
     /// its caller.
-    pub fn set_rule(&self, ino: Ino, rule: &str) -> Result<()> {
+    pub(crate) fn set_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.check_rule(ino, rule)?;
         self.store_rule(ino, &canonical_rule(rule))
@@ -747,7 +751,7 @@ impl Policies {
 
     /// Requests walks for inodes whose policy may have changed, such as files committed during a
     /// policy change.
-    pub fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
+    pub(crate) fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
             if let Err(error) = self.policy_rows.request_walk(ino) {
                 tracing::warn!(
@@ -760,17 +764,17 @@ impl Policies {
         self.policy_walker.wake();
     }
 
-    pub fn stop_walks(&self) {
+    pub(crate) fn stop_walks(&self) {
         self.policy_walker.stop();
     }
 
     /// Wakes the walker's thread to run the pending walks. It does not undo [`Self::stop_walks`].
-    pub fn resume_walks(&self) {
+    pub(crate) fn resume_walks(&self) {
         self.policy_walker.wake();
     }
 
     /// Sets an inode's rule from the value of the attribute `user.cairn.policy`.
-    pub fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<()> {
+    pub(crate) fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<()> {
         let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
         // C programs often count the terminator, and a value read from a file may have a BOM.
         let text = text.trim_matches(['\0', '\u{feff}']).trim();
@@ -782,7 +786,7 @@ impl Policies {
     }
 
     /// Returns whether a file's policy wants copies on backends.
-    pub fn needs_copies(&self, node: &Node) -> bool {
+    pub(crate) fn needs_copies(&self, node: &Node) -> bool {
         // The commit reports a policy that cannot be read.
         self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
     }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::Ino;
+use cairnfs_replication::split_rule;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use crate::replication::split_rule;
-use crate::runtime::Worker;
-use crate::types::Ino;
-use crate::vfs::error::VfsError;
+use crate::error::VfsError;
 
 /// Maximum number of files with a rule of their own that are remembered for the status.
 pub(super) const MAX_RULED_FILES: usize = 1024;

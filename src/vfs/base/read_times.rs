@@ -5,15 +5,16 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::AccessTimes;
+use cairnfs_base::types::macros::component;
+
 use super::atimes::AtimeTracker;
 use super::last_reads::LastReadTracker;
-use crate::types::AccessTimes;
-use crate::types::macros::component;
-use crate::vfs::shared::Shared;
+use crate::shared::Shared;
 
 component! {
     /// The trackers that are notified of reads. Each buffers its times and writes them later.
-    pub(crate) struct ReadTimes(shared: &Shared) {
+    pub struct ReadTimes(shared: &Shared) {
         pub atimes: Arc<AtimeTracker> = AtimeTracker::new(shared),
         pub last_reads: Arc<LastReadTracker> = LastReadTracker::new(shared),
     }

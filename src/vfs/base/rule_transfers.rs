@@ -9,19 +9,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{
+    EntryName, InodeRecord, MetadataError, Predecessor, RenameMode, Renamer, RuleTransfer,
+    TrashNote, Tree,
+};
 use parking_lot::Mutex;
 
 use super::inodes::Inodes;
 use super::policies::Policies;
-use crate::metadata::{
-    EntryName, InodeRecord, MetadataError, Predecessor, RenameMode, Renamer, RuleTransfer,
-    TrashNote, Tree,
-};
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::error::Result;
-use crate::vfs::shared::Shared;
+use crate::error::Result;
+use crate::shared::Shared;
 
 /// How long a vacated name waits for the file's new version.
 const VACANCY_S: u64 = 60;
@@ -62,7 +62,7 @@ fn is_trash_path(path: &[u8]) -> bool {
 
 component! {
     /// Carries rules and keep marks across saves, and policies into a trash.
-    pub(crate) struct RuleTransfers(
+    pub struct RuleTransfers(
         shared: &Shared,
         inodes: &Arc<Inodes>,
         policies: &Arc<Policies>,
@@ -80,7 +80,7 @@ impl RuleTransfers {
     /// Returns the transfer that a rename needs. The one from a file that it replaces is left to
     /// the rename's transaction, which reads that file anyway. The caller has locked both
     /// directories.
-    pub fn plan(
+    pub(crate) fn plan(
         &self,
         from: EntryName<'_>,
         to: EntryName<'_>,
@@ -101,7 +101,12 @@ impl RuleTransfers {
 
     /// Remembers the name `from` if its file `ino` has been renamed to a backup name, and has
     /// something to pass on.
-    pub fn note_rename(&self, ino: Ino, from: EntryName<'_>, to: EntryName<'_>) -> Result<()> {
+    pub(crate) fn note_rename(
+        &self,
+        ino: Ino,
+        from: EntryName<'_>,
+        to: EntryName<'_>,
+    ) -> Result<()> {
         if from.parent != to.parent || !is_backup_name(from.name, to.name) {
             return Ok(());
         }
@@ -127,7 +132,11 @@ impl RuleTransfers {
 
     /// Lets the new and still empty file `ino` inherit, if it has a vacated name. Returns its record
     /// if it has.
-    pub fn note_creation(&self, ino: Ino, entry: EntryName<'_>) -> Result<Option<InodeRecord>> {
+    pub(crate) fn note_creation(
+        &self,
+        ino: Ino,
+        entry: EntryName<'_>,
+    ) -> Result<Option<InodeRecord>> {
         let Some(predecessor) = self.take_vacancy(entry) else { return Ok(None) };
         let inode = self.renamer.transfer_rule(ino, &RuleTransfer::Inherit(predecessor))?;
         self.inodes.reload(&[ino])?;

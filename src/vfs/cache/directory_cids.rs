@@ -10,11 +10,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::content::Link;
+use cairnfs_base::types::Ino;
 use quick_cache::sync::Cache;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
-
-use crate::content::Link;
-use crate::types::Ino;
 
 /// Concurrent tree walks. Each holds the names of the directories on its path in memory. Further
 /// callers wait without a thread, and often find their result cached afterwards.
@@ -29,7 +28,7 @@ struct CachedLink {
 }
 
 /// The links of the directories whose CID has been computed and is still valid.
-pub(crate) struct DirectoryCidCache {
+pub struct DirectoryCidCache {
     links: Cache<Ino, CachedLink>,
     tree_version: AtomicU64,
     walk_permits: Arc<Semaphore>,
@@ -53,13 +52,13 @@ impl DirectoryCidCache {
     }
 
     /// Returns a link that has been valid at least since version `walk_version`.
-    pub fn get_since(&self, directory: Ino, walk_version: u64) -> Option<Link> {
+    pub(crate) fn get_since(&self, directory: Ino, walk_version: u64) -> Option<Link> {
         let cached = self.links.get(&directory)?;
         (cached.version <= walk_version).then_some(cached.link)
     }
 
     /// Waits for permission to walk a tree.
-    pub fn walk_permit(
+    pub(crate) fn walk_permit(
         &self,
     ) -> impl Future<Output = Result<OwnedSemaphorePermit, AcquireError>> + Send + use<> {
         Arc::clone(&self.walk_permits).acquire_owned()
@@ -90,7 +89,7 @@ impl DirectoryCidCache {
     }
 
     /// Invalidates a directory and its ancestors.
-    pub fn invalidate_path<E>(
+    pub(crate) fn invalidate_path<E>(
         &self,
         directory: Ino,
         parent_of: impl Fn(Ino) -> Result<Ino, E>,
@@ -110,7 +109,7 @@ impl DirectoryCidCache {
     }
 
     /// Invalidates every entry, and the results of the walks in progress.
-    pub fn invalidate_all(&self) {
+    pub(crate) fn invalidate_all(&self) {
         self.tree_version.fetch_add(1, Ordering::AcqRel);
         self.links.clear();
     }
@@ -121,7 +120,7 @@ impl DirectoryCidCache {
     }
 
     /// Drops the matching entries without raising the version.
-    pub fn remove_matching(&self, matches: impl Fn(&Ino) -> bool) {
+    pub(crate) fn remove_matching(&self, matches: impl Fn(&Ino) -> bool) {
         self.links.retain(|ino, _| !matches(ino));
     }
 

@@ -7,10 +7,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::Ino;
 use parking_lot::RwLock;
 
 use super::negative_dentries::NegativeDentries;
-use crate::types::Ino;
 
 /// The inodes that one creation may change.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,24 +4,23 @@
 //! cached. Each change therefore raises a version, which a group of inodes shares. A loader reads
 //! the version first, and its record is cached only if the version is still the same.
 
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::InodeRecord;
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::Cache;
-
-use crate::metadata::InodeRecord;
-use crate::types::Ino;
 
 /// Number of version counters that the inodes share.
 const STRIPES: usize = 256;
 const MIN_CAPACITY: usize = 16;
 
 /// A bounded cache of inode records, with the versions that keep stale records out of it.
-pub(crate) struct InodeCache {
+pub struct InodeCache {
     records: Cache<Ino, InodeRecord>,
     versions: Vec<Mutex<u64>>,
 }
 
 /// Holds an inode's version constant: no record of its group is cached or invalidated meanwhile.
-pub(crate) struct VersionGuard<'c> {
+pub struct VersionGuard<'c> {
     records: &'c Cache<Ino, InodeRecord>,
     version: MutexGuard<'c, u64>,
 }
@@ -75,12 +74,12 @@ impl InodeCache {
 
     /// Drops a record and raises its version. It must be called after each change of the stored
     /// record.
-    pub fn invalidate(&self, ino: Ino) {
+    pub(crate) fn invalidate(&self, ino: Ino) {
         self.lock(ino).invalidate(ino);
     }
 
     /// Invalidates every record, including those that are being loaded.
-    pub fn invalidate_all(&self) {
+    pub(crate) fn invalidate_all(&self) {
         for version in &self.versions {
             *version.lock() += 1;
         }
@@ -88,7 +87,7 @@ impl InodeCache {
     }
 
     /// Drops the matching entries without raising their versions.
-    pub fn remove_matching(&self, matches: impl Fn(&Ino) -> bool) {
+    pub(crate) fn remove_matching(&self, matches: impl Fn(&Ino) -> bool) {
         self.records.retain(|ino, _| !matches(ino));
     }
 }
@@ -99,7 +98,7 @@ impl VersionGuard<'_> {
     }
 
     /// [`InodeCache::invalidate`] for the inode that this guard was taken for.
-    pub fn invalidate(&mut self, ino: Ino) {
+    pub(crate) fn invalidate(&mut self, ino: Ino) {
         *self.version += 1;
         self.records.remove(&ino);
     }

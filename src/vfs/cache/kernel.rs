@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use parking_lot::RwLock;
 
 use super::external_creates::{CreateScope, ExternalCreates};
-use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
-use crate::types::Ino;
-use crate::types::macros::component;
 
 /// Invalidates the kernel's caches after changes that bypass it, such as imports.
 ///
 /// Directory entries are never invalidated: `fuse_reverse_inval_entry` waits for the directory's
 /// lock, which may be held by a process that is waiting for this daemon. New names are created
-/// through [`begin_making`](crate::vfs::Grafts::begin_making) instead.
+/// through [`begin_making`](crate::Grafts::begin_making) instead.
 pub trait KernelCache: Send + Sync {
     /// Invalidates the attributes of an inode whose data has not changed.
     fn invalidate_attributes(&self, ino: Ino);
@@ -30,7 +30,7 @@ pub trait KernelCache: Send + Sync {
 component! {
     /// Invalidates the kernel's caches once it is connected, and limits what it may cache while
     /// files are being created without its knowledge, as by an import.
-    pub(crate) struct KernelCaches() {
+    pub struct KernelCaches() {
         /// `None` until the filesystem is connected to a kernel.
         kernel: RwLock<Option<Arc<dyn KernelCache>>> = RwLock::default(),
         external_creates: ExternalCreates = ExternalCreates::default(),
@@ -38,11 +38,11 @@ component! {
 }
 
 impl KernelCaches {
-    pub fn kernel_cache(&self) -> Option<Arc<dyn KernelCache>> {
+    pub(crate) fn kernel_cache(&self) -> Option<Arc<dyn KernelCache>> {
         self.kernel.read().clone()
     }
 
-    pub fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
+    pub(crate) fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
         *self.kernel.write() = Some(cache);
     }
 
@@ -55,7 +55,7 @@ impl KernelCaches {
 
     /// Has the kernel drop its pages of `ino` soon. Call it once reads return the new data. Never
     /// blocks.
-    pub fn invalidate_data(&self, ino: Ino) {
+    pub(crate) fn invalidate_data(&self, ino: Ino) {
         if let Some(kernel) = self.kernel.read().as_ref() {
             kernel.invalidate_data(ino);
         }
@@ -70,11 +70,11 @@ impl KernelCaches {
 
     /// Announces that `name` is about to be created without the kernel's knowledge. Returns how
     /// long the kernel may still have an earlier, failed lookup of it cached.
-    pub fn begin_create(&self, scope: CreateScope, name: &[u8]) -> Duration {
+    pub(crate) fn begin_create(&self, scope: CreateScope, name: &[u8]) -> Duration {
         self.external_creates.begin(scope, name)
     }
 
-    pub fn end_create(&self, scope: CreateScope) {
+    pub(crate) fn end_create(&self, scope: CreateScope) {
         self.external_creates.end(scope);
     }
 
@@ -84,13 +84,13 @@ impl KernelCaches {
     }
 
     /// Returns whether the kernel may cache attributes that were read after version `read_version`.
-    pub fn may_cache(&self, ino: Ino, read_version: u64) -> bool {
+    pub(crate) fn may_cache(&self, ino: Ino, read_version: u64) -> bool {
         self.external_creates.may_cache(ino, read_version)
     }
 
     /// Returns how long the kernel may cache a lookup that failed after version `read_version`, if
     /// at all.
-    pub fn negative_lease(
+    pub(crate) fn negative_lease(
         &self,
         directory: Ino,
         name: &[u8],

@@ -7,9 +7,8 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::Ino;
 use parking_lot::{Mutex, MutexGuard};
-
-use crate::types::Ino;
 
 /// The time for which the kernel may cache a failed lookup.
 const LEASE: Duration = Duration::from_secs(1);

@@ -6,10 +6,9 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
+use cairnfs_base::types::{AccessTimes, FileKind, Ino, Timestamp};
+use cairnfs_metadata::InodeRecord;
 use parking_lot::Mutex;
-
-use crate::metadata::InodeRecord;
-use crate::types::{AccessTimes, FileKind, Ino, Timestamp};
 
 /// Maximum number of pending access times.
 pub(crate) const MAX_PENDING_ATIMES: usize = 65_536;

@@ -6,9 +6,8 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use cairnfs_base::types::{Cid, Timestamp};
 use parking_lot::Mutex;
-
-use crate::types::{Cid, Timestamp};
 
 /// Maximum number of root CIDs with a pending time. While the table is full, reads of other content
 /// are not recorded.
@@ -31,7 +30,7 @@ pub(crate) struct PendingReads {
 
 /// The time, in seconds, at which a handle last reported a read. It lets most reads skip the lock.
 #[derive(Default)]
-pub(crate) struct ReadThrottle(AtomicI64);
+pub struct ReadThrottle(AtomicI64);
 
 impl PendingReads {
     /// Notes a read of the content `root`, unless the table is full.
@@ -84,7 +83,7 @@ impl PendingReads {
 
 impl ReadThrottle {
     /// Whether a read at `now_s` is to be reported. If so, it becomes the last reported one.
-    pub fn should_report(&self, now_s: i64) -> bool {
+    pub(crate) fn should_report(&self, now_s: i64) -> bool {
         let reported_s = self.0.load(Ordering::Relaxed);
         if (0..READ_RESOLUTION_S).contains(&now_s.saturating_sub(reported_s)) {
             return false;

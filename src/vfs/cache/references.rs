@@ -10,10 +10,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::types::Ino;
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::{FxHashMap, FxHashSet};
-
-use crate::types::Ino;
 
 const SHARDS: u64 = 64;
 /// Consecutive inode numbers that share one entry.

@@ -15,10 +15,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::Timestamp;
+use cairnfs_metadata::InodeRecord;
 use parking_lot::Mutex;
-
-use crate::metadata::InodeRecord;
-use crate::types::Timestamp;
 
 /// A file that was modified more recently than this may be a temporary one.
 const MAX_TEMPORARY_AGE_S: i64 = 10;
@@ -31,7 +30,7 @@ const PERMIT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The strength with which a change suggests that a burst begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BurstSign {
+pub enum BurstSign {
     /// The first removal after a quiet time.
     Strong,
     /// A sign that ordinary work shows often. It may use only half of the permits, which leaves the
@@ -72,7 +71,7 @@ impl State {
 
 /// A guard that marks the files that are removed or replaced as lost on purpose. While one exists,
 /// the worker that watches for mass changes does not count lost files.
-pub(crate) struct IntendedLosses<'b> {
+pub struct IntendedLosses<'b> {
     bursts: &'b Bursts,
 }
 
@@ -87,7 +86,7 @@ impl Drop for IntendedLosses<'_> {
 /// Counts the changes to a volume, detects the start of bursts, and limits the rate of the restore
 /// points that they cause.
 #[derive(Default)]
-pub(crate) struct Bursts {
+pub struct Bursts {
     /// The quiet time that precedes a burst. It is unset until [`Bursts::enable`] is called for
     /// automatic restore points, and `None` if those are created only at intervals.
     quiet: OnceLock<Option<Duration>>,
@@ -116,12 +115,12 @@ impl Bursts {
     }
 
     /// Counts a request that may change the tree.
-    pub fn note_request(&self) {
+    pub(crate) fn note_request(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts a change of staged data.
-    pub fn note_write(&self) {
+    pub(crate) fn note_write(&self) {
         self.writes.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -135,7 +134,7 @@ impl Bursts {
         self.requests.load(Ordering::Relaxed) + self.writes()
     }
 
-    pub fn note_new_file(&self) {
+    pub(crate) fn note_new_file(&self) {
         self.new_files.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -175,7 +174,7 @@ impl Bursts {
     }
 
     /// Returns whether the rate limit allows another point before a burst.
-    pub fn has_permit(&self, sign: BurstSign) -> bool {
+    pub(crate) fn has_permit(&self, sign: BurstSign) -> bool {
         self.state.lock().full_at_after_permit(sign, Instant::now()).is_some()
     }
 

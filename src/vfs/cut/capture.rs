@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::content::Link;
-use crate::metadata::{ContentCommit, InodeRecord};
-use crate::runtime::lock_order::{OrderedMutex, OrderedRwLock};
-use crate::store::FrozenStaging;
-use crate::types::Ino;
-use crate::vfs::lock_order::{CAPTURE_LIST, CAPTURED_FILES};
-use crate::vfs::node_state::NodeState;
+use cairnfs_base::content::Link;
+use cairnfs_base::runtime::lock_order::{OrderedMutex, OrderedRwLock};
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::{ContentCommit, InodeRecord};
+use cairnfs_store::FrozenStaging;
+
+use crate::lock_order::{CAPTURE_LIST, CAPTURED_FILES};
+use crate::node_state::NodeState;
 
 /// The data of a file that was uncommitted at a cut.
 pub(super) enum CapturedFile {
@@ -59,7 +60,7 @@ struct Files {
 }
 
 /// The captures of all cuts in progress, to which writers hand the state of their files.
-pub(crate) struct Captures {
+pub struct Captures {
     /// The length of `active`, so that a write takes no lock while it is empty.
     count: AtomicUsize,
     active: OrderedRwLock<Vec<Arc<OrderedMutex<Files>>>>,
@@ -90,13 +91,13 @@ impl Captures {
 
     /// Freezes a file for the active cuts. It must be called under the file's lock, before its
     /// staged data is changed or discarded.
-    pub fn before_change(&self, ino: Ino, state: &mut NodeState) {
+    pub(crate) fn before_change(&self, ino: Ino, state: &mut NodeState) {
         self.capture(ino, || freeze(state));
     }
 
     /// Gives a file's new content to the active cuts. It must be called after the commit, before
     /// the file's lock is released.
-    pub fn committed(&self, commit: &ContentCommit) {
+    pub(crate) fn committed(&self, commit: &ContentCommit) {
         self.capture(commit.ino, || Some(CapturedFile::Committed(Box::new(commit.clone()))));
     }
 }

@@ -8,24 +8,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_base::content::Changed;
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Catalog, ContentCommit, InodeRecord, Views};
+use cairnfs_replication::PatchedFile;
+use cairnfs_store::LocalStore;
+
 use super::{Cut, record_below};
-use crate::content::Changed;
-use crate::metadata::{Catalog, ContentCommit, InodeRecord, Views};
-use crate::replication::PatchedFile;
-use crate::runtime::Clock;
-use crate::store::LocalStore;
-use crate::types::Ino;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::following::FollowedTree;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::error::{Errno, Result, VfsError};
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
+use crate::base::Base;
+use crate::base::following::FollowedTree;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::error::{Errno, Result, VfsError};
+use crate::options::VfsOptions;
+use crate::read::content::ContentReader;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::content_builder::{ContentBuilder, Rebuild};
 
 component! {
     /// Takes cuts between two updates of a follower's tree.

@@ -19,14 +19,14 @@ mod state;
 
 use std::collections::HashSet;
 
-use crate::metadata::{ContentCommit, InodeRecord, MetadataError, TreeView};
-use crate::store::Hold;
-use crate::types::{Cid, Ino, Timestamp};
+use cairnfs_base::types::{Cid, Ino, Timestamp};
+use cairnfs_metadata::{ContentCommit, InodeRecord, MetadataError, TreeView};
+use cairnfs_store::Hold;
 
-pub(crate) use self::bursts::BurstSign;
+pub use self::bursts::BurstSign;
 
 /// A directory tree, or one file, at one moment.
-pub(crate) struct Cut<'v> {
+pub struct Cut<'v> {
     /// The metadata at that moment. Outside the part of the tree that the cut was taken of, files
     /// may lack their uncommitted data.
     pub view: TreeView<'v>,

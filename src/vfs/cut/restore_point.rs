@@ -15,6 +15,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::content::{Link, Node, parse_node};
+use cairnfs_base::runtime::{Clock, within};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, Ino, Name, cid};
+use cairnfs_metadata::{
+    ContentCommit, Database, InodeRecord, PointKind, RestorePoint, RestorePoints, Tree, Views,
+};
+use cairnfs_replication::{ReplicationError, Replicator};
+use cairnfs_store::LocalStore;
 use parking_lot::Mutex;
 
 use super::bursts::{BurstSign, Bursts};
@@ -23,27 +32,18 @@ use super::delta::{DeltaWriter, Deltas};
 use super::seal::{Cuts, SealedEdit, SealedFile};
 use super::state::{BegunPoint, ChainTips, PointState};
 use super::{record_below, roots_of};
-use crate::content::{Link, Node, parse_node};
-use crate::metadata::{
-    ContentCommit, Database, InodeRecord, PointKind, RestorePoint, RestorePoints, Tree, Views,
-};
-use crate::replication::{ReplicationError, Replicator};
-use crate::runtime::{Clock, within};
-use crate::store::LocalStore;
-use crate::types::macros::component;
-use crate::types::{Cid, Ino, Name, cid};
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::Result;
-use crate::vfs::node::NodeTable;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::commit::Committer;
-use crate::vfs::write::content_builder::{ContentBuilder, NewContent};
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::inodes::Inodes;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::error::Result;
+use crate::node::NodeTable;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::commit::Committer;
+use crate::write::content_builder::{ContentBuilder, NewContent};
 
 /// The limits on the uncommitted files and bytes whose sealing a request may wait for.
 const QUICK_FILES: usize = 64;

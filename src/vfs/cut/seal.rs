@@ -7,30 +7,31 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairnfs_base::content::{Changed, Link};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, Ino, SegmentId};
+use cairnfs_metadata::{Catalog, ContentCommit, Database, InodeRecord, TreeView, Views};
+use cairnfs_store::{LocalStore, StagedLeaves};
+
 use super::capture::{Capture, CapturedFile, Captures, FrozenData};
 use super::delta::Deltas;
 use super::followed::FollowerCuts;
 use super::{Cut, record_below, roots_of};
-use crate::content::{Changed, Link};
-use crate::metadata::{Catalog, ContentCommit, Database, InodeRecord, TreeView, Views};
-use crate::runtime::Clock;
-use crate::store::{LocalStore, StagedLeaves};
-use crate::types::macros::component;
-use crate::types::{Cid, Ino, SegmentId};
-use crate::vfs::base::Base;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::NodeTable;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::awaited::AwaitedChains;
-use crate::vfs::write::commit::Committer;
-use crate::vfs::write::content_builder::{ContentBuilder, Rebuild};
-use crate::vfs::write::leaf_hashes::LeafHash;
-use crate::vfs::write::stranded::StrandedFiles;
+use crate::base::Base;
+use crate::base::inodes::Inodes;
+use crate::base::policies::Policies;
+use crate::error::{Result, VfsError};
+use crate::node::NodeTable;
+use crate::options::VfsOptions;
+use crate::read::content::ContentReader;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::awaited::AwaitedChains;
+use crate::write::commit::Committer;
+use crate::write::content_builder::{ContentBuilder, Rebuild};
+use crate::write::leaf_hashes::LeafHash;
+use crate::write::stranded::StrandedFiles;
 
 /// Minimum number of leaves (blocks of file data) that are worth a thread.
 const LEAVES_PER_THREAD: usize = 4;
@@ -239,7 +240,7 @@ impl Cuts {
         };
         let stored = match parts.as_slice() {
             [only] => vec![store(only)],
-            parts => crate::runtime::in_parallel(parts, store),
+            parts => cairnfs_base::runtime::in_parallel(parts, store),
         };
 
         let mut changes = Changed { leaves: BTreeMap::new(), zeros };

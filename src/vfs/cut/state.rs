@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use cairnfs_base::content::Link;
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_metadata::RestorePoint;
+use cairnfs_store::{Hold, RetainedBlocks};
+
 use super::capture::Capture;
-use crate::content::Link;
-use crate::metadata::RestorePoint;
-use crate::store::{Hold, RetainedBlocks};
-use crate::types::{Cid, Ino};
 
 /// A point whose moment is fixed, and whose dirty files are still to be sealed.
 pub(super) struct BegunPoint {

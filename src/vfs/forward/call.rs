@@ -10,19 +10,19 @@
 //! the whole protocol.
 
 use bytes::Bytes;
+use cairnfs_base::runtime::buffers::Buffer;
+use cairnfs_base::types::{Cid, Ino, Name, Timestamp};
+use cairnfs_metadata::{ClientId, InodeFlags, NewNode, RenameMode};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::lock_table::Lock;
-use crate::metadata::{ClientId, InodeFlags, NewNode, RenameMode};
-use crate::runtime::buffers::Buffer;
-use crate::types::{Cid, Ino, Name, Timestamp};
-use crate::vfs::caller::Caller;
-use crate::vfs::error::VfsError;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{Entry, Position, WriteMode};
-use crate::vfs::ops::attr::{SetAttr, StatFs};
-use crate::vfs::ops::dir::DirEntry;
+use crate::caller::Caller;
+use crate::error::VfsError;
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::{Entry, Position, WriteMode};
+use crate::ops::attr::{SetAttr, StatFs};
+use crate::ops::dir::DirEntry;
 
 /// The largest read or write, as negotiated with the kernel.
 pub(super) const MAX_DATA_BYTES: usize = 1 << 20;
@@ -476,7 +476,7 @@ macro_rules! extract {
     ($pattern:pat => $value:expr) => {
         |answer| match answer {
             $pattern => Ok($value),
-            _ => Err($crate::vfs::forward::call::unexpected_reply()),
+            _ => Err($crate::forward::call::unexpected_reply()),
         }
     };
 }

@@ -20,6 +20,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{FileKind, Ino};
+use cairnfs_metadata::{ClientId, NewNode};
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
@@ -36,13 +39,10 @@ use super::resume::slots::Slots;
 use super::resume::write_log::WriteLog;
 use super::task::resolve;
 use super::xattr_presence::XattrPresence;
-use crate::metadata::{ClientId, NewNode};
-use crate::runtime::Bridge;
-use crate::types::{FileKind, Ino};
-use crate::vfs::active::{ActiveVfs, SHARED_TTL};
-use crate::vfs::error::Result;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{CacheTimes, Entry, OpenedEntry, Operations, Position};
+use crate::active::{ActiveVfs, SHARED_TTL};
+use crate::error::Result;
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::{CacheTimes, Entry, OpenedEntry, Operations, Position};
 
 /// The pause between two attempts of a call.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);

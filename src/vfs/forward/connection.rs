@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::Cancel;
 use futures_util::Stream;
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -21,7 +22,6 @@ use super::frame::{
     Decoder, FromLeader, HEARTBEAT, Outgoing, QueuedFrame, Sender, ToLeader, channel, encode,
     malformed,
 };
-use crate::runtime::Cancel;
 
 /// Changes are held back after this many missed heartbeats, so that they can go to the next leader.
 const MISSED_HEARTBEATS: u32 = 3;
@@ -45,7 +45,7 @@ struct State {
 }
 
 /// A connection to a leader on another node.
-pub(crate) struct Connection {
+pub struct Connection {
     state: Mutex<State>,
     /// Has one permit for each unit of weight that may still be sent.
     weight_limit: Arc<Semaphore>,

@@ -11,6 +11,8 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{Checks, ClientId, InodeRecord, NewNode};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -19,13 +21,11 @@ use super::lock_table::{Lock, LockMode, RELEASE_DELAY, session_of_client};
 use super::resume::durability::TemporaryHandle;
 use super::resume::term::Term;
 use super::task::resolve;
-use crate::metadata::{Checks, ClientId, InodeRecord, NewNode};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::{Handle, HandleId, OpenOptions};
-use crate::vfs::interface::{Entry, Lookup, OpenedEntry, Operations, Position, WriteMode};
+use crate::active::ActiveVfs;
+use crate::error::{Result, VfsError};
+use crate::filesystem::Vfs;
+use crate::handle::{Handle, HandleId, OpenOptions};
+use crate::interface::{Entry, Lookup, OpenedEntry, Operations, Position, WriteMode};
 
 /// The number of files that one session may have open.
 pub(super) const MAX_HANDLES: usize = 65_536;

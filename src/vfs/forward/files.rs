@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::Ino;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
@@ -16,10 +18,8 @@ use super::link::Link;
 use super::pages::CommittedReader;
 use super::resume::write_log::{WriteLog, WriteLogs};
 use super::task::off_runtime;
-use crate::runtime::Bridge;
-use crate::types::Ino;
-use crate::vfs::error::Result;
-use crate::vfs::handle::{HandleId, OpenOptions};
+use crate::error::Result;
+use crate::handle::{HandleId, OpenOptions};
 
 /// A handle in one session on the leader. Dropping the binding releases that handle.
 pub(super) struct Binding {

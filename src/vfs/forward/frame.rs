@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::buffers::Buffer;
 use futures_util::{Stream, StreamExt};
 use http_body::{Body, Frame};
 use serde::de::DeserializeOwned;
@@ -18,10 +19,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::call::{Call, CallNumber, MAX_DATA_BYTES, Outcome, Reply};
-use crate::runtime::buffers::Buffer;
 
 /// The version of the forwarding protocol that this release speaks.
-pub(crate) const PROTOCOL_VERSION: u32 = 3;
+pub const PROTOCOL_VERSION: u32 = 3;
 const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
 /// The interval between heartbeats.
@@ -181,7 +181,7 @@ pub(super) type Sender = mpsc::UnboundedSender<QueuedFrame>;
 
 /// An HTTP body that sends the queued frames, and heartbeats. It ends when its last [`Sender`] is
 /// dropped.
-pub(crate) struct Outgoing {
+pub struct Outgoing {
     frames: mpsc::UnboundedReceiver<QueuedFrame>,
     /// The rest of the frame whose head was sent last.
     payload: Bytes,
@@ -244,7 +244,7 @@ mod golden_tests;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::vfs::forward::call::Data;
+    use crate::forward::call::Data;
 
     #[test]
     fn messages_survive_any_split() {

@@ -14,13 +14,13 @@
 
 use std::collections::HashMap;
 
+use cairnfs_base::types::Ino;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::lock_table::{Lock, LockMode, LockTable};
-use crate::types::Ino;
-use crate::vfs::caller::{ancestry, open_inodes};
-use crate::vfs::handle::HandleId;
+use crate::caller::{ancestry, open_inodes};
+use crate::handle::HandleId;
 
 /// An owner that has locks on a file. The owner's ranges are recorded apart from this.
 #[derive(Clone)]

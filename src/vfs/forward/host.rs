@@ -17,14 +17,14 @@ use rustix::io::Errno;
 use super::resume::term::{Leadership, Term};
 use super::session::{Applicant, Session};
 use super::task::off_runtime;
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::error::Result;
+use crate::active::ActiveVfs;
+use crate::error::Result;
 
 /// After this long, a drain leaves the remaining sessions to end as in a failover.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Owns the sessions that run on this node, and the term that they belong to.
-pub(crate) struct Host {
+pub struct Host {
     active: Arc<ActiveVfs>,
     /// The last term in which this node has led.
     term: Mutex<Option<Arc<Term>>>,

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::Cancel;
+
 use super::call::{Call, Outcome, Request};
 use super::connection::Connection;
 use super::session::Session;
-use crate::runtime::Cancel;
 
 /// The route to one session. A mount gets a new link for each session.
-pub(crate) enum Link {
+pub enum Link {
     /// Another node leads, and is reached over this connection.
     Remote(Arc<Connection>),
     /// This node leads, or there is no leader and its own tree serves the reads.

@@ -11,12 +11,11 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::ClientId;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-
-use crate::metadata::ClientId;
-use crate::types::Ino;
 
 /// Ranges that one session may hold.
 const MAX_LOCKS: usize = 16_384;

@@ -7,6 +7,8 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use cairnfs_base::runtime::Cancel;
+use cairnfs_base::types::Ino;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -17,10 +19,8 @@ use super::held_locks::LockHolder;
 use super::link::Link;
 use super::lock_table::{Lock, LockMode};
 use super::task::off_runtime;
-use crate::runtime::Cancel;
-use crate::types::Ino;
-use crate::vfs::error::Result;
-use crate::vfs::handle::HandleId;
+use crate::error::Result;
+use crate::handle::HandleId;
 
 /// The lock requests that a signal may interrupt, by the kernel's ID for each request.
 pub(super) type Interruptible = Arc<Mutex<HashMap<u64, Cancel>>>;

@@ -9,9 +9,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_base::types::Ino;
+
 use super::client::Client;
-use crate::types::Ino;
-use crate::vfs::active::{ChangeStamp, SHARED_TTL};
+use crate::active::{ChangeStamp, SHARED_TTL};
 
 /// The state of the open files at the last check for changes.
 #[derive(Default)]

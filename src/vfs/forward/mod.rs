@@ -32,14 +32,14 @@ mod task;
 mod tests;
 mod xattr_presence;
 
-pub(crate) use self::connection::Connection;
-pub(crate) use self::frame::PROTOCOL_VERSION;
+pub use self::connection::Connection;
+pub use self::frame::PROTOCOL_VERSION;
 #[cfg(any(test, fuzzing))]
 pub use self::frame::fuzz_forwarding;
-pub(crate) use self::host::Host;
-pub(crate) use self::link::Link;
+pub use self::host::Host;
+pub use self::link::Link;
 pub(crate) use self::lock_table::{Lock, LockMode};
-pub(crate) use self::mount::ForwardingVfs;
-pub(crate) use self::resume::term::Leadership;
-pub(crate) use self::serve::serve;
-pub(crate) use self::session::{Applicant, Session};
+pub use self::mount::ForwardingVfs;
+pub use self::resume::term::Leadership;
+pub use self::serve::serve;
+pub use self::session::{Applicant, Session};

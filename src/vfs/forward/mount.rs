@@ -10,6 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::Cancel;
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -22,19 +25,16 @@ use super::mappings::Mappings;
 use super::resume::log_budget::LogBudget;
 use super::resume::reconnect::reconnect;
 use super::task::{off_runtime, steps_of};
-use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
-use crate::runtime::Cancel;
-use crate::types::{Ino, Name};
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::caller::{CALLING_THREAD, Caller};
-use crate::vfs::error::Result;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{
+use crate::active::ActiveVfs;
+use crate::caller::{CALLING_THREAD, Caller};
+use crate::error::Result;
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::{
     CacheTimes, Entry, Lookup, Opened, OpenedEntry, Operations, Position, Response, WriteMode,
 };
-use crate::vfs::ops::attr::{SetAttr, StatFs};
-use crate::vfs::ops::dir::DirEntry;
-use crate::vfs::ops::xattr::VIRTUAL_PREFIX;
+use crate::ops::attr::{SetAttr, StatFs};
+use crate::ops::dir::DirEntry;
+use crate::ops::xattr::VIRTUAL_PREFIX;
 
 /// The time for which a request blocks its thread while it waits for the leader. After that, it
 /// waits asynchronously.
@@ -48,7 +48,7 @@ enum DiskUse {
 }
 
 /// Implements [`Operations`] by forwarding them to the leader.
-pub(crate) struct ForwardingVfs {
+pub struct ForwardingVfs {
     client: Arc<Client>,
     /// The link that was set last. The client may still be reconnecting to it.
     newest_link: Mutex<Arc<Link>>,
@@ -165,13 +165,13 @@ impl ForwardingVfs {
     }
 
     /// Returns a lock that would block `lock`, if any.
-    pub fn test_lock(&self, lock: Lock) -> Response<Option<Lock>> {
+    pub(crate) fn test_lock(&self, lock: Lock) -> Response<Option<Lock>> {
         self.query(Query::TestLock(lock), extract!(Reply::Conflict(found) => found))
     }
 
     /// Takes or releases a lock. A wait for it ends early only if [`Self::interrupt`] is called
     /// with the number of this `request`.
-    pub fn set_lock(
+    pub(crate) fn set_lock(
         &self,
         request: u64,
         handle: HandleId,

@@ -12,22 +12,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use cairnfs_base::content::{LeafSpan, Link};
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::{Cid, Ino, Timestamp};
+use cairnfs_metadata::InodeRecord;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 
-use crate::content::{LeafSpan, Link};
-use crate::metadata::InodeRecord;
-use crate::runtime::buffers;
-use crate::types::{Cid, Ino, Timestamp};
-use crate::vfs::active::{CACHED_FILES, ChangeStamp, SHARED_TTL};
-use crate::vfs::appends::may_grow;
-use crate::vfs::error::Result;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{Entry, Opened};
-use crate::vfs::read::content::PrefetchSource;
-use crate::vfs::read::demand_fetch::DemandFetch;
-use crate::vfs::read::readahead::Readahead;
+use crate::active::{CACHED_FILES, ChangeStamp, SHARED_TTL};
+use crate::appends::may_grow;
+use crate::error::Result;
+use crate::filesystem::Vfs;
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::{Entry, Opened};
+use crate::read::content::PrefetchSource;
+use crate::read::demand_fetch::DemandFetch;
+use crate::read::readahead::Readahead;
 
 /// The number of generation counters, which all files share.
 const STRIPES: usize = 1024;

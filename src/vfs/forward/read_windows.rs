@@ -9,9 +9,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use quick_cache::sync::Cache;
 
-use crate::vfs::active::SHARED_TTL;
-use crate::vfs::handle::HandleId;
-use crate::vfs::interface::Position;
+use crate::active::SHARED_TTL;
+use crate::handle::HandleId;
+use crate::interface::Position;
 
 /// Readahead stops at the next multiple of this size, so that it does not make the leader load a
 /// further data block of the file.
@@ -99,8 +99,9 @@ impl ReadWindows {
 mod tests {
     use std::time::Duration;
 
+    use cairnfs_base::types::Ino;
+
     use super::*;
-    use crate::types::Ino;
 
     fn at(offset: usize) -> Position {
         Position { ino: Ino(2), handle: HandleId(1), offset: offset as u64 }

@@ -10,6 +10,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::Cancel;
 use futures_util::Stream;
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
@@ -21,7 +22,6 @@ use super::frame::{
 };
 use super::session::Session;
 use super::task::off_runtime;
-use crate::runtime::Cancel;
 
 /// Serves one connection.
 struct Server {
@@ -37,7 +37,7 @@ struct Server {
 }
 
 /// Spawns a task that runs the calls in `input`, and returns the stream of their answers.
-pub(crate) fn serve(
+pub fn serve(
     session: Arc<Session>,
     input: impl Stream<Item = io::Result<Bytes>> + Unpin + Send + 'static,
 ) -> Outgoing {

@@ -16,6 +16,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Instant;
 
+use cairnfs_base::runtime::{Bridge, Cancel};
+use cairnfs_metadata::ClientId;
 use parking_lot::RwLock;
 use rustix::io::Errno;
 
@@ -23,13 +25,11 @@ use super::call::{Fault, Outcome, Reply, Request};
 use super::executor::Executor;
 use super::resume::sequencer::Sequencer;
 use super::resume::term::{Term, Validity};
-use crate::metadata::ClientId;
-use crate::runtime::{Bridge, Cancel};
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::error::Result;
+use crate::active::ActiveVfs;
+use crate::error::Result;
 
 /// A node that requests a session.
-pub(crate) struct Applicant {
+pub struct Applicant {
     pub node: String,
     /// Returns whether the node's present lease still lasts.
     pub has_lease: Validity,
@@ -38,7 +38,7 @@ pub(crate) struct Applicant {
 }
 
 /// Runs the calls of one node's mount until the session ends.
-pub(crate) struct Session {
+pub struct Session {
     pub(super) node: String,
     number: u64,
     /// False if the session has no leader, and only reads this node's own tree.

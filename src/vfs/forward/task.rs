@@ -8,12 +8,12 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Bridge, Step};
 use rustix::io::Errno;
 use tokio::sync::Notify;
 
-use crate::runtime::{Bridge, Step};
-use crate::vfs::error::Result;
-use crate::vfs::interface::{Response, Steps};
+use crate::error::Result;
+use crate::interface::{Response, Steps};
 
 /// The waker of a polled future. It wakes both a parked thread and a task that waits.
 struct StepWaker {

@@ -6,11 +6,11 @@
 
 use std::time::Instant;
 
+use cairnfs_base::types::Ino;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 
-use crate::types::Ino;
-use crate::vfs::active::SHARED_TTL;
+use crate::active::SHARED_TTL;
 
 const CACHED_INODES: usize = 4096;
 

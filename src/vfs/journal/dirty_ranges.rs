@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use crate::replication::Edit;
+use cairnfs_replication::Edit;
 
 /// Where a patch overwrites committed content, it covers whole pages of this size. Replaying it
 /// then never has to read the old content to fill the rest of a page.

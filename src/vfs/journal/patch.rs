@@ -10,24 +10,25 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metadata::{Chain, Chains, InodeRecord};
-use crate::replication::{Edit, Journal, Quorum, Replicator};
-use crate::runtime::failpoint;
-use crate::store::Staging;
-use crate::types::Cid;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::Result;
-use crate::vfs::handle::Handle;
-use crate::vfs::node::Node;
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::pending::Changes;
-use crate::vfs::write::staged::Flusher;
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Chain, Chains, InodeRecord};
+use cairnfs_replication::{Edit, Journal, Quorum, Replicator};
+use cairnfs_store::Staging;
+
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::policies::Policies;
+use crate::error::Result;
+use crate::handle::Handle;
+use crate::node::Node;
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::read::content::ContentReader;
+use crate::shared::Shared;
+use crate::write::pending::Changes;
+use crate::write::staged::Flusher;
 
 /// The usual size limit of a patch. Journaled bytes are uploaded twice, so a larger change is
 /// committed instead.
@@ -252,6 +253,6 @@ impl Patcher {
 }
 
 /// Returns whether the leaves that writes have touched are far larger than those writes.
-pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
+pub(crate) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
     leaf_bytes > written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_SEAL_BYTES)
 }

@@ -10,26 +10,26 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Chains, EventKind, Tree};
+use cairnfs_replication::{Replicator, SavedPatches};
+use cairnfs_store::{LocalStore, Staging};
 use parking_lot::Mutex;
 
-use crate::metadata::{Chains, EventKind, Tree};
-use crate::replication::{Replicator, SavedPatches};
-use crate::store::{LocalStore, Staging};
-use crate::types::Ino;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::error::Result;
-use crate::vfs::node::{Failures, Node, NodeTable};
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::commit::Committer;
-use crate::vfs::write::crash_recovery::CrashRecovery;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::inodes::Inodes;
+use crate::error::Result;
+use crate::node::{Failures, Node, NodeTable};
+use crate::read::content::ContentReader;
+use crate::shared::Shared;
+use crate::write::commit::Committer;
+use crate::write::crash_recovery::CrashRecovery;
 
 component! {
     /// Lists and repairs the files whose uncommitted data is damaged.
-    pub(crate) struct StagingRepair(
+    pub struct StagingRepair(
         shared: &Shared,
         base: &Base,
         committer: &Arc<Committer>,

@@ -12,20 +12,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::metadata::{Chain, Chains, RecordSource, Tree};
-use crate::replication::{Checkpointer, Journal, Replicator};
-use crate::runtime::{Clock, Shutdown, Worker, failpoint};
-use crate::types::Ino;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::Result;
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::shared::Shared;
-use crate::vfs::write::commit::Committer;
-use crate::vfs::write::commit_queue::CommitQueue;
-use crate::vfs::write::pending::Changes;
+use cairnfs_base::runtime::{Clock, Shutdown, Worker, failpoint};
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Chain, Chains, RecordSource, Tree};
+use cairnfs_replication::{Checkpointer, Journal, Replicator};
+
+use crate::base::Base;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::error::Result;
+use crate::node::{Node, NodeTable};
+use crate::shared::Shared;
+use crate::write::commit::Committer;
+use crate::write::commit_queue::CommitQueue;
+use crate::write::pending::Changes;
 
 /// The interval between two rounds of the background work.
 const TICK: Duration = Duration::from_millis(250);
@@ -43,7 +44,7 @@ const SEAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The occasion for releasing chains.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReleaseCause {
+pub enum ReleaseCause {
     /// Routine work. A chain stays until the sealed content has its target number of copies, or as
     /// many as the reachable backends can hold.
     Cleanup,
@@ -305,13 +306,14 @@ fn is_batch_due_at(files: &[Changes], now: Instant) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::{Clock, PausedClock};
+
     use super::{MAX_BATCH_AGE, QUIET_PERIOD, is_batch_due_at};
-    use crate::runtime::{Clock, PausedClock};
-    use crate::vfs::write::pending::Pending;
+    use crate::write::pending::Pending;
 
     #[test]
     fn batch_is_due_after_a_pause_or_at_its_age_limit() {
-        let clock = PausedClock::new();
+        let clock = PausedClock::default();
         let file = Pending::default();
         let close = || file.update(|changes| changes.closed = Some(clock.instant()));
         let is_due = || is_batch_due_at(file.get().as_slice(), clock.instant());

@@ -8,36 +8,36 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use serde::{Deserialize, Serialize};
-
-use super::write::FileWriter;
-use crate::metadata::{
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Timestamp, acl};
+use cairnfs_metadata::{
     Chains, Checks, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
     QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor, XattrFlags,
 };
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::store::LocalStore;
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Timestamp, acl};
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::following::FollowedTree;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::base::read_times::ReadTimes;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::cache::pending_atimes::overlay_atime;
-use crate::vfs::error::Result;
-use crate::vfs::handle::{HandleId, HandleTable};
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::commit::Committer;
+use cairnfs_replication::Replicator;
+use cairnfs_store::LocalStore;
+use serde::{Deserialize, Serialize};
+
+use super::write::FileWriter;
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::budget::DirtyBudget;
+use crate::base::following::FollowedTree;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::base::read_times::ReadTimes;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::cache::pending_atimes::overlay_atime;
+use crate::error::Result;
+use crate::handle::{HandleId, HandleTable};
+use crate::node::{Node, NodeTable};
+use crate::node_state::NodeState;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::commit::Committer;
 
 const SETUID: u32 = 0o4000;
 const SETGID: u32 = 0o2000;

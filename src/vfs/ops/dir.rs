@@ -11,34 +11,34 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{
+    Checks, Created, Database, DentryRecord, Entries, EntryName, InodeRecord, MetadataError,
+    NewNode, PolicyEffects, RenameMode, Renamer, Tree,
+};
+use cairnfs_replication::Replicator;
 use serde::{Deserialize, Serialize};
 
 use super::attr::Attributes;
 use super::orphans::Orphans;
-use crate::metadata::{
-    Checks, Created, Database, DentryRecord, Entries, EntryName, InodeRecord, MetadataError,
-    NewNode, PolicyEffects, RenameMode, Renamer, Tree,
-};
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::base::read_times::ReadTimes;
-use crate::vfs::base::rule_transfers::RuleTransfers;
-use crate::vfs::cache::directory_cids::DirectoryCidCache;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cut::bursts::Bursts;
-use crate::vfs::cut::restore_point::PointMaker;
-use crate::vfs::error::Result;
-use crate::vfs::node::NodeTable;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::commit::Committer;
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::base::read_times::ReadTimes;
+use crate::base::rule_transfers::RuleTransfers;
+use crate::cache::directory_cids::DirectoryCidCache;
+use crate::cache::inodes::InodeCache;
+use crate::cut::bursts::Bursts;
+use crate::cut::restore_point::PointMaker;
+use crate::error::Result;
+use crate::node::NodeTable;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::commit::Committer;
 
 /// The cookies of `.` and `..`. A *cookie* is the offset at which a listing resumes after an entry.
 /// Those of stored entries start at 16.

@@ -9,34 +9,34 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cairnfs_base::content::{
+    DirectoryEntry, Link, build_directory, escape_name, inline_block, leaf, symlink, unescape_name,
+};
+use cairnfs_base::runtime::{Step, Worker};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Block, FileKind, Ino, Name, WideCid};
+use cairnfs_metadata::{
+    DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin, Tree, TreeView, Views,
+};
+use cairnfs_store::LocalStore;
 use data_encoding::BASE64;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
-use crate::content::{
-    DirectoryEntry, Link, build_directory, escape_name, inline_block, leaf, symlink, unescape_name,
-};
-use crate::metadata::{
-    DentryRecord, EntriesDigest, InodeRecord, MetadataError, Origin, Tree, TreeView, Views,
-};
-use crate::runtime::{Step, Worker};
-use crate::store::LocalStore;
-use crate::types::macros::component;
-use crate::types::{Block, FileKind, Ino, Name, WideCid};
-use crate::vfs::base::Base;
-use crate::vfs::base::following::FollowedTree;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::cache::directory_cids::DirectoryCidCache;
-use crate::vfs::cut::Cut;
-use crate::vfs::cut::seal::Cuts;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::NodeTable;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::commit::Committer;
-use crate::vfs::write::staged::Flusher;
+use crate::base::Base;
+use crate::base::following::FollowedTree;
+use crate::base::inodes::Inodes;
+use crate::cache::directory_cids::DirectoryCidCache;
+use crate::cut::Cut;
+use crate::cut::seal::Cuts;
+use crate::error::{Result, VfsError};
+use crate::node::NodeTable;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::commit::Committer;
+use crate::write::staged::Flusher;
 
 /// A directory on the stack of a tree walk, whose entries are partly processed.
 struct WalkFrame {
@@ -168,7 +168,7 @@ impl CidCalculator {
         // On a follower, the newest data may exist only as patches in the writer's journal.
         if self.following.patched(ino).is_some_and(|file| !file.is_sealed) {
             let text = "the writer has not computed the CID of a changed file yet; try again";
-            return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
+            return Err(VfsError::Latched(crate::error::Errno(libc::EAGAIN), text.to_owned()));
         }
 
         let view = self.views.now()?;

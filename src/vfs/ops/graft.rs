@@ -8,26 +8,27 @@
 
 use std::sync::Arc;
 
-use super::snapshots::Progress;
-use crate::metadata::{
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, acl};
+use cairnfs_metadata::{
     Catalog, ContentCommit, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor,
     InodeRecord, NewNode, Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts,
     TreeView, XattrEditor, XattrFlags,
 };
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name, Timestamp, acl};
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::cache::external_creates::CreateScope;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::error::Result;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::content_builder::{ContentBuilder, GraftContent};
+use cairnfs_replication::Replicator;
+
+use super::snapshots::Progress;
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::inodes::Inodes;
+use crate::base::policies::Policies;
+use crate::cache::external_creates::CreateScope;
+use crate::cache::kernel::KernelCaches;
+use crate::error::Result;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::content_builder::{ContentBuilder, GraftContent};
 
 /// Name prefix of an incomplete import. The kernel must not cache such names, because they are
 /// removed without its knowledge.
@@ -94,7 +95,7 @@ impl Making {
 
     /// Records the CID that an inode was imported with. For a directory, `blocks` is a file that
     /// holds its original DAG nodes, which must be durable in the store.
-    pub(crate) fn set_origin(
+    pub fn set_origin(
         &self,
         ino: Ino,
         origin: &Origin,
@@ -116,17 +117,12 @@ impl Making {
     }
 
     /// Sets the policy of a new inode, from its text form.
-    pub(crate) fn set_policy(&self, ino: Ino, policy: &str) -> Result<()> {
+    pub fn set_policy(&self, ino: Ino, policy: &str) -> Result<()> {
         self.grafts.policies.import_rule(ino, policy.trim())
     }
 
     /// Gives content to a file that was grafted without any, and then sets its attributes.
-    pub(crate) fn fill(
-        &self,
-        ino: Ino,
-        content: &GraftContent,
-        times: &SetAttributes,
-    ) -> Result<()> {
+    pub fn fill(&self, ino: Ino, content: &GraftContent, times: &SetAttributes) -> Result<()> {
         let grafts = &self.grafts;
         let commit = grafts.content_commit(ino, content)?;
         grafts.catalog.commit_contents(&[commit])?;
@@ -266,7 +262,7 @@ impl Making {
     ///
     /// # Errors
     /// `Exists` if the name is taken. A quota or metadata error may leave a partial copy.
-    pub(crate) fn copy_from(
+    pub fn copy_from(
         &self,
         view: &TreeView<'_>,
         top: Ino,

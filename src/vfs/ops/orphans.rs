@@ -8,23 +8,24 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::attr::Attributes;
-use crate::metadata::{
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_metadata::{
     ClientRows, Entries, InodeEditor, InodeRecord, MetadataError, Removed, Tree,
 };
-use crate::runtime::failpoint;
-use crate::store::{LocalStore, space_reserve};
-use crate::types::macros::component;
-use crate::types::{Ino, Name};
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::references::References;
-use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::NodeTable;
-use crate::vfs::shared::Shared;
+use cairnfs_store::{LocalStore, space_reserve};
+
+use super::attr::Attributes;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::inodes::Inodes;
+use crate::cache::inodes::InodeCache;
+use crate::cache::references::References;
+use crate::cut::capture::Captures;
+use crate::error::{Result, VfsError};
+use crate::node::NodeTable;
+use crate::shared::Shared;
 
 /// The limit on the attempts of a lookup whose name is replaced while it runs.
 const LOOKUP_ATTEMPTS: usize = 64;

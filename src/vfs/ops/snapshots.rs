@@ -5,29 +5,29 @@
 
 use std::sync::Arc;
 
-use rustix::io::Errno;
-
-use crate::metadata::{
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Ino, Name, Timestamp, printable_path};
+use cairnfs_metadata::{
     Database, MetadataError, PolicyRows, SnapshotNote, SnapshotTrees, Tree, TreeCounts,
 };
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::types::{Ino, Name, Timestamp, printable_path};
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::cache::directory_cids::DirectoryCidCache;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::cut::Cut;
-use crate::vfs::cut::seal::Cuts;
-use crate::vfs::error::VfsError;
-use crate::vfs::handle::HandleTable;
-use crate::vfs::shared::Shared;
+use cairnfs_replication::Replicator;
+use rustix::io::Errno;
+
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::policies::Policies;
+use crate::cache::directory_cids::DirectoryCidCache;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::cut::Cut;
+use crate::cut::seal::Cuts;
+use crate::error::VfsError;
+use crate::handle::HandleTable;
+use crate::shared::Shared;
 
 /// A progress callback. Returning an error cancels the operation.
-pub(crate) type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
+pub type Progress<'p> = &'p mut dyn FnMut(&TreeCounts) -> Result<(), MetadataError>;
 
 component! {
     /// Makes cuts permanent as snapshots.

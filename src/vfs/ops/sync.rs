@@ -15,31 +15,31 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
-use rustix::io::Errno;
-
-use crate::metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
-use crate::replication::{
+use cairnfs_base::runtime::{Clock, Step, failpoint};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino};
+use cairnfs_metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
+use cairnfs_replication::{
     Checkpointer, Journal, Level, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
     WaitProgress, WriteResult,
 };
-use crate::runtime::{Clock, Step, failpoint};
-use crate::store::Staging;
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino};
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::following::FollowedTree;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::handle::{Handle, HandleId, HandleTable};
-use crate::vfs::journal::patch::{PatchOutcome, Patcher};
-use crate::vfs::journal::sealer::{ReleaseCause, Sealer};
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::commit::Committer;
-use crate::vfs::write::staged::Flusher;
+use cairnfs_store::Staging;
+use rustix::io::Errno;
+
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::following::FollowedTree;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::error::{Result, VfsError};
+use crate::handle::{Handle, HandleId, HandleTable};
+use crate::journal::patch::{PatchOutcome, Patcher};
+use crate::journal::sealer::{ReleaseCause, Sealer};
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::commit::Committer;
+use crate::write::staged::Flusher;
 
 /// Maximum number of times that a sync waits for content that other writers keep replacing, or for
 /// a file that they keep busy.
@@ -586,7 +586,7 @@ impl SyncRequest {
 }
 
 /// The result of one step of a sync.
-pub(crate) type SyncStep = Result<Step<(), VfsError>>;
+pub type SyncStep = Result<Step<(), VfsError>>;
 
 /// A wait for a journal record. Clones share its outcome, which the step after the wait reads.
 #[derive(Clone, Default)]

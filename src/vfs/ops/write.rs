@@ -11,36 +11,36 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use cairnfs_base::runtime::lock_order::OrderedWriteGuard;
+use cairnfs_base::runtime::{Clock, Step};
+use cairnfs_base::types::FileKind;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Catalog, Checks, ContentCommit, ContentRecord, Tree};
+use cairnfs_replication::Replicator;
+use cairnfs_store::{LocalStore, Staging};
 use rustix::io::Errno;
 
-use crate::metadata::{Catalog, Checks, ContentCommit, ContentRecord, Tree};
-use crate::replication::Replicator;
-use crate::runtime::lock_order::OrderedWriteGuard;
-use crate::runtime::{Clock, Step};
-use crate::store::{LocalStore, Staging};
-use crate::types::FileKind;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cut::bursts::Bursts;
-use crate::vfs::cut::restore_point::PointMaker;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::handle::{Handle, HandleId, HandleTable};
-use crate::vfs::node::Node;
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::{BaseContent, ContentReader};
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::awaited::AwaitedChains;
-use crate::vfs::write::backpressure::Backpressure;
-use crate::vfs::write::hash_queue::HashQueue;
-use crate::vfs::write::write_behind::LeafHasher;
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::budget::DirtyBudget;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::cache::inodes::InodeCache;
+use crate::cut::bursts::Bursts;
+use crate::cut::restore_point::PointMaker;
+use crate::error::{Result, VfsError};
+use crate::handle::{Handle, HandleId, HandleTable};
+use crate::node::Node;
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::read::content::{BaseContent, ContentReader};
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::awaited::AwaitedChains;
+use crate::write::backpressure::Backpressure;
+use crate::write::hash_queue::HashQueue;
+use crate::write::write_behind::LeafHasher;
 
 component! {
     /// Applies requests to a file's staging, and keeps its size, times and quotas in step.
@@ -202,7 +202,7 @@ impl FileWriter {
         state: &mut NodeState,
         len: u64,
         checks: Checks,
-        apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), crate::store::StoreError>,
+        apply: impl FnOnce(&mut Staging, &BaseContent<'_>) -> Result<(), cairnfs_store::StoreError>,
     ) -> Result<()> {
         if state.record().kind != FileKind::File {
             return Err(Errno::INVAL.into());

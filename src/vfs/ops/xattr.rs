@@ -7,28 +7,28 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::{Clock, Step, User};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Acl, BackendId, FileKind, Ino, Timestamp, acl};
+use cairnfs_metadata::{
+    Catalog, Checks, CopyRecord, InodeFlags, PinState, Principal, Tree, TreeCheck, VerifyMethod,
+    XattrEditor, XattrFlags,
+};
+use cairnfs_replication::{CopyStates, Replicator};
 use rustix::io::Errno;
 use serde::Serialize;
 
 use super::directory_cid::CidCalculator;
-use crate::metadata::{
-    Catalog, Checks, CopyRecord, InodeFlags, PinState, Principal, Tree, TreeCheck, VerifyMethod,
-    XattrEditor, XattrFlags,
-};
-use crate::replication::{CopyStates, Replicator};
-use crate::runtime::{Clock, Step, User};
-use crate::types::macros::component;
-use crate::types::{Acl, BackendId, FileKind, Ino, Timestamp, acl};
-use crate::vfs::base::Base;
-use crate::vfs::base::access::WriteAccess;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::caller::Caller;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::NodeTable;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::access::WriteAccess;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::caller::Caller;
+use crate::error::{Result, VfsError};
+use crate::node::NodeTable;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 pub(crate) const VIRTUAL_PREFIX: &[u8] = b"user.cairn.";
 /// The supported attribute namespaces.

@@ -22,25 +22,25 @@ use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::content::{
+    ContentError, LeafSpan, Link, Node as DagNode, Run, Zeros, parse_node, runs, seek,
+};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, Ino, cid};
+use cairnfs_metadata::InodeRecord;
+use cairnfs_replication::{PatchedFile, ReplicaLocations, ReplicationError, Replicator, Wanted};
+use cairnfs_store::{BaseReader, LocalStore, SealedLeaf, StoreError, UpcomingLeaves};
 use rustix::io::Errno;
 
 use super::demand_fetch::DemandFetch;
 use super::readahead::Readahead;
-use crate::content::{
-    ContentError, LeafSpan, Link, Node as DagNode, Run, Zeros, parse_node, runs, seek,
-};
-use crate::metadata::InodeRecord;
-use crate::replication::{PatchedFile, ReplicaLocations, ReplicationError, Replicator, Wanted};
-use crate::store::{BaseReader, LocalStore, SealedLeaf, StoreError, UpcomingLeaves};
-use crate::types::macros::component;
-use crate::types::{Cid, Ino, cid};
-use crate::vfs::base::following::FollowedTree;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::base::following::FollowedTree;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::error::{Result, VfsError};
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 /// The time for which a read waits for patches that are on no backend yet.
 const PATCH_WAIT: Duration = Duration::from_mins(1);
@@ -99,7 +99,7 @@ fn to_store_error(error: VfsError) -> StoreError {
 // Declares the struct and `ContentReader::new`, whose parameters are in the parentheses.
 component! {
     /// Reads the bytes of files. It changes no file.
-    pub(crate) struct ContentReader(
+    pub struct ContentReader(
         shared: &Shared,
         locks: &Arc<FileLocks>,
         following: &Arc<FollowedTree>,
@@ -119,18 +119,18 @@ component! {
 
 impl ContentReader {
     /// Returns a reader of the committed content of `record`, which is `size` bytes long.
-    pub fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
+    pub(crate) fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
         self.content_of(record.content, size)
     }
 
     /// Returns a reader of the content `root`, which is `size` bytes long. `None` reads as zeros.
-    pub fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {
+    pub(crate) fn content_of(&self, root: Option<Cid>, size: u64) -> BaseContent<'_> {
         BaseContent { reader: self, root, size }
     }
 
     /// Reads a range that must be within the committed content. Inside
     /// [`DemandFetch::with_fetched`], starts fetching all missing blocks of the range.
-    pub fn read_content(
+    pub(crate) fn read_content(
         &self,
         root: &Link,
         leaf_list: Option<&[LeafSpan]>,
@@ -270,7 +270,7 @@ impl ContentReader {
 
     /// Returns the offset of the next hole in committed content if `hole` is set, and otherwise
     /// that of the next data.
-    pub fn seek_content(&self, root: &Link, offset: u64, hole: bool) -> Result<Option<u64>> {
+    pub(crate) fn seek_content(&self, root: &Link, offset: u64, hole: bool) -> Result<Option<u64>> {
         Ok(seek(root, offset, hole, &self.zeros, &mut |id| self.fetch.load(id))?)
     }
 
@@ -306,14 +306,14 @@ impl ContentReader {
     /// `None` if the file is a single raw leaf or has too many leaves. It also does so while DAG
     /// nodes are missing locally, so that a partial read of a large file waits only for the nodes
     /// on its path.
-    pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>> {
+    pub(crate) fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>> {
         let Some(root) = record.content else { return Ok(None) };
         self.list_leaves(root, record.size, record.holes)
     }
 
     /// [`Self::leaves_of`] for a content of `size` bytes, of which `hole_bytes` are known to be
     /// holes.
-    pub fn list_leaves(
+    pub(crate) fn list_leaves(
         &self,
         root: Cid,
         size: u64,
@@ -367,7 +367,7 @@ impl ContentReader {
     /// Passes `accept` a local file with the same bytes, unverified, for FUSE passthrough. Returns
     /// `None` if the file could be written to (see `src/docs/design/interfaces.md`), is small or
     /// sparse, or is not stored in a single local file.
-    pub fn lend<T>(
+    pub(crate) fn lend<T>(
         &self,
         ino: Ino,
         accept: impl FnOnce(&File) -> std::io::Result<T>,
@@ -392,7 +392,12 @@ impl ContentReader {
     }
 
     /// Reads the file's current data, including staged writes, up to the end of the file.
-    pub fn read_current(&self, state: &NodeState, offset: u64, buf: &mut [u8]) -> Result<usize> {
+    pub(crate) fn read_current(
+        &self,
+        state: &NodeState,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<usize> {
         if let Some(staging) = state.staging() {
             let base = self.base_of(state.record(), staging.original_size());
             return Ok(staging.read_at(offset, buf, &base)?);
@@ -415,7 +420,7 @@ impl ContentReader {
 
     /// Records an attempted read of `range`, and prefetches the range that is likely to be read
     /// next. `missed` says that the read needed a block that is not local.
-    pub fn read_ahead(
+    pub(crate) fn read_ahead(
         &self,
         readahead: &Readahead,
         source: &PrefetchSource<'_>,
@@ -454,7 +459,12 @@ impl ContentReader {
     }
 
     /// Reads a follower's file from its patches. Returns `None` if it has none.
-    pub fn read_patched(&self, ino: Ino, offset: u64, buf: &mut [u8]) -> Result<Option<usize>> {
+    pub(crate) fn read_patched(
+        &self,
+        ino: Ino,
+        offset: u64,
+        buf: &mut [u8],
+    ) -> Result<Option<usize>> {
         let file = loop {
             let updated = self.locks.watch_commits();
             // If an update from the writer is being applied, wait until it is complete.
@@ -472,13 +482,13 @@ impl ContentReader {
     }
 
     /// Returns whether a wait for patches that have been missing for this long should end.
-    pub fn are_patches_overdue(&self, missing_for: Duration) -> bool {
+    pub(crate) fn are_patches_overdue(&self, missing_for: Duration) -> bool {
         missing_for >= PATCH_WAIT
             || (missing_for >= CUT_OFF_PATCH_WAIT && self.replicator.is_cut_off())
     }
 
     /// Reads one state of a follower's file, whose patches must all have arrived.
-    pub fn read_patched_file(
+    pub(crate) fn read_patched_file(
         &self,
         file: &PatchedFile,
         offset: u64,

@@ -12,19 +12,19 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::content::ContentError;
+use cairnfs_base::runtime::Step;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::macros::component;
+use cairnfs_replication::{ReplicaLocations, Replicator, Wanted};
+use cairnfs_store::{LocalStore, StoreError};
 use futures_util::future::try_join_all;
 use rustix::io::Errno;
 use tokio::sync::{Semaphore, watch};
 
 use super::fetched_blocks::FetchedBlocks;
-use crate::content::ContentError;
-use crate::replication::{ReplicaLocations, Replicator, Wanted};
-use crate::runtime::Step;
-use crate::store::{LocalStore, StoreError};
-use crate::types::Cid;
-use crate::types::macros::component;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::shared::Shared;
+use crate::error::{Result, VfsError};
+use crate::shared::Shared;
 
 /// The state of one [`DemandFetch::with_fetched`] call: the blocks that earlier attempts have
 /// fetched, and what this attempt has found missing.
@@ -99,7 +99,7 @@ async fn fetch_into_store(
 
 component! {
     /// Loads blocks, and repeats the work that lacked some.
-    pub(crate) struct DemandFetch(shared: &Shared) {
+    pub struct DemandFetch(shared: &Shared) {
         /// Lets one request at a time keep fetched blocks in memory when the store is full.
         keep_blocks_permit: Arc<Semaphore> = Arc::new(Semaphore::new(1)),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
@@ -207,18 +207,18 @@ impl DemandFetch {
 
     /// Returns whether `error` is a missing block and the scope can wait for more. The read then
     /// continues, so that all its missing blocks are fetched together.
-    pub fn can_collect_more(error: &VfsError) -> bool {
+    pub(crate) fn can_collect_more(error: &VfsError) -> bool {
         matches!(error, VfsError::Content(ContentError::Missing(_)))
             && missing_block_count().is_some_and(|count| count < MAX_MISSING_BLOCKS)
     }
 
     /// Returns whether the current [`Self::with_fetched`] scope has found missing blocks.
-    pub fn has_missing_blocks() -> bool {
+    pub(crate) fn has_missing_blocks() -> bool {
         missing_block_count().is_some()
     }
 
     /// Starts fetching the scope's missing blocks from the given replica locations.
-    pub fn fetch_missing(&self, replica_locations: &ReplicaLocations) {
+    pub(crate) fn fetch_missing(&self, replica_locations: &ReplicaLocations) {
         let missing_blocks = SCOPE.with_borrow_mut(|scope| match scope.as_mut() {
             Some(Scope { missing: Some(Missing::Blocks(missing_blocks)), .. }) => {
                 for wanted in missing_blocks.iter_mut() {

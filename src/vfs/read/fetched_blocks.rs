@@ -7,11 +7,10 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
+use cairnfs_replication::Wanted;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
-
-use crate::replication::Wanted;
-use crate::types::{Block, Cid};
 
 /// Maximum bytes that a request keeps in memory when the store has no space. Only one request at a
 /// time may do so.

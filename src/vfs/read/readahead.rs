@@ -15,11 +15,10 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
+use cairnfs_base::types::Cid;
+use cairnfs_replication::ReplicaLocations;
+use cairnfs_store::{LocalStore, UpcomingLeaves};
 use parking_lot::Mutex;
-
-use crate::replication::ReplicaLocations;
-use crate::store::{LocalStore, UpcomingLeaves};
-use crate::types::Cid;
 
 /// Maximum window size in bytes.
 const MAX_WINDOW: u64 = 8 << 20;
@@ -51,7 +50,7 @@ struct Limits {
 
 /// The readahead state of one handle.
 #[derive(Default)]
-pub(crate) struct Readahead {
+pub struct Readahead {
     stream: Mutex<SequentialStream>,
     locations: Mutex<Option<CachedLocations>>,
     /// The prefetched leaves that a cache should keep for this reader. It is initialized at the
@@ -76,17 +75,22 @@ impl Readahead {
     }
 
     /// Returns the list of the leaves that a cache should keep for this reader.
-    pub fn upcoming(&self, store: &LocalStore) -> Option<&UpcomingLeaves> {
+    pub(crate) fn upcoming(&self, store: &LocalStore) -> Option<&UpcomingLeaves> {
         self.upcoming.get_or_init(|| store.register_reader()).as_deref()
     }
 
     /// Sets how many bytes the following batches may reach ahead of the reader.
-    pub fn limit_to(&self, share: Option<u64>) {
+    pub(crate) fn limit_to(&self, share: Option<u64>) {
         self.stream.lock().share = share;
     }
 
     /// Records how much of a batch was requested. See [`SequentialStream::record_prefetch`].
-    pub fn record_prefetch(&self, batch: &Range<u64>, requested_end: u64, has_fetched: bool) {
+    pub(crate) fn record_prefetch(
+        &self,
+        batch: &Range<u64>,
+        requested_end: u64,
+        has_fetched: bool,
+    ) {
         self.stream.lock().record_prefetch(batch, requested_end, has_fetched);
     }
 

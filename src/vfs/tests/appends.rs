@@ -1,10 +1,11 @@
 //! Tests that small synced appends are stored in the write-ahead log. See
 //! `src/docs/design/writes.md`.
 
+use cairnfs_base::types::Ino;
+
 use super::recovery::contents;
 use super::support::volume::{Storage, TestVolume};
-use crate::types::Ino;
-use crate::vfs::{HandleId, OpenOptions, SetAttr};
+use crate::{HandleId, OpenOptions, SetAttr};
 
 /// A file too large for a staged record, with its expected content.
 struct Log {

@@ -3,10 +3,11 @@
 //! A staging file that is no longer in use is first set *aside*, and may be removed only once no
 //! durable record refers to it.
 
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_store::StoreError;
+
 use super::support::volume::{Storage, TestVolume, wait_until};
-use crate::store::StoreError;
-use crate::types::{Ino, Name};
-use crate::vfs::{HandleId, OpenOptions, SetAttr};
+use crate::{HandleId, OpenOptions, SetAttr};
 
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
@@ -103,7 +104,7 @@ fn recorded_staging_file_survives_gc() {
 
     let vfs = volume.vfs();
     let namespace = volume.namespace();
-    let referenced_staging = || crate::replication::staged_files(namespace);
+    let referenced_staging = || cairnfs_replication::staged_files(namespace);
     let mut persist = || namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
     let collection = vfs.shared.store.begin_collection().unwrap();
     collection.run(&|_| true, &referenced_staging, &mut persist).unwrap();

@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{Ino, Name, Timestamp};
+use cairnfs_metadata::{InodeRecord, MetadataError};
+
 use super::support::volume::{Storage, TestVolume, directory};
-use crate::metadata::{InodeRecord, MetadataError};
-use crate::runtime::Clock;
-use crate::types::{Ino, Name, Timestamp};
-use crate::vfs::{OpenOptions, SetAttr};
+use crate::{OpenOptions, SetAttr};
 
 fn new_volume() -> TestVolume {
     let mut volume = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
@@ -186,7 +187,8 @@ fn link_limit_is_65000() {
 
     let other = vfs.create(Ino::ROOT, &name("other"), &directory).unwrap();
     let into = (dir, &name("moved"));
-    let moved = vfs.rename((Ino::ROOT, &name("other")), into, crate::metadata::RenameMode::Replace);
+    let moved =
+        vfs.rename((Ino::ROOT, &name("other")), into, cairnfs_metadata::RenameMode::Replace);
     assert_eq!(moved.unwrap_err().errno().0, emlink);
     assert_eq!(vfs.lookup(Ino::ROOT, &name("other")).unwrap().0, other.ino);
 }

@@ -2,12 +2,13 @@
 
 use std::os::unix::fs::FileExt;
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::{Block, Cid, cid};
+use cairnfs_metadata::{keys, transact};
+use cairnfs_store::{LocalStore, StoreError};
+
 use super::support::volume::TestVolume;
-use crate::content::Profile;
-use crate::metadata::{keys, transact};
-use crate::store::{LocalStore, StoreError};
-use crate::types::{Block, Cid, cid};
-use crate::vfs::OpenOptions;
+use crate::OpenOptions;
 
 const MIB: usize = 1 << 20;
 
@@ -171,7 +172,7 @@ fn checksums_survive_a_remount() {
     let store = &volume.vfs().shared.store;
     for id in ids {
         let data = store.get(&id).unwrap().unwrap();
-        assert_eq!(store.checksum_of(&id).unwrap(), Some(crate::types::Checksum::of(&data)));
+        assert_eq!(store.checksum_of(&id).unwrap(), Some(cairnfs_base::types::Checksum::of(&data)));
     }
 }
 

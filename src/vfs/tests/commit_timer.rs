@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::MemoryBackend;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::RenameMode;
+
 use super::support::volume::{Storage, TestVolume};
-use crate::backends::MemoryBackend;
-use crate::metadata::RenameMode;
-use crate::types::{FileKind, Ino, Name, Timestamp};
-use crate::vfs::{CommitIntervals, HandleId, OpenOptions, SetAttr, Vfs};
+use crate::{CommitIntervals, HandleId, OpenOptions, SetAttr, Vfs};
 
 const INTERVALS: CommitIntervals =
     CommitIntervals { local: Duration::from_mins(50), replication: Duration::from_hours(10) };
@@ -151,7 +152,7 @@ fn replicating_an_open_file_hashes_only_what_changed() {
         let mut commits = vfs.base.locks.watch_commits();
         tick_after(vfs, INTERVALS.replication);
         while vfs.write.interval.uncommitted().files > 0 {
-            let ended = async { Ok::<_, crate::vfs::VfsError>(commits.changed().await.is_ok()) };
+            let ended = async { Ok::<_, crate::VfsError>(commits.changed().await.is_ok()) };
             assert!(vfs.shared.replicator.block_on(ended).unwrap());
         }
         vfs.write.builder.hashed_bytes() - before

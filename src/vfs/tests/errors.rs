@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::{Checks, keys, transact};
+
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::{Checks, keys, transact};
-use crate::runtime::Shutdown;
-use crate::types::Ino;
-use crate::vfs::{HandleId, OpenOptions};
+use crate::{HandleId, OpenOptions};
 
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };

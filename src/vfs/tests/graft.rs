@@ -1,9 +1,10 @@
 //! Tests what the kernel may cache while an import creates files.
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_metadata::SetAttributes;
+
 use super::support::volume::{Storage, TestVolume, directory};
-use crate::metadata::SetAttributes;
-use crate::runtime::Clock;
-use crate::types::{Ino, Name};
 
 #[test]
 fn kernel_caching_is_suspended_during_graft() {

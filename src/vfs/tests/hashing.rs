@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use cairnfs_backends::MemoryBackend;
+use cairnfs_base::content::{Profile, import_file};
+use cairnfs_base::runtime::Step;
+use cairnfs_base::types::Ino;
+use cairnfs_store::Staging;
+
 use super::support::volume::{SMALL, Storage, TestVolume, wait_until};
-use crate::backends::MemoryBackend;
-use crate::content::{Profile, import_file};
-use crate::runtime::Step;
-use crate::store::Staging;
-use crate::types::Ino;
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::interface::{Operations, Position, Response, WriteMode};
-use crate::vfs::{HandleId, OpenOptions, SetAttr};
+use crate::active::ActiveVfs;
+use crate::interface::{Operations, Position, Response, WriteMode};
+use crate::{HandleId, OpenOptions, SetAttr};
 
 const MIB: u64 = 1 << 20;
 /// Allowance for DAG nodes: a node has up to 1024 links of about 50 bytes, and two levels may be

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::Ino;
+
 use super::support::volume::{Storage, TestVolume};
-use crate::types::Ino;
-use crate::vfs::OpenOptions;
+use crate::OpenOptions;
 
 const BY_ACCESS: &str = "min=1,target=1,max=2,level=LOCAL_DURABILITY,\
     tiers=near:1:until=30d:by=access/far:1:after=30d:by=access";
@@ -76,13 +77,13 @@ fn last_read_is_skipped_without_access_tiers() {
 
 #[test]
 fn pending_reads_use_bounded_memory() {
-    let pending = crate::vfs::cache::pending_reads::PendingReads::default();
+    let pending = crate::cache::pending_reads::PendingReads::default();
     for n in 0..20_000u32 {
-        pending.put(crate::types::cid::of_raw(&n.to_le_bytes()), 1000);
+        pending.put(cairnfs_base::types::cid::of_raw(&n.to_le_bytes()), 1000);
     }
     assert_eq!(pending.next_batch().len(), 512);
 
-    let time = |seconds| crate::types::Timestamp { seconds, nanoseconds: 0 };
+    let time = |seconds| cairnfs_base::types::Timestamp { seconds, nanoseconds: 0 };
     assert!(pending.is_due(time(1001)), "the pending set is full");
 
     let mut batches = 0;

@@ -1,8 +1,9 @@
 //! Kernel references to inodes that lose their name.
 
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::Checks;
+
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::Checks;
-use crate::types::{FileKind, Ino, Name};
 
 #[test]
 fn reference_survives_unlink_not_removal_or_unmount() {

@@ -5,12 +5,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::RenameMode;
+use cairnfs_replication::expression;
+
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::RenameMode;
-use crate::replication::expression;
-use crate::runtime::Shutdown;
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::{OpenOptions, Vfs};
+use crate::{OpenOptions, Vfs};
 
 const POLICY: &str = "min=1,target=1,max=5,level=LOCAL_DURABILITY";
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{Checks, InodeFlags, QuotaLimits, RenameMode};
 use rustix::io::Errno;
 
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::{Checks, InodeFlags, QuotaLimits, RenameMode};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
+use crate::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
 
 const POLICY: &str = "min=1,target=1,max=1,level=LOCAL_DURABILITY,wait_on=fsync";
 const FALLOC_KEEP: i32 = 1;

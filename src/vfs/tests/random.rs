@@ -5,16 +5,16 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::RenameMode;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::support::directory_reader::Walk;
 use super::support::model::{Model, new_node};
 use super::support::volume::{Storage, TestVolume};
-use crate::metadata::RenameMode;
-use crate::runtime::Clock;
-use crate::types::{FileKind, Ino, Name, Timestamp};
-use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
+use crate::{HandleId, OpenOptions, SetAttr, VfsError};
 
 /// Maximum file size in bytes, enough for several DAG levels.
 const MAX_FILE_BYTES: u64 = 220_000;
@@ -764,7 +764,7 @@ fn cases(storage: Storage, cases: u64, steps: usize) {
     let env_number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let fixed_seed = env_number("CAIRN_MODEL_SEED");
     let count = fixed_seed.map_or(cases * env_number("CAIRN_MODEL_CASES").unwrap_or(1), |_| 1);
-    let mut random = fastrand::Rng::with_seed(crate::runtime::test_seed());
+    let mut random = fastrand::Rng::with_seed(cairnfs_base::runtime::test_seed());
     let seeds = (0..count).map(|_| fixed_seed.unwrap_or_else(|| random.u64(..)));
 
     for seed in seeds {
@@ -783,7 +783,7 @@ fn cases(storage: Storage, cases: u64, steps: usize) {
 
 #[test]
 fn simulated_crashes_lose_no_synced_data() {
-    cases(Storage::Simulated, crate::runtime::test_size(40, 100), 150);
+    cases(Storage::Simulated, cairnfs_base::runtime::test_size(40, 100), 150);
 }
 
 #[test]

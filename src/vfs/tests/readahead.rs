@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use cairnfs_backends::watched::{Watch, Watched};
+use cairnfs_backends::wrap::{Operation, Wrapped, standard};
+use cairnfs_backends::{Backend, ErrorKind, MemoryBackend, PlaceSettings};
+use cairnfs_base::content::{Profile, walk_post_order};
+use cairnfs_base::runtime::{Shutdown, Step};
+use cairnfs_base::types::{Cid, Ino, cid};
+use cairnfs_metadata::{CopyRecord, CopyState};
+use cairnfs_store::IndexChange;
+
 use super::support::volume::{SMALL, TestVolume, wait_until};
-use crate::backends::watched::{Watch, Watched};
-use crate::backends::wrap::{Operation, Wrapped, standard};
-use crate::backends::{Backend, ErrorKind, MemoryBackend, PlaceSettings};
-use crate::content::{Profile, walk_post_order};
-use crate::metadata::{CopyRecord, CopyState};
-use crate::runtime::{Shutdown, Step};
-use crate::store::IndexChange;
-use crate::types::{Cid, Ino, cid};
-use crate::vfs::read::fetched_blocks::FetchedBlocks;
-use crate::vfs::{HandleId, OpenOptions, VfsError};
+use crate::read::fetched_blocks::FetchedBlocks;
+use crate::{HandleId, OpenOptions, VfsError};
 
 const LEAF: usize = 16_384;
 /// Small test leaves with the production fan-out.

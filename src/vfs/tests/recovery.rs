@@ -5,11 +5,14 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::content::{
+    DirectoryEntry, Link, build_directory, escape_name, import_file, symlink,
+};
+use cairnfs_base::types::{FileKind, Ino, Name};
+
 use super::random::{History, Run};
 use super::support::model::{Entry, Listing, Model};
-use crate::content::{DirectoryEntry, Link, build_directory, escape_name, import_file, symlink};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::{OpenOptions, Vfs};
+use crate::{OpenOptions, Vfs};
 
 use super::support::volume::SMALL;
 

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Operation, Wrapped};
+use cairnfs_backends::{Backend, BackendError, ErrorKind, MemoryBackend};
+use cairnfs_base::types::{Cid, Ino, Name, cid};
 use tokio::sync::watch;
 
 use super::support::volume::{SMALL, TestVolume, wait_until};
-use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
-use crate::backends::{Backend, BackendError, ErrorKind, MemoryBackend};
-use crate::types::{Cid, Ino, Name, cid};
-use crate::vfs::write::streaming_upload::RUN_LEAVES;
-use crate::vfs::{HandleId, OpenOptions};
+use crate::write::streaming_upload::RUN_LEAVES;
+use crate::{HandleId, OpenOptions};
 
 const LEAF: u64 = SMALL.chunk_size as u64;
 /// The number of leaves that are uploaded together.

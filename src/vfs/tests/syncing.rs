@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
+use cairnfs_backends::wrap::{Around, Attempt, Operation, Wrapped};
+use cairnfs_backends::{BackendError, ErrorKind, MemoryBackend};
+use cairnfs_base::runtime::{Shutdown, Step};
+use cairnfs_base::types::{Ino, Name, cid};
+use cairnfs_metadata::RenameMode;
+use cairnfs_replication::ReplicationError;
 
 use super::support::volume::{Storage, TestVolume, wait_until};
-use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
-use crate::backends::{BackendError, ErrorKind, MemoryBackend};
-use crate::metadata::RenameMode;
-use crate::replication::ReplicationError;
-use crate::runtime::{Shutdown, Step};
-use crate::types::{Ino, Name, cid};
-use crate::vfs::read::fetched_blocks::FetchedBlocks;
-use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
+use crate::read::fetched_blocks::FetchedBlocks;
+use crate::{HandleId, OpenOptions, SetAttr, VfsError};
 
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };

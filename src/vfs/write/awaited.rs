@@ -7,16 +7,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::Chains;
+use cairnfs_replication::ReplicationError;
 use parking_lot::Mutex;
 
-use crate::metadata::Chains;
-use crate::replication::ReplicationError;
-use crate::types::Ino;
-use crate::vfs::error::Result;
+use crate::error::Result;
 
 /// The files that cannot be opened until their missing journal patches are found, or are known to
 /// be lost.
-pub(crate) struct AwaitedChains {
+pub struct AwaitedChains {
     chains: Arc<Chains>,
     files: Mutex<BTreeSet<Ino>>,
 }
@@ -27,7 +27,7 @@ impl AwaitedChains {
     }
 
     /// Replaces the set of waiting files.
-    pub fn set_files(&self, files: BTreeSet<Ino>) {
+    pub(crate) fn set_files(&self, files: BTreeSet<Ino>) {
         *self.files.lock() = files;
     }
 

@@ -12,23 +12,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Step;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Database, Tree};
+use cairnfs_replication::Replicator;
+use cairnfs_store::LocalStore;
 use parking_lot::Mutex;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self, Receiver};
 
 use super::commit_queue::{CommitOutcome, CommitQueue};
-use crate::metadata::{Database, Tree};
-use crate::replication::Replicator;
-use crate::runtime::Step;
-use crate::store::LocalStore;
-use crate::types::Cid;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::error::VfsError;
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::locks::FileLocks;
+use crate::error::VfsError;
+use crate::node::{Node, NodeTable};
+use crate::shared::Shared;
 
 /// The number of rounds that may free nothing before writes go on. It is enough to commit, upload,
 /// request a verification, verify and evict.

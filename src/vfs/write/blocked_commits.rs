@@ -8,11 +8,11 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
+use cairnfs_base::types::Ino;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::commit_queue::CommitWaiter;
-use crate::types::Ino;
 
 /// Maximum number of files whose blocks are fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 256;

@@ -15,6 +15,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use cairnfs_base::runtime::lock_order::OrderedWriteGuard;
+use cairnfs_base::runtime::{Clock, Step, failpoint};
+use cairnfs_base::telemetry;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Block, Cid, Ino, RangeChecksums};
+use cairnfs_metadata::{Catalog, ContentCommit, MetadataError, QuotaMeter, Tree};
+use cairnfs_replication::Replicator;
+use cairnfs_store::{LocalStore, SealedLeaf, Staging};
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
 
@@ -26,30 +34,22 @@ use super::hash_queue::HashQueue;
 use super::retry_schedule::RetrySchedule;
 use super::staged::Flusher;
 use super::write_behind::LeafHasher;
-use crate::metadata::{Catalog, ContentCommit, MetadataError, QuotaMeter, Tree};
-use crate::replication::Replicator;
-use crate::runtime::lock_order::OrderedWriteGuard;
-use crate::runtime::{Clock, Step, failpoint};
-use crate::store::{LocalStore, SealedLeaf, Staging};
-use crate::telemetry;
-use crate::types::macros::component;
-use crate::types::{Block, Cid, Ino, RangeChecksums};
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::base::read_times::ReadTimes;
-use crate::vfs::cache::directory_cids::DirectoryCidCache;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::{CommitFailure, Node, NodeTable};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::demand_fetch::DemandFetch;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::inodes::Inodes;
+use crate::base::locks::FileLocks;
+use crate::base::policies::Policies;
+use crate::base::read_times::ReadTimes;
+use crate::cache::directory_cids::DirectoryCidCache;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::cut::capture::Captures;
+use crate::error::{Result, VfsError};
+use crate::node::{CommitFailure, Node, NodeTable};
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::read::demand_fetch::DemandFetch;
+use crate::shared::Shared;
 
 /// The value of `Node::reported_holes` while no hole count has been reported to the kernel.
 const HOLES_NOT_REPORTED: u64 = u64::MAX;
@@ -95,7 +95,7 @@ fn merge_requests(requests: Vec<CommitRequest>) -> BTreeMap<Ino, CommitRequest> 
 
 component! {
     /// Commits dirty files, and retries those that fail.
-    pub(crate) struct Committer(
+    pub struct Committer(
         shared: &Shared,
         base: &Base,
         builder: &Arc<ContentBuilder>,
@@ -145,7 +145,7 @@ impl Committer {
     }
 
     /// Queues a file for commit without waiting for the result.
-    pub fn commit_later(&self, node: &Arc<Node>) {
+    pub(crate) fn commit_later(&self, node: &Arc<Node>) {
         self.commit_queue.push(node, None);
         if self.is_short_of_memory() {
             self.commit_queue.expedite();
@@ -154,7 +154,7 @@ impl Committer {
 
     /// Queues a closed file for commit. If the replicated journal already has its changes and
     /// memory is not short, the commit is left to the journal's background thread, the sealer.
-    pub fn commit_closed(&self, node: &Arc<Node>) {
+    pub(crate) fn commit_closed(&self, node: &Arc<Node>) {
         node.pending.update(|changes| changes.closed = Some(self.clock.instant()));
         if self.is_short_of_memory() || !node.pending.is_journaled() {
             self.commit_later(node);
@@ -198,7 +198,7 @@ impl Committer {
     }
 
     /// Commits every dirty file that has a name, and returns those that failed.
-    pub fn commit_named_files(&self) -> BTreeMap<Ino, VfsError> {
+    pub(crate) fn commit_named_files(&self) -> BTreeMap<Ino, VfsError> {
         let named =
             self.nodes.all().into_iter().filter(|node| node.state.read().record().nlink > 0);
         let waits: Vec<_> = named.map(|node| (node.ino, self.begin_commit(&node))).collect();
@@ -213,7 +213,7 @@ impl Committer {
     }
 
     /// Adds a file's path to the failure of its commit, for a caller that commits many files.
-    pub fn with_path(&self, ino: Ino, error: VfsError) -> VfsError {
+    pub(crate) fn with_path(&self, ino: Ino, error: VfsError) -> VfsError {
         match error {
             VfsError::Latched(errno, text) => {
                 VfsError::Latched(errno, format!("{}: {text}", self.inodes.event_subject(ino)))
@@ -597,7 +597,7 @@ impl Committer {
     ///
     /// # Errors
     /// Returns the first failure, after trying every file.
-    pub fn record_uncommitted(&self) -> Result<()> {
+    pub(crate) fn record_uncommitted(&self) -> Result<()> {
         let mut result = Ok(());
         for node in self.nodes.all() {
             let recorded = self.save_staged_data(&node);
@@ -661,7 +661,7 @@ impl Committer {
     /// Commits the dirty files that are not open, before a cut (a view of the tree at one moment)
     /// is taken. The cut would otherwise have to copy their data. A file that fails stays dirty,
     /// and the cut treats it like an open one.
-    pub fn commit_closed_files(&self) {
+    pub(crate) fn commit_closed_files(&self) {
         let is_closed_and_dirty = |node: &&Arc<Node>| {
             node.opens.load(Ordering::Acquire) == 0
                 && node.pending.get().is_some()

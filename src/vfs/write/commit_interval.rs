@@ -15,20 +15,21 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::macros::component;
+
 use super::commit::Committer;
 use super::commit_timer::{CommitIntervals, CommitTimer, TICKS_PER_INTERVAL};
 use super::pending::Changes;
 use super::staged::Flusher;
-use crate::runtime::Clock;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
-use crate::vfs::journal::patch::{Patcher, is_costly_to_upload};
-use crate::vfs::node::{Node, NodeTable};
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::policies::Policies;
+use crate::error::VfsError;
+use crate::journal::patch::{Patcher, is_costly_to_upload};
+use crate::node::{Node, NodeTable};
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 /// The age in ticks at which a change is flushed. The flush starts between the third and the fourth
 /// tick after the change, which leaves one tick for the disk. Files that are closed sooner cost no
@@ -44,7 +45,7 @@ const MAX_STAGED_BYTES: u64 = 8 << 30;
 
 /// Changes to files that are neither committed nor journaled, and therefore on no backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Uncommitted {
+pub struct Uncommitted {
     pub files: u64,
     /// The bytes written, counting at most the size of each file.
     pub bytes: u64,

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_store::Staging;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
 use super::batch_delay::BatchDelay;
-use crate::runtime::Worker;
-use crate::store::Staging;
-use crate::vfs::node::{CommitFailure, Node};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::read::fetched_blocks::FetchedBlocks;
+use crate::node::{CommitFailure, Node};
+use crate::node_state::NodeState;
+use crate::read::fetched_blocks::FetchedBlocks;
 
 /// Maximum files per batch.
 const BATCH_FILES: usize = 256;
@@ -40,11 +40,11 @@ const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
 const IDLE_WAIT: Duration = Duration::from_millis(500);
 
 /// The result of a commit, as sent to its waiters.
-pub(crate) type CommitOutcome = Result<(), CommitFailure>;
-pub(crate) type CommitWaiter = oneshot::Sender<CommitOutcome>;
+pub type CommitOutcome = Result<(), CommitFailure>;
+pub type CommitWaiter = oneshot::Sender<CommitOutcome>;
 
 /// A file that is queued for commit, with the callers that wait for the outcome.
-pub(crate) struct CommitRequest {
+pub struct CommitRequest {
     pub node: Arc<Node>,
     pub waiters: Vec<CommitWaiter>,
     /// Blocks of the file's previous content that were downloaded because an earlier attempt at
@@ -100,7 +100,7 @@ impl Queue {
 }
 
 /// The queue of files to commit.
-pub(crate) struct CommitQueue {
+pub struct CommitQueue {
     queue: Mutex<Queue>,
     /// Signalled when a commit thread may have work.
     wake: Condvar,
@@ -128,11 +128,11 @@ impl CommitQueue {
 
     /// Returns one thread's share of the memory budget for commits. Only half of the budget is
     /// shared out, because a block is held twice: in its batch, and while it is being stored.
-    pub fn batch_bytes(commit_bytes: u64) -> u64 {
+    pub(crate) fn batch_bytes(commit_bytes: u64) -> u64 {
         commit_bytes / 2 / THREADS as u64
     }
 
-    pub fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.queue.lock().stopped
     }
 
@@ -144,7 +144,7 @@ impl CommitQueue {
     }
 
     /// Simulates a crash: drops all queued requests.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn abandon(&self) {
         let mut queue = self.queue.lock();
         queue.stopped = true;
@@ -185,7 +185,7 @@ impl CommitQueue {
     }
 
     /// Appends a request without waiting for capacity.
-    pub fn push_request(&self, request: CommitRequest) {
+    pub(crate) fn push_request(&self, request: CommitRequest) {
         let in_memory = |state: &NodeState| state.staging().is_none_or(Staging::is_in_memory);
         let is_small = request.node.state.try_read().is_some_and(|state| in_memory(&state));
         let mut queue = self.queue.lock();
@@ -200,7 +200,7 @@ impl CommitQueue {
     }
 
     /// Ends the batching delay of the queued files.
-    pub fn expedite(&self) {
+    pub(crate) fn expedite(&self) {
         let mut queue = self.queue.lock();
         queue.urgent |= !queue.waiting.is_empty();
         self.wake.notify_one();

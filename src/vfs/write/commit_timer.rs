@@ -4,17 +4,17 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cairnfs_base::runtime::Worker;
 use parking_lot::{Condvar, Mutex};
 
-use crate::runtime::Worker;
-use crate::vfs::error::VfsError;
+use crate::error::VfsError;
 
 /// The number of ticks in [`CommitIntervals::local`].
 pub(crate) const TICKS_PER_INTERVAL: u32 = 5;
 
 /// The time limits for data that no program syncs.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CommitIntervals {
+pub struct CommitIntervals {
     /// Every change is durable on the local disk within this time.
     pub local: Duration,
     /// A file that stays open is committed and replicated this long after its first change.

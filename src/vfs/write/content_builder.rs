@@ -13,24 +13,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-
-use crate::content::{Changed, ContentError, Link, Zeros, holes, leaf, rebuild};
-use crate::metadata::{
+use cairnfs_base::content::{Changed, ContentError, Link, Zeros, holes, leaf, rebuild};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Block, Cid, Ino, Timestamp};
+use cairnfs_metadata::{
     Catalog, ContentCommit, ContentRecord, CopyRecord, CopyState, InodeRecord, VerifyMethod,
 };
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::store::LocalStore;
-use crate::telemetry;
-use crate::types::macros::component;
-use crate::types::{BackendId, Block, Cid, Ino, Timestamp};
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::Result;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::demand_fetch::DemandFetch;
-use crate::vfs::shared::Shared;
+use cairnfs_replication::Replicator;
+use cairnfs_store::LocalStore;
+
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::policies::Policies;
+use crate::error::Result;
+use crate::options::VfsOptions;
+use crate::read::demand_fetch::DemandFetch;
+use crate::shared::Shared;
 
 /// The input for building a file's new DAG: its base content, and the hashes of its changed leaves.
 pub(crate) struct Rebuild<'r> {
@@ -116,7 +116,7 @@ fn replaced_ranges(changes: &Changed, leaf_size: u64, old_size: u64, size: u64) 
 
 component! {
     /// Builds content. Attaching it to an inode is left to the caller.
-    pub(crate) struct ContentBuilder(shared: &Shared, base: &Base) {
+    pub struct ContentBuilder(shared: &Shared, base: &Base) {
         hashed_bytes: AtomicU64 = AtomicU64::default(),
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
@@ -133,7 +133,7 @@ component! {
 impl ContentBuilder {
     /// Returns the commit of a changed file, and its new blocks apart from the changed leaves.
     /// Unlike [`Self::rebuild_content`], this includes the all-zero leaf if the changes use it.
-    pub fn changed_nodes(
+    pub(crate) fn changed_nodes(
         &self,
         rebuild: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
@@ -149,7 +149,7 @@ impl ContentBuilder {
     }
 
     /// Like [`Self::changed_nodes`], but appends the new blocks to the local store.
-    pub fn store_nodes(
+    pub(crate) fn store_nodes(
         &self,
         rebuild: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
@@ -160,7 +160,7 @@ impl ContentBuilder {
     }
 
     /// Hashes one leaf, appends it to the local store, and returns its link.
-    pub fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link> {
+    pub(crate) fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link> {
         self.store.admit(bytes.len() as u64, self.budget.owed_bytes())?;
         self.count_hashed(bytes.len() as u64);
         let (link, block) = leaf(&self.options.profile, &bytes);
@@ -171,17 +171,17 @@ impl ContentBuilder {
 
     /// Returns the bytes of leaves and DAG nodes hashed since the filesystem was opened.
     #[cfg(test)]
-    pub fn hashed_bytes(&self) -> u64 {
+    pub(crate) fn hashed_bytes(&self) -> u64 {
         self.hashed_bytes.load(Ordering::Relaxed)
     }
 
-    pub fn count_hashed(&self, bytes: u64) {
+    pub(crate) fn count_hashed(&self, bytes: u64) {
         self.hashed_bytes.fetch_add(bytes, Ordering::Relaxed);
         telemetry::metrics().vfs_hashed_bytes.inc_by(bytes);
     }
 
     /// Builds the DAG of a changed file. Returns its commit and the new interior nodes.
-    pub fn rebuild_content(
+    pub(crate) fn rebuild_content(
         &self,
         file: &Rebuild<'_>,
         policy_numbers: Vec<u32>,
@@ -272,7 +272,11 @@ impl ContentBuilder {
 
     /// Replaces the policies of `commit`, and updates the copy counts and the replication state
     /// that follow from them.
-    pub fn with_policy(&self, commit: ContentCommit, policy_numbers: Vec<u32>) -> ContentCommit {
+    pub(crate) fn with_policy(
+        &self,
+        commit: ContentCommit,
+        policy_numbers: Vec<u32>,
+    ) -> ContentCommit {
         let policy = self.replicator.policies().of(&policy_numbers);
         let record = ContentRecord {
             min: policy.min,
@@ -319,7 +323,11 @@ impl ContentBuilder {
     }
 
     /// Returns the record of content that was just written.
-    pub fn new_record(&self, policy_numbers: Vec<u32>, content: &NewContent<'_>) -> ContentRecord {
+    pub(crate) fn new_record(
+        &self,
+        policy_numbers: Vec<u32>,
+        content: &NewContent<'_>,
+    ) -> ContentRecord {
         let NewContent { link, blocks, is_all_local, profile } = *content;
         let policy = self.replicator.policies().of(&policy_numbers);
         let now: Timestamp = self.clock.now();
@@ -352,7 +360,7 @@ impl ContentBuilder {
     }
 
     /// Builds the commit that attaches content already in the store to a new inode.
-    pub fn content_commit(
+    pub(crate) fn content_commit(
         &self,
         ino: Ino,
         record: &InodeRecord,

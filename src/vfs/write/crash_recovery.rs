@@ -16,33 +16,33 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use cairnfs_base::runtime::{Clock, failpoint};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Cid, FileKind, Ino, SegmentId, Timestamp};
+use cairnfs_metadata::{
+    Catalog, Chain, Chains, Database, EventKind, Fallbacks, InodeRecord, MetadataError,
+    StagedChain, StagedRecord, StagedRows, Tree, VolumeFacts,
+};
+use cairnfs_replication::{Checkpointer, Replicator, SavedPatches, restore_fallback, unseal};
+use cairnfs_store::{LocalStore, Staging, StoreError};
 use rustix::io::Errno;
 
 use super::awaited::AwaitedChains;
 use super::commit::Committer;
 use super::staged::Flusher;
 use super::stranded::StrandedFiles;
-use crate::metadata::{
-    Catalog, Chain, Chains, Database, EventKind, Fallbacks, InodeRecord, MetadataError,
-    StagedChain, StagedRecord, StagedRows, Tree, VolumeFacts,
-};
-use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback, unseal};
-use crate::runtime::{Clock, failpoint};
-use crate::store::{LocalStore, Staging, StoreError};
-use crate::types::macros::component;
-use crate::types::{Cid, FileKind, Ino, SegmentId, Timestamp};
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::cache::inodes::InodeCache;
-use crate::vfs::cache::kernel::KernelCaches;
-use crate::vfs::cut::capture::Captures;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::{Failures, Node, NodeTable};
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::inodes::Inodes;
+use crate::cache::inodes::InodeCache;
+use crate::cache::kernel::KernelCaches;
+use crate::cut::capture::Captures;
+use crate::error::{Result, VfsError};
+use crate::node::{Failures, Node, NodeTable};
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::read::content::ContentReader;
+use crate::shared::Shared;
 
 /// The treatment of a staging file that is found damaged after a crash.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ enum OnDamage {
 
 component! {
     /// Replays, adopts and rolls back the files that a crash has left uncommitted.
-    pub(crate) struct CrashRecovery(
+    pub struct CrashRecovery(
         shared: &Shared,
         base: &Base,
         flusher: &Arc<Flusher>,
@@ -90,7 +90,7 @@ component! {
 impl CrashRecovery {
     /// Replays every chain whose patches have all been downloaded. The files of the other chains
     /// wait for their missing patches. This needs no backend, and can be repeated after a crash.
-    pub fn replay_patches(&self) -> Result<()> {
+    pub(crate) fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         // List the chains that have local data now, before the replay below adds to them.
         let staged_chains =
@@ -162,7 +162,11 @@ impl CrashRecovery {
     /// Replays the chains that `patches` complete, and lets their files be opened. If `is_final`,
     /// the other waiting files get the patches that exist. Returns the files that have thereby lost
     /// changes.
-    pub fn replay_awaited(&self, patches: &SavedPatches, is_final: bool) -> Result<Vec<Ino>> {
+    pub(crate) fn replay_awaited(
+        &self,
+        patches: &SavedPatches,
+        is_final: bool,
+    ) -> Result<Vec<Ino>> {
         let mut rolled_back = Vec::new();
         for ino in self.awaited.files() {
             if let Some(chain) = self.chains.get(ino) {
@@ -297,7 +301,12 @@ impl CrashRecovery {
 
     /// Applies the saved patches of a chain to a new staging on top of the file's committed
     /// content.
-    pub fn replay_chain(&self, ino: Ino, chain: &Chain, patches: &SavedPatches) -> Result<Staging> {
+    pub(crate) fn replay_chain(
+        &self,
+        ino: Ino,
+        chain: &Chain,
+        patches: &SavedPatches,
+    ) -> Result<Staging> {
         let inode = self.tree.inode(ino)?;
         let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
         let base = self.reader.base_of(&inode, inode.size);
@@ -447,7 +456,7 @@ impl CrashRecovery {
     }
 
     /// Adopts the staged data that a crash left, and queues it for commit.
-    pub fn adopt_staged(&self) -> Result<()> {
+    pub(crate) fn adopt_staged(&self) -> Result<()> {
         let mut repairable = Vec::new();
         if self.checkpointer.has_unread_journal() {
             repairable.extend(self.chains.staged_chains()?.into_iter().map(|found| found.ino));
@@ -604,7 +613,7 @@ fn can_rebuild(chain: &Chain, staged: &StagedRecord, patches: &SavedPatches) -> 
 
 /// The result of [`CrashRecovery::roll_back`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Rollback {
+pub enum Rollback {
     /// The inode has its previous content again, with any later changes that the journal still had.
     Restored,
     /// The journal had all of the lost content.

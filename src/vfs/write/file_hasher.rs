@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::content::{Changed, Link, Zeros};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{Block, Checksum, Cid, Ino, RangeChecksums};
+use cairnfs_metadata::{Catalog, ContentCommit, InodeRecord};
+use cairnfs_store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
 
 use super::commit_queue::CommitQueue;
 use super::content_builder::{BuiltContent, ContentBuilder, NewContent, Rebuild};
 use super::leaf_hashes::{LeafHash, LeafHashes};
 use super::write_behind::{HashedLeaf, LeafHasher};
-use crate::content::{Changed, Link, Zeros};
-use crate::metadata::{Catalog, ContentCommit, InodeRecord};
-use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
-use crate::types::macros::component;
-use crate::types::{Block, Checksum, Cid, Ino, RangeChecksums};
-use crate::vfs::base::Base;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::Result;
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::policies::Policies;
+use crate::error::Result;
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::read::content::ContentReader;
+use crate::shared::Shared;
 
 /// The result of hashing one file.
 pub(super) struct HashedFile {

@@ -11,13 +11,13 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::Ino;
+use cairnfs_store::Unlinked;
 use parking_lot::{Condvar, Mutex};
 
 use super::streaming_upload::RetainedLeaves;
-use crate::runtime::Worker;
-use crate::store::Unlinked;
-use crate::types::Ino;
-use crate::vfs::node::Node;
+use crate::node::Node;
 
 /// Queue capacity, in ranges of leaves. The excess is hashed by the commit.
 const MAX_QUEUED_RANGES: usize = 64;
@@ -29,7 +29,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const MAX_STALL: Duration = Duration::from_secs(1);
 
 /// Consecutive leaves of one file.
-pub(crate) struct LeafRange {
+pub struct LeafRange {
     ino: Ino,
     pub node: Weak<Node>,
     /// The indexes of the leaves within the file.
@@ -178,7 +178,7 @@ impl Shared {
 
 /// The write-behind job queue. Dropping it stops the threads.
 #[derive(Default)]
-pub(crate) struct HashQueue {
+pub struct HashQueue {
     shared: Arc<Shared>,
     /// The hashed leaves that are kept in memory for their upload.
     pub retained: RetainedLeaves,
@@ -194,7 +194,7 @@ impl Drop for HashQueue {
 impl HashQueue {
     /// Frees an unlinked file on a worker thread. If an earlier file is still queued, the caller
     /// frees that one.
-    pub fn free(&self, file: Unlinked) {
+    pub(crate) fn free(&self, file: Unlinked) {
         let previous = self.shared.queue.lock().unlinked.replace(file);
         self.shared.wake.notify_one();
         drop(previous);
@@ -228,7 +228,7 @@ impl HashQueue {
     /// Waits until the leaves that are queued now for the chosen files are hashed, or hashing
     /// stalls. Fewer than `batch_len` are left to the commit, which hashes them in one batch with
     /// the files' last leaves. The caller must not hold the lock of any file.
-    pub fn wait_for_files(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
+    pub(crate) fn wait_for_files(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
         let mut queue = self.shared.queue.lock();
         queue.prioritize(batch_len, &is_chosen);
 

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use cairnfs_base::content::Link;
+use cairnfs_base::types::{RangeChecksums, SegmentId};
+
 use super::streaming_upload::StreamingUpload;
-use crate::content::Link;
-use crate::types::{RangeChecksums, SegmentId};
 
 /// The hash of one leaf, which is valid while the leaf stays in the same generation.
 #[derive(Debug, Clone)]

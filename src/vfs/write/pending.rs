@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 /// The summary of one file's uncommitted changes, or `None` while the file is clean. It changes
 /// only under the write lock of the file's state, except for the flags that the commit timer sets.
 #[derive(Default)]
-pub(crate) struct Pending(Mutex<Option<Changes>>);
+pub struct Pending(Mutex<Option<Changes>>);
 
 /// The age and size of a file's uncommitted changes, and the extent to which they have been saved.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Changes {
+pub struct Changes {
     /// The time of the first change since the last commit.
     pub dirty_since: Instant,
     /// The time from which the age of the changes is counted. It starts as `dirty_since`, and is
@@ -42,7 +42,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    pub fn age(&self, now: Instant) -> Duration {
+    pub(crate) fn age(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.uncommitted_since)
     }
 }
@@ -72,7 +72,7 @@ impl Pending {
         changes.closed = None;
     }
 
-    pub fn is_journaled(&self) -> bool {
+    pub(crate) fn is_journaled(&self) -> bool {
         self.get().is_some_and(|changes| changes.journaled)
     }
 

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{Backoff, Ino};
 use parking_lot::Mutex;
-
-use crate::types::{Backoff, Ino};
 
 /// The delay before a retry, which grows from one second to one minute.
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));

@@ -9,22 +9,23 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Database, StagedRecord, StagedRows};
+use cairnfs_store::{LocalStore, StagedPages, Staging};
+
 use super::hash_queue::HashQueue;
-use crate::metadata::{Database, StagedRecord, StagedRows};
-use crate::runtime::failpoint;
-use crate::store::{LocalStore, StagedPages, Staging};
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::locks::FileLocks;
-use crate::vfs::error::Result;
-use crate::vfs::handle::Handle;
-use crate::vfs::node::Node;
-use crate::vfs::node_state::NodeState;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::locks::FileLocks;
+use crate::error::Result;
+use crate::handle::Handle;
+use crate::node::Node;
+use crate::node_state::NodeState;
+use crate::shared::Shared;
 
 component! {
     /// Flushes staged data and the metadata to the local disk.
-    pub(crate) struct Flusher(shared: &Shared, base: &Base) {
+    pub struct Flusher(shared: &Shared, base: &Base) {
         db: Arc<Database> = Arc::clone(&shared.namespace.db),
         staged_rows: Arc<StagedRows> = Arc::clone(&shared.namespace.staging),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
@@ -36,7 +37,7 @@ component! {
 impl Flusher {
     /// Makes the staging file durable. The file is marked as busy meanwhile, so that `stat` and
     /// `open` use a snapshot of its attributes instead of waiting for its lock.
-    pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<()> {
+    pub(crate) fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         self.locks.mark_busy(node, state);
         let synced = match state.staging_mut() {
             Some(staging) => staging.sync(),
@@ -49,7 +50,7 @@ impl Flusher {
 
     /// Syncs the staging file for an `fsync`. A failure is returned to this handle, and is also
     /// recorded, so that the file's other handles report it later.
-    pub fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<()> {
+    pub(crate) fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<()> {
         let node = &handle.node;
         let synced = self.sync_staging(node, state);
         if let Err(error) = &synced {
@@ -70,7 +71,7 @@ impl Flusher {
 
     /// Runs `persist`, which makes all metadata durable, then removes the staging files that the
     /// metadata no longer references.
-    pub fn persisting<T>(&self, persist: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn persisting<T>(&self, persist: impl FnOnce() -> Result<T>) -> Result<T> {
         // Decide before the flush, which then makes the absence of each reference durable.
         let mut unreferenced = Vec::new();
         for aside in self.store.take_aside() {
@@ -111,7 +112,7 @@ impl Flusher {
     }
 
     /// Writes the file's staged record to the metadata.
-    pub fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<()> {
+    pub(crate) fn record_staged(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         let ino = node.ino;
         let base = state.record().content;
         let mtime = state.record().mtime;

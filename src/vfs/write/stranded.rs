@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use cairnfs_base::types::Ino;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::types::Ino;
-use crate::vfs::error::{Result, VfsError};
+use crate::error::{Result, VfsError};
 
 /// Remembers whether there is stranded data, and which damaged files must not be opened.
 #[derive(Default)]
-pub(crate) struct StrandedFiles {
+pub struct StrandedFiles {
     /// A scan has found no stranded data. Only a crash can create more, so no further scan is
     /// needed.
     is_known_empty: AtomicBool,
@@ -26,7 +26,7 @@ pub(crate) struct StrandedFiles {
 impl StrandedFiles {
     /// Returns whether there is stranded data, as determined by `scan`. Once a scan has found none,
     /// later calls return false without scanning.
-    pub fn has_stranded_data(&self, scan: impl FnOnce() -> Result<bool>) -> Result<bool> {
+    pub(crate) fn has_stranded_data(&self, scan: impl FnOnce() -> Result<bool>) -> Result<bool> {
         if self.is_known_empty.load(Ordering::Relaxed) {
             return Ok(false);
         }
@@ -50,7 +50,7 @@ impl StrandedFiles {
 
     /// Fails with `EIO` if the file `ino` is held. `None` checks the whole volume, and fails if any
     /// file is held.
-    pub fn refuse_held(&self, ino: Option<Ino>) -> Result<()> {
+    pub(crate) fn refuse_held(&self, ino: Option<Ino>) -> Result<()> {
         let held = self.held.lock();
         let is_held = match ino {
             Some(ino) => held.contains(&ino),

@@ -9,22 +9,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-
-use crate::backends::{BackendError, ErrorKind, Leaves, Source};
-use crate::content::Link;
-use crate::store::LeafReader;
-use crate::types::{Checksum, Cid};
+use cairnfs_backends::{BackendError, ErrorKind, Leaves, Source};
+use cairnfs_base::content::Link;
+use cairnfs_base::types::{Checksum, Cid};
+use cairnfs_store::LeafReader;
 
 /// Leaves per upload run. The leaves of a run share their syncs at a backend.
 pub(crate) const RUN_LEAVES: usize = 32;
 
 /// Counts the hashed leaves that stay in memory until they are uploaded.
 #[derive(Default)]
-pub(crate) struct RetainedLeaves(Arc<AtomicU64>);
+pub struct RetainedLeaves(Arc<AtomicU64>);
 
 /// The bytes of a leaf as they were hashed. They count towards [`RetainedLeaves`] until this is
 /// dropped.
-pub(crate) struct RetainedLeaf {
+pub struct RetainedLeaf {
     data: Bytes,
     total: Arc<AtomicU64>,
 }

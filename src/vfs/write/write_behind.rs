@@ -12,25 +12,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairnfs_base::content::{Link, Zeros, encode_leaves};
+use cairnfs_base::runtime::buffers::Buffer;
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{RangeChecksums, SegmentId, sha256};
+use cairnfs_replication::{Level, Policy, Replicator, WaitOn};
+use cairnfs_store::{LeafReader, Staging};
 
 use super::content_builder::ContentBuilder;
 use super::hash_queue::{HashQueue, LeafRange};
 use super::leaf_hashes::LeafHash;
 use super::streaming_upload::StagedLeaf;
-use crate::content::{Link, Zeros, encode_leaves};
-use crate::replication::{Level, Policy, Replicator, WaitOn};
-use crate::runtime::buffers::Buffer;
-use crate::store::{LeafReader, Staging};
-use crate::types::macros::component;
-use crate::types::{RangeChecksums, SegmentId, sha256};
-use crate::vfs::base::Base;
-use crate::vfs::base::budget::DirtyBudget;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::node::Node;
-use crate::vfs::node_state::NodeState;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::shared::Shared;
+use crate::base::Base;
+use crate::base::budget::DirtyBudget;
+use crate::base::policies::Policies;
+use crate::error::{Result, VfsError};
+use crate::node::Node;
+use crate::node_state::NodeState;
+use crate::options::VfsOptions;
+use crate::shared::Shared;
 
 /// Number of consecutive leaves that make a long stream. Leaves this far behind the writer are
 /// assumed to be on disk.
@@ -61,7 +61,7 @@ pub(crate) struct HashedLeaf {
 
 component! {
     /// Hashes staged leaves, behind a writer or for a commit.
-    pub(crate) struct LeafHasher(shared: &Shared, base: &Base, builder: &Arc<ContentBuilder>) {
+    pub struct LeafHasher(shared: &Shared, base: &Base, builder: &Arc<ContentBuilder>) {
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
@@ -74,7 +74,7 @@ component! {
 
 impl LeafHasher {
     /// Returns how many leaves a thread hashes at once.
-    pub fn hash_batch_len(&self) -> usize {
+    pub(crate) fn hash_batch_len(&self) -> usize {
         let leaf_size = self.options.profile.chunk_size as usize;
         let bytes_per_thread =
             self.options.commit_bytes as usize / self.options.hash_threads.max(1);
@@ -95,7 +95,13 @@ impl LeafHasher {
 
     /// Queues the leaves that a write completed for hashing, if a caller will wait for their hashes
     /// or they belong to a long stream.
-    pub fn note_written(&self, node: &Arc<Node>, state: &mut NodeState, start: u64, len: u64) {
+    pub(crate) fn note_written(
+        &self,
+        node: &Arc<Node>,
+        state: &mut NodeState,
+        start: u64,
+        len: u64,
+    ) {
         let is_sequential = state.hashes().sequential_range.end == start;
         let run_start = if is_sequential { state.hashes().sequential_range.start } else { start };
         debug_assert!(run_start <= start, "a run of writes ends before it starts");
@@ -237,7 +243,7 @@ impl LeafHasher {
 
     /// Hashes the `dirty` leaves that have no valid entry in `cached_hashes`, in parallel when
     /// there are many. Returns all of them in order.
-    pub fn hash_leaves(
+    pub(crate) fn hash_leaves(
         &self,
         staging: &Staging,
         dirty: &[u64],
@@ -265,7 +271,7 @@ impl LeafHasher {
         let parts: Vec<_> = unhashed.chunks(part_len).collect();
         let hashed = match parts.as_slice() {
             [only] => vec![hash_part(only)],
-            parts => crate::runtime::in_parallel(parts, hash_part),
+            parts => cairnfs_base::runtime::in_parallel(parts, hash_part),
         };
         for part in hashed {
             leaves.extend(part?.into_iter().flatten());

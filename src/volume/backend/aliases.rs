@@ -9,22 +9,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::{Backend, BackendError, BackendSpec};
+use cairnfs_backends::{Backend, BackendError, BackendSpec};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{BackendId, Timestamp, cid};
+use cairnfs_metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
+use cairnfs_replication::machine::plus;
+
 use crate::config::{Config, Settings};
-use crate::metadata::{BackendRecord, CopyRecord, EventKind, EventRecord, Namespace};
-use crate::replication::machine::plus;
-use crate::runtime::Bridge;
-use crate::types::error::{Result, failed};
-use crate::types::{BackendId, Timestamp, cid};
 
 const PROBE_DEADLINE: Duration = Duration::from_secs(15);
 
 /// An open backend and its configuration.
-pub(crate) type Opened<'a> = (&'a BackendSpec, &'a Arc<dyn Backend>);
+pub type Opened<'a> = (&'a BackendSpec, &'a Arc<dyn Backend>);
 
 /// Returns whether two backends are the same storage, or `None` if they share a marker id and the
 /// write probe is impossible or fails.
-pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<bool> {
+pub fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<bool> {
     let (first_spec, first) = a;
     let (second_spec, second) = b;
     let foreign_layout = first_spec.options().as_is || second_spec.options().as_is;

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::open::open_with_keys;
-use crate::backends::{
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::open::open_with_keys;
+use cairnfs_backends::{
     Backend, BackendError, BackendSpec, ErrorKind, marker_at, overlaps, refuse_overlap, wrap,
 };
-use crate::runtime::progress::unless_stalled_blocking;
-use crate::types::error::{Result, failed, usage};
+use cairnfs_base::runtime::progress::unless_stalled_blocking;
+use cairnfs_base::types::error::{Result, failed, usage};
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(5);
@@ -28,10 +28,7 @@ pub(crate) const PACK_INDEX_DIR: &str = "places";
 
 /// Parses `urls` and returns `existing` plus the new backends, each with a unique id. Duplicate
 /// URLs are skipped.
-pub(crate) fn parse_backends(
-    urls: &[String],
-    existing: &[BackendSpec],
-) -> Result<Vec<BackendSpec>> {
+pub fn parse_backends(urls: &[String], existing: &[BackendSpec]) -> Result<Vec<BackendSpec>> {
     let mut specs = existing.to_vec();
     for url in urls {
         let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
@@ -45,7 +42,7 @@ pub(crate) fn parse_backends(
 
 /// Fails if the directory of the backend `new` lies inside that of one of the `others`, or around
 /// it. Whatever removes the outer directory would take both copies.
-pub(crate) fn refuse_nesting(new: &BackendSpec, others: &[BackendSpec]) -> Result<()> {
+pub fn refuse_nesting(new: &BackendSpec, others: &[BackendSpec]) -> Result<()> {
     let Some(path) = storage_directory(new) else { return Ok(()) };
     if others.iter().any(|other| other.is_same_backend(new)) {
         return Ok(());
@@ -102,7 +99,7 @@ fn are_nested(new: &Path, old: &Path) -> Option<bool> {
 ///
 /// # Errors
 /// `Usage` for an overlap, an invalid path, or a new backend whose parent directory is missing.
-pub(crate) fn open_backend(
+pub fn open_backend(
     spec: &BackendSpec,
     volume: &Path,
     mountpoint: Option<&Path>,

@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::replication::Registry;
-use crate::replication::machine::SharedDisks;
-use crate::runtime::Medium;
-use crate::types::BackendId;
+use cairnfs_base::runtime::Medium;
+use cairnfs_base::types::BackendId;
+use cairnfs_replication::Registry;
+use cairnfs_replication::machine::SharedDisks;
 
 /// Returns the physical disks that hold a location's data. A backend in memory has none. If the
 /// user has named the failure domain, or `path` is unknown, the domain is taken as one disk.
-pub(crate) fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
+pub fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
     let domain_as_disk = Medium { disks: [domain.to_owned()].into(), opaque: None };
     // The default domain of a filesystem has the form `device:MAJOR:MINOR`.
     let Some(device) = domain.strip_prefix("device:") else { return domain_as_disk };

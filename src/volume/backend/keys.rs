@@ -6,25 +6,25 @@
 
 use std::time::Duration;
 
-use crate::backends::encryption::credential::Credential;
-use crate::backends::encryption::key_file::KeyFiles;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::keyring::Slot;
-use crate::backends::encryption::merge::Evidence;
-use crate::backends::encryption::open::Plain;
-use crate::backends::encryption::passphrase::Passphrase;
-use crate::backends::encryption::state::StateFile;
-use crate::backends::open::open_plain;
-use crate::backends::{BackendError, BackendSpec, ErrorKind};
-use crate::runtime::Bridge;
-use crate::runtime::progress::unless_stalled_blocking;
-use crate::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_backends::encryption::credential::Credential;
+use cairnfs_backends::encryption::key_file::KeyFiles;
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::keyring::Slot;
+use cairnfs_backends::encryption::merge::Evidence;
+use cairnfs_backends::encryption::open::Plain;
+use cairnfs_backends::encryption::passphrase::Passphrase;
+use cairnfs_backends::encryption::state::StateFile;
+use cairnfs_backends::open::open_plain;
+use cairnfs_backends::{BackendError, BackendSpec, ErrorKind};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::runtime::progress::unless_stalled_blocking;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
 
 /// Timeout for opening a backend and reading or writing its key files.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// A function that asks for a passphrase or a key. It returns `None` if the user has none to give.
-pub(crate) type CredentialPrompt<'a> = &'a dyn Fn() -> Result<Option<Credential>>;
+pub type CredentialPrompt<'a> = &'a dyn Fn() -> Result<Option<Credential>>;
 
 /// Takes the credential from the environment.
 pub(crate) fn from_environment() -> Result<Option<Credential>> {
@@ -34,7 +34,7 @@ pub(crate) fn from_environment() -> Result<Option<Credential>> {
 }
 
 /// Converts an error about keys. A wrong passphrase is a usage error.
-pub(crate) fn key_failure(error: BackendError) -> Error {
+pub fn key_failure(error: BackendError) -> Error {
     let code = match error.kind {
         ErrorKind::Invalid | ErrorKind::Denied => ErrorCode::Usage,
         ErrorKind::NotFound => ErrorCode::NotFound,
@@ -72,7 +72,7 @@ fn with_storage<T: Send + 'static>(
 }
 
 /// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.
-pub(crate) fn key_files(spec: &BackendSpec) -> Result<KeyFiles, BackendError> {
+pub fn key_files(spec: &BackendSpec) -> Result<KeyFiles, BackendError> {
     with_storage(spec.read_only(), IfMissing::Fail, async |plain| plain.key_files().await)
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn set_up(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendE
 }
 
 /// Starts to encrypt an existing backend, unless it is encrypted.
-pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendError> {
+pub fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<(), BackendError> {
     let state = StateFile::new(keys.clone(), &spec.url);
     let convert = true;
     with_storage(spec.clone(), IfMissing::Fail, async move |plain| {
@@ -103,7 +103,7 @@ pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<()
 ///
 /// Returns the slots that were dropped when the keyring was merged with the local one, or `None` if
 /// the user has no credential.
-pub(crate) fn unlock(
+pub fn unlock(
     files: &KeyFiles,
     keys: &KeyStore,
     prompt: CredentialPrompt<'_>,
@@ -119,7 +119,7 @@ pub(crate) fn unlock(
 }
 
 /// The error for a command that needs a credential and has none.
-pub(crate) fn credential_needed() -> Error {
+pub fn credential_needed() -> Error {
     usage("the backend is encrypted, and needs its passphrase or a key").with_hint(
         "set CAIRN_PASSPHRASE, or use --passphrase-file, --passphrase-command or --identity",
     )

@@ -8,27 +8,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backends::BackendSpec;
-use crate::config::Config;
-use crate::metadata::{EventKind, Namespace};
-use crate::replication::{
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::{Bridge, failpoint};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{BackendId, VolumeId};
+use cairnfs_metadata::{EventKind, Namespace};
+use cairnfs_replication::{
     AlarmKind, BackendList, Checkpointer, Events, Registry, Tombstone, WHOLE_POINT_ALARM,
 };
-use crate::runtime::{Bridge, failpoint};
-use crate::types::error::{Result, failed};
-use crate::types::{BackendId, VolumeId};
-use crate::volume::handle::Volume;
+
+use crate::config::Config;
+use crate::handle::Volume;
 
 const TOMBSTONE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Returns the backends' URLs by id, without their sources of credentials.
-pub(crate) fn public_urls(specs: &[BackendSpec]) -> BTreeMap<String, String> {
+pub fn public_urls(specs: &[BackendSpec]) -> BTreeMap<String, String> {
     specs.iter().map(|spec| (spec.id.to_string(), spec.without_auth().url)).collect()
 }
 
 /// The components needed to remove a backend. They stay open until this value is dropped.
-pub(crate) struct Membership {
-    pub(crate) dir: PathBuf,
+pub struct Membership {
+    pub dir: PathBuf,
     pub namespace: Arc<Namespace>,
     pub registry: Arc<Registry>,
     pub events: Events,
@@ -95,7 +96,7 @@ impl Membership {
 }
 
 /// Durably deletes the replica records and the state of backend `id`.
-pub(crate) fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
+pub fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
     // `whole` tracks the newest restore point of which each backend has all the data.
     namespace.whole.forget(id).map_err(failed)?;
     let is_draining = false;

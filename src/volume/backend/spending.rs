@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::metadata::Namespace;
-use crate::replication::Registry;
-use crate::replication::machine::MonthlyUsage;
-use crate::types::BackendId;
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::Registry;
+use cairnfs_replication::machine::MonthlyUsage;
 
 /// The current month's usage, by backend.
 pub(crate) type Spending = BTreeMap<BackendId, MonthlyUsage>;

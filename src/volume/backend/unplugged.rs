@@ -3,15 +3,16 @@
 
 use std::cmp::Reverse;
 
-use crate::backends::{BackendSpec, Removable};
-use crate::metadata::Namespace;
+use cairnfs_backends::{BackendSpec, Removable};
+use cairnfs_base::types::{Suggestion, counted, printable};
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::{Registry, rough};
+
 use crate::protocol::operations::status::safety::UnpluggedDisk;
-use crate::replication::{Registry, rough};
-use crate::types::{Suggestion, counted, printable};
 
 /// Returns the unplugged disks, the one with the longest absence first. Their missing files are
 /// taken from counters, without a scan.
-pub(crate) fn disks(registry: &Registry, namespace: &Namespace) -> Vec<UnpluggedDisk> {
+pub fn disks(registry: &Registry, namespace: &Namespace) -> Vec<UnpluggedDisk> {
     let specs = registry.specs();
     let mut disks: Vec<_> =
         specs.iter().filter_map(|spec| describe(spec, registry, namespace)).collect();

@@ -6,20 +6,20 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Error, Result, failed};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::operations::status::cluster::ClusterRole;
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Error, Result, failed};
 
 /// The subdirectory with a node's cluster state. Only a volume that has been mounted in a cluster
 /// has it.
-pub(crate) const NODE_FOLDER: &str = "cluster";
+pub const NODE_FOLDER: &str = "cluster";
 const FILE: &str = "mount.json";
 
 /// The options with which a node joins its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RememberedCluster {
+pub struct RememberedCluster {
     /// The cluster's URL. It names the sources of credentials, and holds no secret.
     pub url: String,
     pub role: ClusterRole,

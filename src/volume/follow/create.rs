@@ -5,24 +5,25 @@
 
 use std::path::Path;
 
-use crate::backends::BackendSpec;
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::{Clock, SystemClock, if_exists};
+use cairnfs_base::types::error::{Result, failed, not_found, usage};
+use cairnfs_replication::{Follower, PATCH_FILE, load_head};
+
+use crate::backend::keys::CredentialPrompt;
 use crate::config::{Config, LocalChange, LocalRole, Settings};
-use crate::replication::{Follower, PATCH_FILE, load_head};
-use crate::runtime::{Clock, SystemClock, if_exists};
-use crate::types::error::{Result, failed, not_found, usage};
-use crate::volume::backend::keys::CredentialPrompt;
-use crate::volume::create::{prepare_folder, write_settings};
-use crate::volume::identity::{Identity, Lock};
-use crate::volume::options::{RecoverOptions, check_local};
-use crate::volume::rebuild::new_namespace;
-use crate::volume::recovery::Discovered;
-use crate::volume::recovery::unfinished::empty_on_failure;
+use crate::create::{prepare_folder, write_settings};
+use crate::identity::{Identity, Lock};
+use crate::options::{RecoverOptions, check_local};
+use crate::rebuild::new_namespace;
+use crate::recovery::Discovered;
+use crate::recovery::unfinished::empty_on_failure;
 
 /// Creates a follower's folder from the newest checkpoint. Its local store is a cache by default.
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no checkpoint.
-pub(crate) fn create_follower(
+pub fn create_follower(
     dir: &Path,
     options: &RecoverOptions,
     prompt: CredentialPrompt<'_>,
@@ -83,10 +84,7 @@ fn load_follower(
 ///
 /// # Errors
 /// `Usage` for a URL that is not one of the volume's backends.
-pub(crate) fn set_credentials<'u>(
-    dir: &Path,
-    urls: impl IntoIterator<Item = &'u String>,
-) -> Result<()> {
+pub fn set_credentials<'u>(dir: &Path, urls: impl IntoIterator<Item = &'u String>) -> Result<()> {
     let before = Settings::load(dir).map_err(usage)?.config.backends;
     let mut specs = before.clone();
     for url in urls {

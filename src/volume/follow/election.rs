@@ -8,13 +8,13 @@
 
 use std::time::Duration;
 
-use crate::backends::BackendSpec;
-use crate::backends::journal::vote::Term;
-use crate::metadata::Namespace;
-use crate::replication::voting::{Ballot, Election};
-use crate::replication::{BackendNote, Ownership, Registry, Survey, Tombstone};
-use crate::types::BackendId;
-use crate::types::error::{Error, ErrorCode, Result, busy, failed};
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::journal::vote::Term;
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed};
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::voting::{Ballot, Election};
+use cairnfs_replication::{BackendNote, Ownership, Registry, Survey, Tombstone};
 
 /// The basis on which a new leader may take over.
 pub(crate) enum Quorum {

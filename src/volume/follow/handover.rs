@@ -7,19 +7,20 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::{Backend, BackendSpec, wrap};
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::{BackendId, counted};
+use cairnfs_replication::voting::Ballot;
+use cairnfs_replication::{Follower, Reading, Relation, Survey, preserve, relation_to_backends};
+
 use super::election::{require_backends, require_quorum};
-use crate::backends::{Backend, BackendSpec, wrap};
-use crate::replication::voting::Ballot;
-use crate::replication::{Follower, Reading, Relation, Survey, preserve, relation_to_backends};
-use crate::runtime::Worker;
-use crate::types::error::{Error, ErrorCode, Result, failed};
-use crate::types::{BackendId, counted};
-use crate::volume::backend::connect::open_backend;
-use crate::volume::backend::spending;
-use crate::volume::handle::Volume;
-use crate::volume::safety::{Assessor, add_backlog};
-use crate::volume::startup::{Handover, RunningFollower, SURVEY_DEADLINE};
-use crate::volume::workers::metrics_history;
+use crate::backend::connect::open_backend;
+use crate::backend::spending;
+use crate::handle::Volume;
+use crate::safety::{Assessor, add_backlog};
+use crate::startup::{Handover, RunningFollower, SURVEY_DEADLINE};
+use crate::workers::metrics_history;
 
 /// The time that each step of a planned handover waits for uploads.
 const UPLOAD_DEADLINE: Duration = Duration::from_secs(20);
@@ -30,13 +31,13 @@ const READ_DEADLINE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the error for a planned handover that the leader has abandoned because of `cause`.
-pub(crate) fn refusal_to_hand_over(cause: &str) -> Error {
+pub fn refusal_to_hand_over(cause: &str) -> Error {
     Error::new(ErrorCode::Degraded, format!("the leader keeps its role: {cause}"))
         .with_hint("check the status of its volume, on that machine")
 }
 
 /// The result of comparing a standby's tree with the backends.
-pub(crate) enum Standing {
+pub enum Standing {
     /// The standby has every change that the backends have, so it may lead.
     Current,
     /// Another node has written since, and the standby's tree may be replaced. If the standby had
@@ -46,7 +47,8 @@ pub(crate) enum Standing {
 
 impl Volume {
     /// Returns the parts that the next session shares with this one.
-    pub(crate) fn handover(&self) -> Handover {
+    #[doc(hidden)]
+    pub fn handover(&self) -> Handover {
         Handover {
             namespace: Arc::clone(&self.namespace),
             store: Arc::clone(&self.store),
@@ -66,7 +68,8 @@ impl Volume {
     ///
     /// - the storage nodes (other Cairn processes) that are not open or have missed a heartbeat;
     /// - all other kinds of backend, unless `force` is set.
-    pub(crate) fn dispensable_backends(&self, force: bool) -> Vec<BackendId> {
+    #[doc(hidden)]
+    pub fn dispensable_backends(&self, force: bool) -> Vec<BackendId> {
         let voting = &self.registry.voting;
         let is_dispensable = |spec: &BackendSpec| {
             if spec.is_storage_node() {
@@ -123,7 +126,8 @@ impl Volume {
     ///
     /// # Errors
     /// `Degraded` if this node could not lead, because a backend is unreachable.
-    pub(crate) fn check_backends(&self, force: bool) -> Result<u64> {
+    #[doc(hidden)]
+    pub fn check_backends(&self, force: bool) -> Result<u64> {
         let survey = self.survey(force, Reading::Claims)?;
         let ballot = Ballot::read(&survey, &self.registry.voting);
         require_quorum(&ballot, &survey, &self.registry.specs(), force)
@@ -143,7 +147,8 @@ impl Volume {
     }
 
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
-    pub(crate) fn compare_standby(&self) -> Result<Standing> {
+    #[doc(hidden)]
+    pub fn compare_standby(&self) -> Result<Standing> {
         let force = false;
         let mut survey = self.survey(force, Reading::Everything)?;
         // With voters, compare only with those that have every acknowledged write.
@@ -223,14 +228,16 @@ impl Volume {
     }
 
     /// Returns the number of files that no backend has a copy of.
-    pub(crate) fn local_only_files(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn local_only_files(&self) -> u64 {
         let coverage = self.namespace.holdings.coverage();
         coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))
     }
 
     /// Stops a leader's writes, and waits until the backends have all of them. After a failure,
     /// writes continue.
-    pub(crate) fn flush_for_successor(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn flush_for_successor(&self) -> Result<()> {
         if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
             return Err(refusal_to_hand_over("its uploads are too far behind"));
         }
@@ -267,7 +274,8 @@ impl Volume {
 
     /// Stops everything that changes the tree or the local store, so that another session can
     /// start. Reads continue.
-    pub(crate) fn quiesce(&self) {
+    #[doc(hidden)]
+    pub fn quiesce(&self) {
         self.vfs.set_frozen(true);
         if self.shutdown.is_triggered() {
             return;
@@ -295,7 +303,8 @@ impl Volume {
     }
 
     /// Ends a quiesced session that the next one has replaced.
-    pub(crate) fn retire(&self) {
+    #[doc(hidden)]
+    pub fn retire(&self) {
         debug_assert!(self.shutdown.is_triggered(), "the session was not quiesced");
         self.wait_until(READ_DEADLINE, || !self.replicator.is_downloading());
         self.vfs.retire();

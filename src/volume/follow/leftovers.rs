@@ -11,11 +11,12 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Ino, WriterId};
+use cairnfs_replication::{Conflict, Level, Policy, Quorum, Survey};
+
 use super::election::require_backends;
-use crate::replication::{Conflict, Level, Policy, Quorum, Survey};
-use crate::types::error::{Result, failed};
-use crate::types::{Ino, WriterId};
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 /// This file exists only while the backends have every change that the leader has acknowledged.
 const MARKER: &str = "cluster/replicated";
@@ -53,7 +54,7 @@ fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
 
 /// Creates or removes a leader's marker, according to whether the backends have every acknowledged
 /// change. `is_freshly_loaded` means that the leader's tree has just been loaded from the backends.
-pub(crate) fn update_marker(volume: &Volume, is_freshly_loaded: bool) -> Result<()> {
+pub fn update_marker(volume: &Volume, is_freshly_loaded: bool) -> Result<()> {
     // Without a writable backend, nothing is acknowledged.
     let has_no_available_backend = || {
         let locations = volume.registry.locations();
@@ -107,7 +108,7 @@ pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<boo
 
 /// Returns the oldest leftover if it should be discarded, because it is older than the grace period
 /// of garbage collection or there are more than [`MAX_LEFTOVERS`].
-pub(crate) fn expired(volume: &Volume) -> Option<Conflict> {
+pub fn expired(volume: &Volume) -> Option<Conflict> {
     let diverged = volume.checkpointer.diverged_heads();
     // Discarding a leftover would also resolve a conflict that is its ancestor.
     if !diverged.iter().all(|conflict| conflict.is_leftover) {

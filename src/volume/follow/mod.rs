@@ -8,11 +8,11 @@
 //! node could accept writes, and `leftovers` deals with the changes of a former leader that its
 //! successor lacks.
 
-pub(crate) mod cluster;
-pub(crate) mod create;
+pub mod cluster;
+pub mod create;
 pub(crate) mod election;
-pub(crate) mod handover;
-pub(crate) mod leftovers;
+pub mod handover;
+pub mod leftovers;
 mod readiness;
-pub(crate) mod settings;
+pub mod settings;
 mod tail;

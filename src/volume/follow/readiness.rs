@@ -3,21 +3,23 @@
 //! An *obstacle* is a reason why it cannot, worded as a clause for the user in which "it" is the
 //! node. The functions that look for one return `None` if there is none.
 
-use crate::replication::machine::{Candidate, DomainSet};
-use crate::replication::voting::{Election, MIN_VOTERS};
-use crate::replication::{BackendState, cause_and_hint};
-use crate::store::StoreError;
-use crate::types::BackendId;
-use crate::types::error::{Result, failed};
-use crate::volume::handle::Volume;
-use crate::volume::safety::{following, stale_cause};
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_replication::machine::{Candidate, DomainSet};
+use cairnfs_replication::voting::{Election, MIN_VOTERS};
+use cairnfs_replication::{BackendState, cause_and_hint};
+use cairnfs_store::StoreError;
+
+use crate::handle::Volume;
+use crate::safety::{following, stale_cause};
 
 /// A node counts as full if it has less free space than this beyond its disk's reserve.
 const MIN_FREE_BYTES: u64 = 2 << 20;
 
 impl Volume {
     /// Returns why this node's block store or metadata engine would refuse a write.
-    pub(crate) fn disk_obstacle(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn disk_obstacle(&self) -> Option<String> {
         // This checks only the present free space, without writes that are accepted but not stored.
         let owed_bytes = 0;
         let store_check =
@@ -30,14 +32,16 @@ impl Volume {
     }
 
     /// Returns whether all backends respond to this leader, but none accepts its writes.
-    pub(crate) fn is_refused_by_backends(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_refused_by_backends(&self) -> bool {
         let statuses = self.registry.statuses();
         statuses.iter().all(|status| status.state == BackendState::ReadOnly)
             && statuses.iter().any(|status| !status.last_error.is_empty())
     }
 
     /// Fails unless this node could write to each backend.
-    pub(crate) fn probe_writes(&self) -> Result<()> {
+    #[doc(hidden)]
+    pub fn probe_writes(&self) -> Result<()> {
         for spec in self.registry.specs().iter().filter(|spec| !spec.is_read_only()) {
             let backend = self.open_for_writing(spec)?;
             if backend.capabilities().read_only {
@@ -54,7 +58,8 @@ impl Volume {
     }
 
     /// Returns why this node could not make the copies that the policy requires.
-    pub(crate) fn policy_obstacle(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn policy_obstacle(&self) -> Option<String> {
         let policy = self.policy_in_effect();
         let is_writable = |location: &Candidate| self.may_write_to(&location.id);
         let copies =
@@ -76,7 +81,8 @@ impl Volume {
 
     /// Returns the election that this node could hold now among the voting stores that it reaches,
     /// leaving out `lost_store`. Returns `None` if no voters decide who leads.
-    pub(crate) fn possible_election(&self, lost_store: Option<&BackendId>) -> Option<Election> {
+    #[doc(hidden)]
+    pub fn possible_election(&self, lost_store: Option<&BackendId>) -> Option<Election> {
         let is_forced = false;
         let absent_backends = self.dispensable_backends(is_forced);
         // A store is identified by the unique ID in its marker file.
@@ -136,7 +142,8 @@ impl Volume {
     }
 
     /// Returns why this session's tree may lack changes that the writer has acknowledged.
-    pub(crate) fn staleness(&self) -> Option<String> {
+    #[doc(hidden)]
+    pub fn staleness(&self) -> Option<String> {
         match self.follower.as_deref() {
             Some(follower) => stale_cause(&following(follower)).cloned(),
             None => self.registry.is_passive().then(|| "it follows no leader yet".to_owned()),
@@ -145,7 +152,8 @@ impl Volume {
 
     /// Returns why a failover to this node would not restore writes. `lost_store` is the store that
     /// would fail together with the leader. This uses only known state, and sends no request.
-    pub(crate) fn failover_obstacle(&self, lost_store: Option<&BackendId>) -> Option<String> {
+    #[doc(hidden)]
+    pub fn failover_obstacle(&self, lost_store: Option<&BackendId>) -> Option<String> {
         let following = self.follower.as_deref().map(following);
         self.backend_obstacle(lost_store)
             .or_else(|| self.policy_obstacle())

@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::backends::BackendSpec;
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_replication::Policy;
+
 use crate::config::{Config, Settings};
-use crate::metadata::checkpoint::Manifest;
-use crate::replication::Policy;
-use crate::types::BackendId;
-use crate::types::error::{Result, failed};
 
 /// Updates `cairn.toml` in `dir` from `manifest`, and returns the new configuration. A backend that
 /// this machine already knows keeps its URL.
@@ -78,9 +79,7 @@ fn merge_backends(
 
 /// Parses the writer's list of backends, skipping invalid IDs. The sources of credentials are
 /// removed, because another machine must not choose which secrets this one sends.
-pub(crate) fn listed_backends(
-    urls: &BTreeMap<String, String>,
-) -> impl Iterator<Item = BackendSpec> {
+pub fn listed_backends(urls: &BTreeMap<String, String>) -> impl Iterator<Item = BackendSpec> {
     urls.iter().filter_map(|(id, url)| {
         Some(BackendSpec { id: id.parse().ok()?, url: url.clone() }.without_auth())
     })

@@ -10,20 +10,21 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::settings::{adopt_settings, listed_backends};
-use crate::backends::peer::members::node_of;
-use crate::backends::{BackendError, BackendSpec, ErrorKind};
-use crate::config::Config;
-use crate::metadata::BackendRecord;
-use crate::replication::voting::Ballot;
-use crate::replication::{
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_backends::{BackendError, BackendSpec, ErrorKind};
+use cairnfs_base::runtime::{Worker, in_parallel};
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::BackendRecord;
+use cairnfs_replication::voting::Ballot;
+use cairnfs_replication::{
     BackendList, Head, Poll, ReplicationError, Scope, Survey, Tombstone, Watermark,
 };
-use crate::runtime::{Worker, in_parallel};
-use crate::types::BackendId;
-use crate::types::error::{Result, failed};
-use crate::volume::handle::Volume;
-use crate::volume::startup::{Intent, SURVEY_DEADLINE};
+
+use super::settings::{adopt_settings, listed_backends};
+use crate::config::Config;
+use crate::handle::Volume;
+use crate::startup::{Intent, SURVEY_DEADLINE};
 
 impl Volume {
     /// Prepares a follower's new session. With [`Intent::Follow`], also tries to update its tree.
@@ -101,7 +102,8 @@ impl Volume {
 
     /// Applies the writer's new changes. Returns whether the tree then has every change that the
     /// reachable backends had at the time of the call.
-    pub(crate) fn catch_up(&self) -> Result<bool> {
+    #[doc(hidden)]
+    pub fn catch_up(&self) -> Result<bool> {
         let watermark = match self.watermark() {
             Ok(watermark) => watermark,
             Err(error) => {
@@ -181,7 +183,8 @@ impl Volume {
     }
 
     /// Opens the stores of the cluster's nodes, which admit this node once it has registered.
-    pub(crate) fn open_node_stores(&self) {
+    #[doc(hidden)]
+    pub fn open_node_stores(&self) {
         let mut specs = self.registry.specs();
         specs.retain(|spec| node_of(&spec.url).is_some());
         in_parallel(&specs, |spec| self.replicator.probe_now(&spec.id));
@@ -220,13 +223,15 @@ impl Volume {
 
     /// Returns whether this tree's last checkpoint is older than the writer's checkpoint
     /// `sequence`.
-    pub(crate) fn is_before(&self, sequence: u64) -> bool {
+    #[doc(hidden)]
+    pub fn is_before(&self, sequence: u64) -> bool {
         self.checkpointer.newest().is_none_or(|(manifest, _)| manifest.sequence < sequence)
     }
 
     /// Adds the backends in `list` that this node has missed, and replaces those whose ids were
     /// reused. The writer's next checkpoint removes the obsolete ones.
-    pub(crate) fn merge_backend_list(&self, list: &BackendList) -> Result<()> {
+    #[doc(hidden)]
+    pub fn merge_backend_list(&self, list: &BackendList) -> Result<()> {
         let _membership_lock = self.registry.arrange();
         let newest_seen = self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed);
         if newest_seen > list.sequence {

@@ -15,13 +15,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::runtime::{Directory, Mount, Reopened, descriptor_path, is_closed, replace_file};
+use cairnfs_base::types::named_path;
 use serde::{Deserialize, Serialize};
 
 use super::beside::name_for;
 use super::memory::remembered;
-use crate::runtime::{Directory, Mount, Reopened, descriptor_path, is_closed, replace_file};
-use crate::types::named_path;
-use crate::volume::identity::{ADOPTION_RECORD, ADOPTION_RECORD_MODE, Identity};
+use crate::identity::{ADOPTION_RECORD, ADOPTION_RECORD_MODE, Identity};
 
 /// The mode of a closed directory, which denies all access.
 const CLOSED_MODE: u32 = 0o000;
@@ -32,7 +32,7 @@ const MAX_SAMPLED_ENTRIES: usize = 256;
 
 /// The path and identity of an adopted folder, stored in `folder.json`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AdoptedFolder {
+pub struct AdoptedFolder {
     path: OsString,
     /// The inode number. Together with `created`, it identifies the directory after a rename.
     inode: u64,
@@ -59,7 +59,7 @@ impl AdoptedFolder {
     }
 
     /// Returns the path for another machine, where the home directory may have another name.
-    pub fn portable_path(&self) -> Option<String> {
+    pub(crate) fn portable_path(&self) -> Option<String> {
         let home = std::env::home_dir().filter(|home| home.parent().is_some());
         let path = match home.and_then(|home| self.path().strip_prefix(home).ok()) {
             Some(below_home) => Path::new("~").join(below_home),

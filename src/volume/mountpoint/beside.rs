@@ -5,12 +5,12 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use crate::volume::identity::Identity;
+use crate::identity::Identity;
 
 const SUFFIX: &str = ".cairn";
 
 /// Returns `.NAME.cairn` for a folder called `NAME`.
-pub(crate) fn name_for(folder: &OsStr) -> OsString {
+pub fn name_for(folder: &OsStr) -> OsString {
     OsString::from_iter([".".as_ref(), folder, SUFFIX.as_ref()])
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn is_beside_folder(volume: &Path) -> bool {
 
 /// Returns the present path of the volume that was mounted from `source`, if it has moved together
 /// with its folder, which is now at `mountpoint`.
-pub(crate) fn moved_with(mountpoint: &Path, source: &Path) -> Option<PathBuf> {
+pub fn moved_with(mountpoint: &Path, source: &Path) -> Option<PathBuf> {
     if !is_beside_folder(source) || Identity::exists(source) {
         return None;
     }

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use cairnfs_base::runtime::{
+    Directory, Mount, Reopened, Shutdown, Worker, descriptor_path, replace_file,
+};
+use cairnfs_base::types::{ByteSize, Suggestion, counted, printable};
 use serde::{Deserialize, Serialize};
-
-use crate::runtime::{Directory, Mount, Reopened, Shutdown, Worker, descriptor_path, replace_file};
-use crate::types::{ByteSize, Suggestion, counted, printable};
 
 const FILE: &str = "hidden.json";
 const FILE_MODE: u32 = 0o644;
@@ -22,7 +23,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A count of the files that a mount hides, stored in `hidden.json`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HiddenFiles {
+pub struct HiddenFiles {
     mountpoint: OsString,
     /// The number of files. Empty ones are not counted, because they are a common mark of a
     /// directory that is not mounted.

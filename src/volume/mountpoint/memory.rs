@@ -11,20 +11,21 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::{base_directory, if_exists, is_closed, is_replaceable, replace_file};
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::{Suggestion, named_path, printable};
+
 use super::adopted::AdoptedFolder;
 use super::beside::volumes_beside;
-use crate::runtime::{base_directory, if_exists, is_closed, is_replaceable, replace_file};
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{Suggestion, named_path, printable};
-use crate::volume::identity::Identity;
-use crate::volume::owner::{Ownership, own_volume, ownership, user_name};
+use crate::identity::Identity;
+use crate::owner::{Ownership, own_volume, ownership, user_name};
 
 const ID_EXTENSION: &str = "id";
 const ID_FILE_MODE: u32 = 0o644;
 /// The number of hex digits of the digest that form the name of a link.
 const LINK_NAME_CHARS: usize = 32;
 
-pub(crate) fn state_directory() -> io::Result<PathBuf> {
+pub fn state_directory() -> io::Result<PathBuf> {
     base_directory("XDG_STATE_HOME", ".local/state")
 }
 
@@ -46,7 +47,7 @@ fn remembered_id(mountpoint: &Path) -> io::Result<Option<String>> {
 }
 
 /// Returns the directory of the volume that this user last mounted at `mountpoint`.
-pub(crate) fn remembered(mountpoint: &Path) -> Option<PathBuf> {
+pub fn remembered(mountpoint: &Path) -> Option<PathBuf> {
     link_path(mountpoint)
         .and_then(fs::read_link)
         .ok()
@@ -54,7 +55,7 @@ pub(crate) fn remembered(mountpoint: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the volume of each mountpoint that this user has used. Some may no longer exist.
-pub(crate) fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
+pub fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
     let entries = link_directory().and_then(fs::read_dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| fs::read_link(entry.path()).ok())
 }
@@ -92,7 +93,7 @@ fn replaced_volume_error(mountpoint: &Path, volume: &Path, change: &str) -> Erro
 }
 
 /// Returns the path by which to use the remembered `volume`. Fails if it is another user's now.
-pub(crate) fn with_same_owner(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
+pub fn with_same_owner(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
     match ownership(volume)? {
         Ownership::Own(path) => Ok(path),
         Ownership::Other(owner) => Err(replaced_volume_error(
@@ -104,7 +105,7 @@ pub(crate) fn with_same_owner(mountpoint: &Path, volume: &Path) -> Result<PathBu
 }
 
 /// Like [`with_same_owner`], and also fails if the volume has another id now.
-pub(crate) fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
+pub fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
     let path = with_same_owner(mountpoint, volume)?;
     let id = Identity::load(&path)?.id.to_string();
     match remembered_id(mountpoint).map_err(failed)? {
@@ -118,7 +119,7 @@ pub(crate) fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<Pat
 }
 
 /// Records `volume` as the volume of `mountpoint`. The volume need not exist yet.
-pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
+pub fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
     let id = Identity::load(volume).ok().map(|identity| identity.id.to_string());
     let volume = named_path(volume);
     let known = link_path(mountpoint).and_then(fs::read_link).ok();
@@ -150,7 +151,7 @@ pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
 }
 
 /// Removes the record of the volume of `mountpoint`, if there is one.
-pub(crate) fn forget(mountpoint: &Path) -> io::Result<()> {
+pub fn forget(mountpoint: &Path) -> io::Result<()> {
     if remembered(mountpoint).is_none() {
         return Ok(());
     }

@@ -1,19 +1,19 @@
 //! The relation between a volume and the directory that it is mounted on.
 
-pub(crate) mod adopted;
-pub(crate) mod beside;
-pub(crate) mod hidden;
-pub(crate) mod memory;
-pub(crate) mod transition;
+pub mod adopted;
+pub mod beside;
+pub mod hidden;
+pub mod memory;
+pub mod transition;
 
 use std::path::{Path, PathBuf};
 
-use crate::runtime::Mount;
-use crate::types::named_path;
+use cairnfs_base::runtime::Mount;
+use cairnfs_base::types::named_path;
 
 /// Returns the present mountpoint of a volume that was mounted at `mountpoint`. The two differ if a
 /// directory above the mountpoint was renamed. The mountpoint itself cannot be renamed.
-pub(crate) fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
+pub fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
     let source = named_path(volume);
     // Find the mounts of the whole volume whose mountpoint has the same name.
     let mut mounts = Mount::all().unwrap_or_default();

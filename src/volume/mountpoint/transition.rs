@@ -11,12 +11,12 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Error, Result, failed, usage};
-use crate::types::{Suggestion, printable};
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::{Suggestion, printable};
 
 /// The database of the files that still have to move. It is deleted when the move ends.
-pub(crate) const LEDGER_FILE: &str = "move.db";
+pub const LEDGER_FILE: &str = "move.db";
 
 /// The marker of a finished leave gets this name when its folder is adopted again.
 const FORMER_LEAVE_MARKER: &str = "left-before";
@@ -24,7 +24,7 @@ const FORMER_LEAVE_MARKER: &str = "left-before";
 /// A state in which a volume must not be mounted for writing. Each state has a marker file in the
 /// volume directory, which holds the path of the folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Transition {
+pub enum Transition {
     /// `cairn adopt` has not finished. A writable mount would show only a part of the folder.
     Adopting,
     /// `cairn leave` has begun or finished. The volume is read-only.

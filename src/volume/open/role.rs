@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
-use crate::replication::Follower;
-use crate::types::AccessTimes;
-use crate::volume::options::VolumeMode;
-use crate::volume::startup::StartOptions;
+use cairnfs_base::types::AccessTimes;
+use cairnfs_replication::Follower;
+
+use crate::options::VolumeMode;
+use crate::startup::StartOptions;
 
 /// The role of a session. It is decided once, when the metadata is open.
 pub(super) enum Role {

@@ -12,29 +12,30 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::role::Role;
-use crate::config::{Config, LocalRole, MemoryPlan, Settings};
-use crate::content::Profile;
-use crate::metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
-use crate::replication::machine::MachineOptions;
-use crate::replication::{
+use cairnfs_base::content::Profile;
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{BackendId, Ino, Timestamp, WriterId};
+use cairnfs_metadata::{CopyRecord, CopyState, EventKind, EventLog, Namespace, VerifyMethod};
+use cairnfs_replication::machine::MachineOptions;
+use cairnfs_replication::{
     BackendCollector, Checkpointer, CheckpointerOptions, CheckpointerRuntime, EventFiles, Events,
     Evictor, Registry, Replicator, ReplicatorOptions, Session, WholePoints,
 };
-use crate::runtime::{Bridge, Clock, Shutdown};
-use crate::store::{LocalStore, StoreOptions, space_reserve};
-use crate::types::error::{Result, failed, usage};
-use crate::types::{BackendId, Ino, Timestamp, WriterId};
-use crate::vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
-use crate::volume::backend::connect::PACK_INDEX_DIR;
-use crate::volume::backend::disks::DiskWatcher;
-use crate::volume::backend::spending;
-use crate::volume::identity::Identity;
-use crate::volume::options::VolumeMode;
-use crate::volume::settings;
-use crate::volume::settings::{mount_rule, policy_fingerprint};
-use crate::volume::startup::{Attached, Handover};
-use crate::volume::workers::event_log::EventLogWorker;
+use cairnfs_store::{LocalStore, StoreOptions, space_reserve};
+use cairnfs_vfs::{CommitIntervals, EngineIndex, Vfs, VfsOptions, VfsParts};
+
+use super::role::Role;
+use crate::backend::connect::PACK_INDEX_DIR;
+use crate::backend::disks::DiskWatcher;
+use crate::backend::spending;
+use crate::config::{Config, LocalRole, MemoryPlan, Settings};
+use crate::identity::Identity;
+use crate::options::VolumeMode;
+use crate::settings;
+use crate::settings::{mount_rule, policy_fingerprint};
+use crate::startup::{Attached, Handover};
+use crate::workers::event_log::EventLogWorker;
 
 /// The inputs that all stages share.
 pub(super) struct Stages<'s> {
@@ -150,7 +151,7 @@ impl Stages<'_> {
         }
 
         DiskWatcher::new(self.dir, self.registry).update(policy.target.into());
-        crate::runtime::buffers::set_limit(self.memory.pooled());
+        cairnfs_base::runtime::buffers::set_limit(self.memory.pooled());
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
         // Restore what the previous sessions have spent on each backend.

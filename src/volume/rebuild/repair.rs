@@ -15,28 +15,29 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::content::{Profile, inline_block};
+use cairnfs_base::runtime::{Clock, SystemClock, if_exists, replace_file};
+use cairnfs_base::types::error::{Error, Result, damaged, failed};
+use cairnfs_base::types::{Ino, printable_path};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_metadata::{CopyState, EmbeddedEngine, Namespace, Redone, redo_log};
+use cairnfs_replication::{
+    Head, ReplicationError, load_checkpoint_events, load_head, newest_loadable,
+};
+use cairnfs_store::{BlockIndex, parse_staging_name, reindex};
+use cairnfs_vfs::EngineIndex;
+
 use super::{
     DISCARD_OLD, ENGINE_CACHE_BYTES, READY_MARKER, READY_MARKER_MODE, SAME_TREE_MARKER, STAGE_DIR,
     Stage, block_index_of, finish, sync_filesystem,
 };
-use crate::content::{Profile, inline_block};
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{CopyState, EmbeddedEngine, Namespace, Redone, redo_log};
-use crate::replication::{
-    Head, ReplicationError, load_checkpoint_events, load_head, newest_loadable,
-};
-use crate::runtime::{Clock, SystemClock, if_exists, replace_file};
-use crate::store::{BlockIndex, parse_staging_name, reindex};
-use crate::types::error::{Error, Result, damaged, failed};
-use crate::types::{Ino, printable_path};
-use crate::vfs::EngineIndex;
-use crate::volume::identity::{Identity, Lock};
+use crate::identity::{Identity, Lock};
 
 /// Maximum number of files with lost writes that the description of a rebuild names.
 const MAX_NAMED_FILES: usize = 20;
 
 /// The result of [`check_tables`].
-pub(crate) enum Tables {
+pub enum Tables {
     /// No damage was found. This includes metadata that is missing or does not open, which is left
     /// for `Volume::open` to report.
     Intact,
@@ -51,7 +52,7 @@ pub(crate) enum Tables {
 ///
 /// # Errors
 /// `Busy` if the volume is in use.
-pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
+pub fn check_tables(dir: &Path) -> Result<Tables> {
     let profile: Profile = Identity::load(dir)?.profile.parse().map_err(failed)?;
     let _lock = Lock::take(dir)?;
     finish(dir)?;
@@ -100,7 +101,7 @@ fn stage_new_block_index(dir: &Path, profile: &Profile, old: EmbeddedEngine) -> 
 }
 
 /// The result of [`repair_metadata`].
-pub(crate) struct Rebuilt {
+pub struct Rebuilt {
     /// Tells the user what the metadata was rebuilt from, and what may be lost.
     pub description: String,
     /// The new tree may lack changes, whose data the local store may still hold.
@@ -238,7 +239,7 @@ fn describe_rebuild(
 ///
 /// # Errors
 /// `Busy` if the volume is in use; `Damaged` if it has no intact checkpoint.
-pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
+pub fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
     let profile: Profile = Identity::load(dir)?.profile.parse().map_err(failed)?;
     let _lock = Lock::take(dir)?;
     finish(dir)?;

@@ -6,12 +6,13 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use cairnfs_base::runtime::DiskSpace;
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::{MetadataError, Namespace};
+use cairnfs_store::RESERVE_BYTES;
+
 use crate::config::{Config, LEAST_CACHE, LocalChange, LocalRole};
-use crate::metadata::{MetadataError, Namespace};
-use crate::runtime::DiskSpace;
-use crate::store::RESERVE_BYTES;
-use crate::types::ByteSize;
-use crate::types::error::{Result, failed};
 
 const MIB: u64 = 1 << 20;
 

@@ -7,19 +7,19 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::open::open_with_folder;
+use cairnfs_backends::{BackendError, BackendSpec, MARKER, NoMarker, PlainFolder};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::VolumeId;
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_replication::{Survey, Surveyed, volumes_on_backend};
 use url::Url;
 
 use super::wrong_source::{directories_below, has_marker};
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::open::open_with_folder;
-use crate::backends::{BackendError, BackendSpec, MARKER, NoMarker, PlainFolder};
-use crate::replication::{Survey, Surveyed, volumes_on_backend};
-use crate::runtime::Bridge;
-use crate::types::VolumeId;
-use crate::types::error::{Error, Result, failed};
-use crate::volume::backend::connect::open_reader;
-use crate::volume::backend::keys::key_files;
-use crate::volume::settings::saved::SavedSettings;
+use crate::backend::connect::open_reader;
+use crate::backend::keys::key_files;
+use crate::settings::saved::SavedSettings;
 
 /// The number of levels that are searched in a bucket, where each folder costs a request.
 const MAX_DEPTH: usize = 2;
@@ -30,7 +30,7 @@ const MAX_ENTRIES: usize = 1000;
 const SEARCH_DEADLINE: Duration = Duration::from_mins(2);
 
 /// A user's folder, that is, a volume, which can be recovered from the backend at `url`.
-pub(crate) struct HeldFolder {
+pub struct HeldFolder {
     pub url: String,
     /// The volume's id, if the backend holds several volumes.
     pub volume: Option<VolumeId>,
@@ -115,7 +115,7 @@ fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFold
 
 /// Returns the folders below the source of a recovery that has failed with `failure`. There are
 /// none unless it failed because the source is no backend itself.
-pub(crate) fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFolder>> {
+pub fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFolder>> {
     let Ok(source) = BackendSpec::parse(source, &[]) else { return Ok(Vec::new()) };
     let mut causes =
         std::iter::successors(std::error::Error::source(failure), |cause| cause.source());

@@ -4,10 +4,10 @@
 //! recognised by its id, its address or the unique ID in its marker file, and the list is corrected
 //! accordingly.
 
-use crate::backends::BackendSpec;
-use crate::metadata::{BackendRecord, MetadataError, Namespace};
-use crate::types::error::{Result, usage};
-use crate::types::{BackendId, Timestamp};
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::{BackendRecord, MetadataError, Namespace};
 
 /// The relation of a checkpoint's backend to the one that the user named, judged by their markers.
 #[derive(PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(super) enum MarkerMatch {
 }
 
 /// The backends of a recovered volume.
-pub(in crate::volume) struct KnownBackends {
+pub(crate) struct KnownBackends {
     pub specs: Vec<BackendSpec>,
     /// The backend whose address differs from the one in the checkpoint.
     moved: Option<BackendId>,

@@ -1,11 +1,12 @@
 //! Counts the files of a recovered volume, for the report of the recovery.
 
+use cairnfs_base::types::FileKind;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::{MetadataError, Namespace};
+use cairnfs_replication::{LossList, unreadable};
+
 use super::Recovery;
-use crate::metadata::{MetadataError, Namespace};
-use crate::replication::{LossList, unreadable};
-use crate::types::FileKind;
-use crate::types::error::{Result, failed};
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 /// The number of files in a tree, and their total size.
 pub(super) struct Totals {
@@ -41,7 +42,7 @@ impl Totals {
 
 /// The files of one state of a recovered volume.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FileCount {
+pub struct FileCount {
     pub files: u64,
     pub bytes: u64,
     /// The number of the files that the reachable backends cannot supply.

@@ -7,15 +7,16 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::backends::encryption::key_store::{self, KeyStore};
-use crate::metadata::checkpoint::Manifest;
-use crate::replication::LossList;
-use crate::runtime::if_exists;
-use crate::types::error::{ErrorCode, Result, failed, usage};
-use crate::volume::backend::connect::PACK_INDEX_DIR;
-use crate::volume::create::prepare_folder;
-use crate::volume::identity::{Identity, Lock, RECOVERY_MARKER};
-use crate::volume::rebuild::remove_all;
+use cairnfs_backends::encryption::key_store::{self, KeyStore};
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::error::{ErrorCode, Result, failed, usage};
+use cairnfs_metadata::checkpoint::Manifest;
+use cairnfs_replication::LossList;
+
+use crate::backend::connect::PACK_INDEX_DIR;
+use crate::create::prepare_folder;
+use crate::identity::{Identity, Lock, RECOVERY_MARKER};
+use crate::rebuild::remove_all;
 
 /// A failed recovery is worth resuming if it has downloaded a file of at least this size.
 const MIN_RESUMABLE_BYTES: u64 = 1 << 20;
@@ -69,10 +70,7 @@ pub(super) fn run_resumably<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> 
 }
 
 /// Runs `load` on a new folder, and removes what it has written if it fails.
-pub(in crate::volume) fn empty_on_failure<T>(
-    dir: &Path,
-    load: impl FnOnce() -> Result<T>,
-) -> Result<T> {
+pub(crate) fn empty_on_failure<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Result<T> {
     let had_keys = KeyStore::of_volume(dir).load().map_err(failed)?.is_some();
     let loaded = load();
     if loaded.is_err() {

@@ -8,19 +8,20 @@
 
 use std::collections::BTreeSet;
 
-use crate::metadata::{
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{Error, damaged};
+use cairnfs_base::types::{BackendId, Timestamp, counted};
+use cairnfs_metadata::{
     CopyState, EventKind, EventRecord, FileCounts, InodeRecord, MetadataError, Namespace, Points,
     RestorePoint,
 };
-use crate::replication::{RolledBack, Survey, Unsent, is_unpinned, may_be_acknowledged};
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Error, damaged};
-use crate::types::{BackendId, Timestamp, counted};
-use crate::volume::workers::restore_points::mass_change::excuse_losses;
+use cairnfs_replication::{RolledBack, Survey, Unsent, is_unpinned, may_be_acknowledged};
+
+use crate::workers::restore_points::mass_change::excuse_losses;
 
 /// The state that the user has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub enum Wanted {
     /// The newest version of each file that the backends have, even if that mixes moments.
     Newest,
     /// The last whole state.
@@ -37,7 +38,7 @@ pub(super) struct Gaps<'r> {
 
 /// A restore point of which the reachable backends have the data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct WholeState {
+pub struct WholeState {
     pub name: String,
     pub time: Timestamp,
     pub files: u64,
@@ -48,7 +49,7 @@ pub(crate) struct WholeState {
 
 /// The extent to which the newest state matches a single moment in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Wholeness {
+pub struct Wholeness {
     /// Some file cannot be read, or was rolled back or removed although it was not unpinned.
     pub has_gaps: bool,
     /// The newest state lacks an acknowledged change, and may have later ones.
@@ -58,7 +59,7 @@ pub(crate) struct Wholeness {
 }
 
 /// Returns the error of a recovery for which [`Wholeness::is_mixed`] holds.
-pub(crate) fn mixed_error() -> Error {
+pub fn mixed_error() -> Error {
     damaged(
         "the volume was recovered and can be mounted, but it mixes moments: the reachable backends \
          lack some saved changes and have later ones, so files that belong together, such as those \
@@ -222,7 +223,7 @@ pub(super) fn examine(
 
 /// Runs [`examine`] on a tree that was taken over from another machine, by a fast-forward or by the
 /// promotion of a follower. If the tree mixes moments, an event names the restore point to use.
-pub(in crate::volume) fn hold_if_mixed(
+pub(crate) fn hold_if_mixed(
     namespace: &Namespace,
     survey: &Survey,
     unsent: &Unsent,
@@ -233,7 +234,7 @@ pub(in crate::volume) fn hold_if_mixed(
 }
 
 /// Like [`hold_if_mixed`], for any tree in which the files `unsent` were rolled back.
-pub(in crate::volume) fn hold_after_rollback(
+pub(crate) fn hold_after_rollback(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,
     unsent: &Unsent,

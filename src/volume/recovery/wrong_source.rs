@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use crate::archive::backup::Location;
-use crate::archive::backup::repository::Repository;
-use crate::backends::{BackendSpec, MARKER};
-use crate::types::error::{Error, failed};
-use crate::types::{Suggestion, printable};
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::repository::Repository;
+use cairnfs_backends::{BackendSpec, MARKER};
+use cairnfs_base::types::error::{Error, failed};
+use cairnfs_base::types::{Suggestion, printable};
 
 /// The number of levels that are searched above and below the named directory.
 const MAX_DEPTH: usize = 2;
@@ -58,7 +58,7 @@ pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<E
 }
 
 /// Returns [`permission_hint`] as a line for a listing.
-pub(crate) fn unreadable_below(top: &Path) -> Option<String> {
+pub fn unreadable_below(top: &Path) -> Option<String> {
     permission_hint(top).map(|hint| format!("hint: {hint}"))
 }
 

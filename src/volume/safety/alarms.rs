@@ -8,13 +8,14 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::{Topic, Withheld};
+use cairnfs_base::types::{BackendId, Suggestion};
+use cairnfs_replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
+
 use super::facts::SafetyFacts;
 use super::verdict::{conditions, is_due_to_unplugged_disks, is_writer};
-use crate::backends::{Topic, Withheld};
 use crate::protocol::operations::status::safety::ConditionKind;
-use crate::replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
-use crate::types::{BackendId, Suggestion};
-use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
+use crate::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
 
 /// The alarm that a condition raises.
 struct ConditionAlarm {
@@ -72,7 +73,7 @@ const ALARMS: [ConditionAlarm; 6] = [
 ];
 
 /// The prefix of the subject of the alarm for a backup target whose locks were not renewed.
-pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
+pub const BACKUP_LOCK_ALARM: &str = "backup_lock/";
 
 /// The prefix of the subject of the alarm for a withheld backend, before its id.
 const WITHHELD_ALARM: &str = "public:";
@@ -81,11 +82,11 @@ const WITHHELD_ALARM: &str = "public:";
 const NO_LEADER: &str = "no_leader";
 const NO_SUCCESSOR: &str = "no_successor";
 
-pub(crate) const MASS_CHANGE_TITLE: &str = "Many files were changed at once";
+pub const MASS_CHANGE_TITLE: &str = "Many files were changed at once";
 
 /// Returns a title for an alarm that names no file. The kind alone would not do, because several
 /// conditions share one.
-pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
+pub fn alarm_title(kind: &str, subject: &str) -> String {
     if let Some(name) = subject.strip_prefix(ALARM_PREFIX) {
         return match name.split_once(NODE_SEPARATOR) {
             Some((name, node)) => format!("Schedule \"{name}\" of node \"{node}\" is overdue"),
@@ -99,7 +100,7 @@ pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
 
     let title = match (kind, subject) {
         ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
-        _ if subject.starts_with(crate::replication::MASS_CHANGE) => MASS_CHANGE_TITLE,
+        _ if subject.starts_with(cairnfs_replication::MASS_CHANGE) => MASS_CHANGE_TITLE,
         _ if subject.starts_with(BACKUP_LOCK_ALARM) => "The locks of a backup were not renewed",
         _ if subject.ends_with(WHOLE_POINT_ALARM) => "A backend cannot catch up",
         // The subject is `ID/TOPIC`, for an urgent notice of a backend.
@@ -125,7 +126,7 @@ pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
 }
 
 /// Returns the recommended action for an alarm.
-pub(crate) fn advice(alarm: &Alarm) -> String {
+pub fn advice(alarm: &Alarm) -> String {
     if alarm.kind == AlarmKind::BackendDown {
         return with_backend_id(alarm.kind.advice(), &alarm.subject);
     }
@@ -144,7 +145,7 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if let Some(id) = alarm.subject.strip_prefix(WITHHELD_ALARM) {
         return Withheld::remedy(id, None);
     }
-    if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
+    if alarm.subject.starts_with(cairnfs_replication::MASS_CHANGE) {
         return "if the change was not intended, stop its cause and run that command".to_owned();
     }
     if alarm.subject.starts_with(BACKUP_LOCK_ALARM) {

@@ -5,9 +5,10 @@
 //! its backend has become suspect since the copy was last verified. A removable disk counts as
 //! *unplugged* only while it has been absent for no longer than its option `max_away=` allows.
 
-use crate::backends::Withheld;
+use cairnfs_backends::Withheld;
+use cairnfs_base::types::{BackendId, Timestamp};
+
 use crate::protocol::operations::status::safety::Following;
-use crate::types::{BackendId, Timestamp};
 
 /// The state of a volume at one moment. The default is an empty volume without backends.
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]

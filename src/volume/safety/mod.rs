@@ -21,26 +21,27 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-pub(crate) use self::alarms::{BACKUP_LOCK_ALARM, MASS_CHANGE_TITLE, advice, alarm_title};
+pub use self::alarms::{BACKUP_LOCK_ALARM, MASS_CHANGE_TITLE, advice, alarm_title};
 use self::facts::{BackendFacts, SafetyFacts};
 pub(super) use self::verdict::stale_cause;
-use super::backend::unplugged;
-use super::handle::Volume;
-use super::workers::recovery_check::CheckRecord;
-use crate::backends::{Topic, Withheld};
-use crate::config::RuntimeSettings;
-use crate::metadata::{Holders, MetadataError, Namespace, PinOrder};
-use crate::protocol::operations::status::safety::{
-    Backlog, ConflictSummary, Following, LockExpiry, Safety, UnreplicatedChanges,
-};
-use crate::replication::machine::{Candidate, Locations};
-use crate::replication::{
+use cairnfs_backends::{Topic, Withheld};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::{BackendId, Suggestion, Timestamp, counted};
+use cairnfs_metadata::{Holders, MetadataError, Namespace, PinOrder};
+use cairnfs_replication::machine::{Candidate, Locations};
+use cairnfs_replication::{
     BlockCheck, Checkpointer, Conflict, Events, Follower, OutageContext, Registry, Replicator,
     WholePoints,
 };
-use crate::runtime::Clock;
-use crate::types::{BackendId, Suggestion, Timestamp, counted};
-use crate::vfs::Vfs;
+use cairnfs_vfs::Vfs;
+
+use super::backend::unplugged;
+use super::handle::Volume;
+use super::workers::recovery_check::CheckRecord;
+use crate::config::RuntimeSettings;
+use crate::protocol::operations::status::safety::{
+    Backlog, ConflictSummary, Following, LockExpiry, Safety, UnreplicatedChanges,
+};
 
 /// Maximum number of queue entries that one `cairn status` reads.
 const BACKLOG_SAMPLE: usize = 512;
@@ -49,7 +50,7 @@ const GROUP_AND_OTHER_SEARCH: u32 = 0o011;
 
 /// Sets the backlog of `safety` from the first entries of the replication queue. Raises its lag to
 /// the age of the oldest of them that is on no backend.
-pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
+pub fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), MetadataError> {
     let namespace = &volume.namespace;
     let queued = namespace.stats().queued;
     if queued == 0 || volume.follower.is_some() {
@@ -85,7 +86,7 @@ struct CheckStatus {
 }
 
 /// Gathers the safety facts from a running volume, for its status and its alarms.
-pub(crate) struct Assessor {
+pub struct Assessor {
     namespace: Arc<Namespace>,
     registry: Arc<Registry>,
     checkpointer: Arc<Checkpointer>,
@@ -413,7 +414,7 @@ fn unpinned_note(facts: &SafetyFacts) -> Option<String> {
 }
 
 /// Returns the position and lag of a follower.
-pub(crate) fn following(follower: &Follower) -> Following {
+pub fn following(follower: &Follower) -> Following {
     let progress = follower.progress();
     let lag_ms = progress.current_at.map(|time| time.elapsed().as_millis() as u64);
     Following { sequence: progress.sequence(), lag_ms, problem: progress.problem }
@@ -444,7 +445,7 @@ fn is_unreadable(holders: &Holders, locations: &Locations) -> bool {
 }
 
 /// Returns the backends that share a disk with the volume folder.
-pub(crate) fn same_disk_backends(locations: &Locations) -> impl Iterator<Item = &Candidate> {
+pub fn same_disk_backends(locations: &Locations) -> impl Iterator<Item = &Candidate> {
     locations.all.iter().filter(|location| {
         !location.id.is_local() && location.durable && !is_remote(location, locations)
     })
@@ -464,7 +465,7 @@ pub(crate) fn same_disk_warnings(locations: &Locations) -> Vec<String> {
 
 /// Returns a warning if other users can enter the volume folder. Its mode, 0700 at creation, is the
 /// only protection of the data in it.
-pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
+pub fn open_folder_warning(dir: &Path) -> Option<String> {
     let is_open = std::fs::metadata(dir)
         .is_ok_and(|meta| meta.permissions().mode() & GROUP_AND_OTHER_SEARCH != 0);
     is_open.then(|| {
@@ -476,7 +477,7 @@ pub(crate) fn open_folder_warning(dir: &Path) -> Option<String> {
 }
 
 /// Describes the other side of a conflict for the status.
-pub(crate) fn summary(conflict: &Conflict) -> ConflictSummary {
+pub fn summary(conflict: &Conflict) -> ConflictSummary {
     let manifest = &conflict.head.manifest;
     ConflictSummary {
         id: conflict.id.clone(),

@@ -1,9 +1,10 @@
 //! Tables of facts, and the verdicts that they must get.
 
+use cairnfs_base::types::Timestamp;
+
 use super::facts::{BackendFacts, SafetyFacts};
 use super::verdict::{conditions, coverage, is_due_to_unplugged_disks};
 use crate::protocol::operations::status::safety::{ConditionKind, Following};
-use crate::types::Timestamp;
 
 type Change = fn(&mut SafetyFacts);
 

@@ -4,13 +4,14 @@
 //! for the user. The volume is `ok` only if no rule applies. [`coverage`] answers the narrower
 //! question of what one backend could restore by itself.
 
+use cairnfs_base::types::input::time::rfc3339;
+use cairnfs_base::types::{ByteSize, counted};
+
 use super::facts::{BackendFacts, SafetyFacts};
+use crate::file_names::printable_once;
 use crate::protocol::operations::status::safety::{
     BackendCoverage, Condition, ConditionKind, Following, WholeCoverage,
 };
-use crate::types::input::time::rfc3339;
-use crate::types::{ByteSize, counted};
-use crate::volume::file_names::printable_once;
 
 /// A follower whose updates have failed for this long is `behind`.
 const STALE_AFTER_MS: u64 = 15_000;
@@ -93,7 +94,7 @@ pub(super) fn is_due_to_unplugged_disks(facts: &SafetyFacts, condition: Conditio
 }
 
 /// Returns why a follower's updates fail, unless one has succeeded recently.
-pub(in crate::volume) fn stale_cause(following: &Following) -> Option<&String> {
+pub(crate) fn stale_cause(following: &Following) -> Option<&String> {
     let is_stale = following.lag_ms.is_none_or(|lag| lag >= STALE_AFTER_MS);
     if is_stale { following.problem.as_ref() } else { None }
 }

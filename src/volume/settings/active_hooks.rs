@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use crate::config::HookConfig;
 
 /// The list of hooks in effect, shared between the alarm dispatcher and the code that changes it.
-pub(crate) struct ActiveHooks(Mutex<Vec<HookConfig>>);
+pub struct ActiveHooks(Mutex<Vec<HookConfig>>);
 
 impl ActiveHooks {
     pub fn new(hooks: Vec<HookConfig>) -> Self {

@@ -4,15 +4,16 @@
 //! machine. Sources travel only between the nodes, never through etcd or a backend. A node keeps
 //! its own while they work, and takes another's only if that works here, for the same servers.
 
+use cairnfs_backends::peer::members::node_of;
+use cairnfs_backends::{BackendError, BackendSpec, Condition, ErrorKind};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_metadata::EventKind;
+
 use super::unconfirmed::Unconfirmed;
-use crate::backends::peer::members::node_of;
-use crate::backends::{BackendError, BackendSpec, Condition, ErrorKind};
+use crate::backend::connect::open_backend;
 use crate::config::Config;
-use crate::metadata::EventKind;
-use crate::types::error::{Result, failed};
-use crate::volume::backend::connect::open_backend;
-use crate::volume::handle::Volume;
-use crate::volume::record_event;
+use crate::handle::Volume;
+use crate::record_event;
 
 /// Returns `false` for directories and the stores of nodes, which take no credentials.
 fn may_need_credentials(spec: &BackendSpec) -> bool {
@@ -24,21 +25,21 @@ fn is_open(volume: &Volume, spec: &BackendSpec) -> bool {
 }
 
 /// Returns the backends whose settings this node offers to the others.
-pub(crate) fn open_backends(volume: &Volume) -> Vec<BackendSpec> {
+pub fn open_backends(volume: &Volume) -> Vec<BackendSpec> {
     let mut specs = volume.registry.specs();
     specs.retain(|spec| may_need_credentials(spec) && is_open(volume, spec));
     specs
 }
 
 /// Returns the backends that take credentials and are not open, so this node may lack them.
-pub(crate) fn closed_backends(volume: &Volume) -> Vec<BackendSpec> {
+pub fn closed_backends(volume: &Volume) -> Vec<BackendSpec> {
     let mut specs = volume.registry.specs();
     specs.retain(|spec| may_need_credentials(spec) && !is_open(volume, spec));
     specs
 }
 
 /// Returns whether the credentials of `other` are meant for the servers of `own`.
-pub(crate) fn is_counterpart(own: &BackendSpec, other: &BackendSpec) -> bool {
+pub fn is_counterpart(own: &BackendSpec, other: &BackendSpec) -> bool {
     own.id == other.id && own.is_same_backend(other) && own.has_servers_of(other)
 }
 
@@ -52,7 +53,7 @@ fn open_error(volume: &Volume, spec: &BackendSpec) -> Result<Option<BackendError
 /// Tries to open the backend `own`, which other nodes have open with the settings in `others`.
 /// Returns the error if it suggests that this node lacks credentials, and `None` if the backend
 /// opens or an outage may explain the error.
-pub(crate) fn refusal(
+pub fn refusal(
     volume: &Volume,
     own: &BackendSpec,
     others: &[BackendSpec],
@@ -71,7 +72,7 @@ pub(crate) fn refusal(
 
 /// Replaces the sources of `own` with the first of `allowed` that work here. Returns whether any
 /// do.
-pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec]) -> Result<bool> {
+pub fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec]) -> Result<bool> {
     for other in allowed.iter().filter(|other| is_counterpart(own, other)) {
         let changed = own.with_auth_of(other);
         if let Some(error) = open_error(volume, &changed)? {
@@ -88,7 +89,7 @@ pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec])
 }
 
 /// Tries the sources that the owner has confirmed, for each backend that is not open.
-pub(crate) fn adopt_confirmed(volume: &Volume) -> Result<()> {
+pub fn adopt_confirmed(volume: &Volume) -> Result<()> {
     let confirmed = Unconfirmed::load(&volume.dir)?.confirmed_credentials;
     for own in closed_backends(volume) {
         adopt(volume, &own, &confirmed)?;

@@ -1,28 +1,29 @@
 //! Derives the options of the lower layers from the settings of a volume.
 
 pub(super) mod active_hooks;
-pub(crate) mod credentials;
-pub(crate) mod protections;
+pub mod credentials;
+pub mod protections;
 pub(super) mod saved;
-pub(crate) mod shared;
-pub(crate) mod tokens;
-pub(crate) mod unconfirmed;
+pub mod shared;
+pub mod tokens;
+pub mod unconfirmed;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_base::types::cid::sha256;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_replication::machine::MachineOptions;
+use cairnfs_replication::{Policy, canonical_rule};
+
 use crate::config::{ReplicationConfig, RuntimeSettings};
-use crate::replication::machine::MachineOptions;
-use crate::replication::{Policy, canonical_rule};
-use crate::types::cid::sha256;
-use crate::types::error::{Result, usage};
 
 /// Maximum number of file contents in the daily verification sample.
 const MAX_SAMPLE_CONTENTS: u64 = 4096;
 
 /// Returns how long replicas on an unreachable backend still count. Unlimited if automatic
 /// maintenance is disabled.
-pub(crate) fn offline_grace(config: &ReplicationConfig) -> Duration {
+pub fn offline_grace(config: &ReplicationConfig) -> Duration {
     if config.automatic { Duration::from_secs(config.grace_s) } else { Duration::MAX }
 }
 
@@ -31,7 +32,7 @@ pub(crate) fn offline_grace(config: &ReplicationConfig) -> Duration {
 ///
 /// # Errors
 /// Returns a message for the user if the cost ceiling is invalid.
-pub(crate) fn apply_to_machine(
+pub fn apply_to_machine(
     runtime_settings: &RuntimeSettings,
     options: &mut MachineOptions,
 ) -> Result<()> {
@@ -52,7 +53,7 @@ pub(crate) fn apply_to_machine(
 }
 
 /// Returns a hash of the default and named policies, used to detect changes to them.
-pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
+pub fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String, String>) -> u64 {
     let mut text = policy.to_string();
     for (name, definition) in definitions {
         text.extend(["\n", name, "=", definition]);
@@ -64,7 +65,7 @@ pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String,
 
 /// Returns the policy rule for a mount's comma-separated `options`. It keeps those that control
 /// replica count and placement, and omits those that control what a write waits for.
-pub(crate) fn mount_rule(options: &str) -> String {
+pub fn mount_rule(options: &str) -> String {
     let waiting_keys = ["level", "wait_on", "on_degraded"];
     let options = canonical_rule(options);
     let parts = options

@@ -7,16 +7,16 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{counted, printable};
 use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::tokens::{Token, TokenFile};
-use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Result, failed};
-use crate::types::{counted, printable};
-use crate::volume::workers::hooks::hook_name;
+use crate::workers::hooks::hook_name;
 
 const DISABLED_FILE: &str = "disabled.json";
 const FILE_MODE: u32 = 0o600;
@@ -24,7 +24,7 @@ const FILE_MODE: u32 = 0o600;
 /// A set of schedules, hooks and API tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Protections {
+pub struct Protections {
     pub schedules: Vec<ScheduleSpec>,
     pub hooks: Vec<HookConfig>,
     pub tokens: Vec<Token>,

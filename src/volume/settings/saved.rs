@@ -12,21 +12,21 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Weak;
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{BackendId, ByteSize, printable};
+use cairnfs_replication::{OwnerRecord, Policy, Registry};
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
 use super::protections::Protections;
-use crate::backends::BackendSpec;
 use crate::config::{
     Config, ConfigError, FORMER_OWNER_KEY, LEAST_CACHE, LocalChange, LocalRole, MOUNT_FLAGS_KEY,
     Origin, Settings, is_owner_only,
 };
-use crate::replication::{OwnerRecord, Policy, Registry};
-use crate::types::error::{Result, failed};
-use crate::types::{BackendId, ByteSize, printable};
-use crate::volume::mountpoint::adopted::AdoptedFolder;
+use crate::mountpoint::adopted::AdoptedFolder;
 
 /// The settings of a volume, in the form in which they are published on its backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ fn or_omitted<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Protections, D
 
 /// The settings that a recovery did and did not restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct RestoredSettings {
+pub struct RestoredSettings {
     pub restored: Vec<String>,
     pub not_restored: Vec<String>,
     /// The number of entries in `not_restored` that `cairn config confirm` can enable.

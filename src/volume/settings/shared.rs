@@ -11,18 +11,18 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_base::types::{Timestamp, cid};
 use parking_lot::{Mutex, MutexGuard};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::tokens::TokenFile;
-use crate::archive::backup::Location;
-use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Error, Result, failed};
-use crate::types::{Timestamp, cid};
 
 const FILE: &str = "cluster/settings.json";
 const FILE_MODE: u32 = 0o600;
@@ -37,7 +37,7 @@ const MAX_DELETIONS: usize = 4096;
 
 /// One shared value, with the version and the node of its last change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Register {
+pub struct Register {
     /// The time of the change in milliseconds since 1970, raised above every version that its node
     /// had seen.
     version: u64,
@@ -53,11 +53,11 @@ impl Register {
 }
 
 /// Registers by their key: `setting/KEY`, `schedule/NAME`, `hook/DIGEST` or `token/DIGEST`.
-pub(crate) type Registers = BTreeMap<String, Register>;
+pub type Registers = BTreeMap<String, Register>;
 
 /// This node's copy of the shared settings, stored in `cluster/settings.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SharedSettings {
+pub struct SharedSettings {
     registers: Registers,
     /// The values in this node's files when they were last read. `None` before the first time.
     local: Option<BTreeMap<String, Value>>,
@@ -65,7 +65,7 @@ pub(crate) struct SharedSettings {
 
 /// Returns whether the nodes share a schedule. They do unless its target is a directory, because
 /// the same path on another machine would be another disk.
-pub(crate) fn is_shared(spec: &ScheduleSpec) -> bool {
+pub fn is_shared(spec: &ScheduleSpec) -> bool {
     !matches!(spec.location(), Ok(Location::Directory(_)))
 }
 
@@ -118,7 +118,7 @@ fn parse<T: DeserializeOwned>(value: &Value) -> Result<Option<T>> {
 }
 
 /// Changes a value of `cairn.toml`, in the file and in the running volume.
-pub(crate) type SetValue<'s> = &'s dyn Fn(&str, String) -> Result<()>;
+pub type SetValue<'s> = &'s dyn Fn(&str, String) -> Result<()>;
 
 /// Writes the value of one register into the file that it belongs in.
 fn write_register(dir: &Path, key: &str, value: &Value, set: SetValue<'_>) -> Result<()> {

@@ -9,14 +9,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_backends::node::auth::credentials::digests_match;
+use cairnfs_base::runtime::{SecretSource, replace_file};
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::node::auth::credentials::digests_match;
 use crate::protocol::auth::Role;
-use crate::runtime::{SecretSource, replace_file};
-use crate::types::Timestamp;
-use crate::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
 
 /// Current version of the file format.
 const FORMAT: u32 = 2;
@@ -65,7 +65,7 @@ struct Tokens {
 }
 
 /// The token file and a cache of its contents. Only the process that holds the volume uses it.
-pub(crate) struct TokenFile {
+pub struct TokenFile {
     path: PathBuf,
     cache: Mutex<Cache>,
 }
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn reads_old_token_files_rejects_newer_or_damaged() {
-        let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/tokens-");
+        let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/golden/tokens-");
         let golden = |format: u32| fs::read_to_string(format!("{golden}{format}.json")).unwrap();
         let text = golden(1);
         let dir = tempfile::tempdir().unwrap();

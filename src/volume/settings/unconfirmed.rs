@@ -7,17 +7,17 @@
 
 use std::path::Path;
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::{if_exists, replace_file};
+use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::{cid, counted, printable};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::protections::Protections;
 use super::shared::{Register, Registers, SetValue, SharedSettings};
-use crate::backends::BackendSpec;
 use crate::protocol::operations::settings::BackendChange;
-use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Result, busy, failed};
-use crate::types::{cid, counted, printable};
 
 const FILE: &str = "cluster/unconfirmed.json";
 const FILE_MODE: u32 = 0o600;
@@ -30,7 +30,7 @@ const MAX_ITEM_BYTES: usize = 16 << 10;
 /// `cluster/unconfirmed.json`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Unconfirmed {
+pub struct Unconfirmed {
     /// The hooks, tokens and schedules that await review.
     held: Registers,
     /// The registers that the owner has discarded. They are remembered because their nodes keep

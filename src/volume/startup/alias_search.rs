@@ -3,10 +3,11 @@
 //! Aliases have the same ID in their marker file, but so has a copy of a backend. A probe, which
 //! writes through one URL and reads through the other, tells the two apart.
 
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::BackendId;
+
 use super::Attached;
-use crate::runtime::Bridge;
-use crate::types::BackendId;
-use crate::volume::backend::aliases;
+use crate::backend::aliases;
 
 /// The comparison of a backend's marker with the one that was recorded for it.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::types::Backoff;
+use cairnfs_base::types::Backoff;
 
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(10));
 

@@ -8,18 +8,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Clock, Next, Schedule, Shutdown, Worker};
+use cairnfs_base::types::{BackendId, ByteSize, Timestamp};
+use cairnfs_metadata::EventKind;
+use cairnfs_replication::{
+    BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
+};
 use parking_lot::RwLock;
 
 use super::overdue;
 use super::recovery_check::RecoveryCheck;
 use crate::config::{ReplicationConfig, RuntimeSettings};
-use crate::metadata::EventKind;
-use crate::replication::{
-    BackendCollector, CollectMode, Collected, Events, Registry, ReplicationError,
-};
-use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
-use crate::types::{BackendId, ByteSize, Timestamp};
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 /// The interval at which the worker checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_hours(1);
 
 /// Returns the interval between passes and the grace period before an unreferenced block is
 /// deleted, or `None` if automatic collection is disabled.
-pub(crate) fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
+pub fn interval_and_grace(config: &ReplicationConfig) -> Option<(Duration, Duration)> {
     let scheduled = config.automatic && config.collect_interval_s > 0;
     let seconds = Duration::from_secs;
     scheduled.then(|| (seconds(config.collect_interval_s), seconds(config.collect_grace_s)))
@@ -51,7 +51,7 @@ struct BackendGcWorker {
 }
 
 /// Starts the backend garbage collection thread.
-pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
+pub fn start(volume: &Volume) -> std::io::Result<()> {
     let worker = BackendGcWorker {
         collector: Arc::clone(&volume.collector),
         recovery_check: RecoveryCheck::new(volume),
@@ -166,7 +166,7 @@ fn delay_after(report: &Collected, now_s: i64) -> Duration {
 }
 
 /// Emits an event and a log message if a pass deleted any blocks.
-pub(crate) fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
+pub fn report_pass(events: &Events, id: &BackendId, report: &Collected) {
     if report.deleted_blocks == 0 {
         return;
     }

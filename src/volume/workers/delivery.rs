@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::{VolumeId, counted};
+use cairnfs_replication::AlarmKind;
 use serde::Serialize;
 use tokio::time::Instant;
-
-use crate::replication::AlarmKind;
-use crate::types::{VolumeId, counted};
 
 /// Delays before the second, third and fourth attempts.
 const RETRY_DELAYS: [Duration; 3] =

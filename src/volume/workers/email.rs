@@ -8,6 +8,12 @@ use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use cairnfs_backends::Trust;
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::local_time;
+use cairnfs_base::types::{Secret, Suggestion, Timestamp, counted};
+use cairnfs_replication::AlarmKind;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
 use lettre::transport::smtp::Error as SmtpError;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
@@ -18,14 +24,8 @@ use lettre::{Address, Message};
 use parking_lot::Mutex;
 
 use super::delivery::{AlarmState, Attempt, HookOutcome, HookResult, Payload, with_retries};
-use crate::backends::Trust;
 use crate::config::{EmailConfig, SmtpTls};
-use crate::replication::AlarmKind;
-use crate::runtime::Worker;
-use crate::types::error::{Result, usage};
-use crate::types::input::time::local_time;
-use crate::types::{Secret, Suggestion, Timestamp, counted};
-use crate::volume::file_names::printable_once;
+use crate::file_names::printable_once;
 
 /// Maximum length of the alarm's text in the subject line, in characters.
 const MAX_HEADLINE_CHARS: usize = 100;

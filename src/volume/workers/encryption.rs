@@ -8,14 +8,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::encryption::state::{EncryptionState, StateFile};
+use cairnfs_base::runtime::{Next, Schedule, Worker};
+use cairnfs_base::types::{BackendId, Backoff};
+use cairnfs_replication::{BackendCollector, Registry, ReplicationError};
+
 use super::recovery_check::RecoveryCheck;
-use crate::backends::BackendSpec;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::encryption::state::{EncryptionState, StateFile};
-use crate::replication::{BackendCollector, Registry, ReplicationError};
-use crate::runtime::{Next, Schedule, Worker};
-use crate::types::{BackendId, Backoff};
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit of the delay between passes, which doubles after each pass that leaves work undone.
@@ -30,7 +31,7 @@ fn is_unfinished(state: &StateFile) -> bool {
 }
 
 /// Returns whether a backend lacks the current keys, or holds data that they do not protect.
-pub(crate) fn needs_pass(state: &StateFile) -> bool {
+pub fn needs_pass(state: &StateFile) -> bool {
     let (_, is_current) = state.progress();
     !is_current || is_unfinished(state)
 }
@@ -40,7 +41,7 @@ pub(crate) fn needs_pass(state: &StateFile) -> bool {
 ///
 /// The backend's journal of recent changes is never rewritten. If work remains, the journal is
 /// deleted once a checkpoint covers it, and re-encryption runs once more.
-pub(crate) fn pass(
+pub fn pass(
     collector: &BackendCollector,
     id: &BackendId,
     state: &StateFile,
@@ -55,7 +56,7 @@ pub(crate) fn pass(
 }
 
 /// Starts the thread that runs a [`pass`] on each encrypted backend that needs one.
-pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
+pub fn start(volume: &Volume) -> std::io::Result<()> {
     let activity = volume.registry.activity().clone();
     let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
     let mut worker = EncryptionWorker {

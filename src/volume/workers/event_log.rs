@@ -6,10 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Activity, Clock, Next, Schedule, Shutdown, Worker};
+use cairnfs_metadata::{EventLog, Retention};
+use cairnfs_replication::{EventFiles, Events};
+
 use crate::config::EventsConfig;
-use crate::metadata::{EventLog, Retention};
-use crate::replication::{EventFiles, Events};
-use crate::runtime::{Activity, Clock, Next, Schedule, Shutdown, Worker};
 
 /// Pause between two attempts to upload sealed files.
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(500);

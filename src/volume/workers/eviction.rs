@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::replication::{CacheState, Evictor};
-use crate::runtime::{Activity, Shutdown, Worker};
-use crate::store::LocalStore;
-use crate::telemetry::metrics;
-use crate::types::error::{Result, failed};
-use crate::types::{Backoff, ByteSize};
-use crate::volume::handle::Volume;
+use cairnfs_base::runtime::{Activity, Shutdown, Worker};
+use cairnfs_base::telemetry::metrics;
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Backoff, ByteSize};
+use cairnfs_replication::{CacheState, Evictor};
+use cairnfs_store::LocalStore;
+
+use crate::handle::Volume;
 
 /// The interval at which the cache size is checked in the absence of a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ struct Refresh {
 }
 
 /// Evicts blocks from the cache until the volume shuts down.
-pub(crate) struct EvictionWorker {
+pub struct EvictionWorker {
     evictor: Arc<Evictor>,
     store: Arc<LocalStore>,
     shutdown: Shutdown,
@@ -139,7 +140,7 @@ impl EvictionWorker {
 
 /// Explains why the cache exceeds its budget. Returns `None` if it is within budget or eviction is
 /// making progress.
-pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> Option<String> {
+pub fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> Option<String> {
     if used <= budget || !state.stuck {
         return None;
     }
@@ -164,7 +165,7 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
 }
 
 /// Updates the cache metrics.
-pub(crate) fn update_gauges(volume: &Volume) {
+pub fn update_gauges(volume: &Volume) {
     let to_gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let Some(budget) = volume.store.budget() else { return };
     let state = volume.evictor.state();
@@ -174,7 +175,7 @@ pub(crate) fn update_gauges(volume: &Volume) {
 }
 
 /// Runs one eviction pass for `cairn gc --backend local --run`. Returns the bytes evicted.
-pub(crate) fn evict_now(volume: &Volume) -> Result<u64> {
+pub fn evict_now(volume: &Volume) -> Result<u64> {
     let pass = volume.evictor.pass().map_err(failed)?;
     Ok(pass.map_or(0, |pass| pass.bytes))
 }

@@ -12,6 +12,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown, Worker};
+use cairnfs_base::telemetry::metrics;
+use cairnfs_base::types::{Timestamp, VolumeId, name_volume};
+use cairnfs_metadata::{EventKind, PathFinder};
+use cairnfs_replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
@@ -19,14 +24,9 @@ use tokio::sync::Semaphore;
 use super::delivery::{AlarmState, HookOutcome, HookResult, Payload};
 use super::{email, webhook};
 use crate::config::{ConfigError, HookConfig, Settings};
-use crate::metadata::{EventKind, PathFinder};
+use crate::handle::Volume;
 use crate::protocol::operations::status::events::{HookTest, HookTests};
-use crate::replication::{Alarm, AlarmKind, Events, Fire, Notice, RateLimit};
-use crate::runtime::{Bridge, Clock, Shutdown, Worker};
-use crate::telemetry::metrics;
-use crate::types::{Timestamp, VolumeId, name_volume};
-use crate::volume::handle::Volume;
-use crate::volume::settings::active_hooks::ActiveHooks;
+use crate::settings::active_hooks::ActiveHooks;
 
 /// Interval between checks for alarm changes and finished deliveries.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -49,10 +49,10 @@ fn build_payload(
 ) -> Payload {
     // This also rewrites the copy of the alarm, so that it refers to files by their paths.
     let mut alarms = [notice.fire.alarm.clone()];
-    let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
+    let paths = crate::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
     Payload {
-        advice: name_volume(&crate::volume::safety::advice(alarm), volume_dir.as_ref()),
+        advice: name_volume(&crate::safety::advice(alarm), volume_dir.as_ref()),
         alarm: *kind,
         detail: name_volume(detail, volume_dir.as_ref()),
         held_back: notice.held_back,
@@ -249,7 +249,7 @@ impl Target {
 }
 
 /// Dispatches the alarms of a mounted volume to its hooks.
-pub(crate) struct Hooks {
+pub struct Hooks {
     /// The hooks that are configured now.
     active: Arc<ActiveHooks>,
     /// Every hook since the start, with its rate limit.
@@ -277,7 +277,7 @@ impl Hooks {
             clock: Arc::clone(&volume.clock),
             bridge: volume.bridge.clone(),
             volume: volume.identity.id,
-            dir: crate::types::named_path(&volume.dir).display().to_string(),
+            dir: cairnfs_base::types::named_path(&volume.dir).display().to_string(),
             paths: Arc::clone(&volume.paths),
             delivery_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
             delivery_sender,
@@ -410,7 +410,7 @@ impl Hooks {
 
 /// Implements `cairn hooks test`: sends a test alarm to each hook and waits for the results.
 /// It tests the hooks that `cairn.toml` has now, so that they can be corrected without a remount.
-pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
+pub fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
     let configured = Settings::load(&volume.dir)?.config.hooks;
     let alarm = Alarm {
         kind: AlarmKind::Test,
@@ -423,7 +423,7 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
     let payload = build_payload(
         &volume.identity.id,
-        &crate::types::named_path(&volume.dir).display().to_string(),
+        &cairnfs_base::types::named_path(&volume.dir).display().to_string(),
         &notice,
         &volume.paths,
     );

@@ -3,13 +3,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::metadata::Namespace;
-use crate::replication::Replicator;
-use crate::replication::machine::apart;
-use crate::runtime::{Activity, Clock};
-use crate::types::Timestamp;
-use crate::vfs::Vfs;
-use crate::volume::handle::Volume;
+use cairnfs_base::runtime::{Activity, Clock};
+use cairnfs_base::types::Timestamp;
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::Replicator;
+use cairnfs_replication::machine::apart;
+use cairnfs_vfs::Vfs;
+
+use crate::handle::Volume;
 
 /// The time without activity after which a volume is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(15);
@@ -87,8 +88,9 @@ impl IdleTimer {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::runtime::ManualClock;
+
     use super::*;
-    use crate::runtime::ManualClock;
 
     #[test]
     fn activity_restarts_the_timer() {

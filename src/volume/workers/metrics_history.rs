@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::backends::{Micros, Usage};
-use crate::metadata::{History, Metric, Namespace};
-use crate::replication::{BackendStatus, Registry};
-use crate::runtime::Clock;
-use crate::types::BackendId;
-use crate::volume::handle::Volume;
+use cairnfs_backends::{Micros, Usage};
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::{History, Metric, Namespace};
+use cairnfs_replication::{BackendStatus, Registry};
+
+use crate::handle::Volume;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_mins(1);
 

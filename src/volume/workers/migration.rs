@@ -13,20 +13,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
-use crate::metadata::{EventKind, MoveKind, MoveRecord};
-use crate::replication::{
+use cairnfs_base::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{BackendId, ByteSize, counted};
+use cairnfs_metadata::{EventKind, MoveKind, MoveRecord};
+use cairnfs_replication::{
     Checkpointer, Evacuation, Journal, Replicator, VersionTally, WholePoints,
 };
-use crate::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
-use crate::types::error::{Result, failed};
-use crate::types::{BackendId, ByteSize, counted};
-use crate::volume::backend::membership::Membership;
-use crate::volume::handle::Volume;
+use parking_lot::Mutex;
+
+use crate::backend::membership::Membership;
+use crate::handle::Volume;
 
 /// Interval between migration steps.
-pub(crate) const STEP_INTERVAL: Duration = Duration::from_millis(250);
+pub const STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between attempts to copy the earlier versions that are left on a draining backend.
 const EVACUATION_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a step has failed.
@@ -41,7 +41,7 @@ struct LastEvacuation {
 }
 
 /// Runs migration jobs while the volume is open.
-pub(crate) struct MigrationWorker {
+pub struct MigrationWorker {
     membership: Membership,
     replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,
@@ -171,7 +171,7 @@ impl MigrationWorker {
     }
 
     /// Advances every job by one step and finalizes the completed ones.
-    pub(crate) fn step(&self) -> Result<()> {
+    pub fn step(&self) -> Result<()> {
         for (number, record, report) in self.replicator.move_some().map_err(failed)? {
             if !report.finished {
                 continue;
@@ -219,7 +219,7 @@ impl MigrationWorker {
 }
 
 /// Returns a job's description, used as the subject of its events.
-pub(crate) fn job_name(record: &MoveRecord) -> String {
+pub fn job_name(record: &MoveRecord) -> String {
     let id = |id: &Option<BackendId>| id.as_ref().map_or_else(String::new, BackendId::to_string);
     match record.kind {
         MoveKind::Rebalance => "rebalance".into(),

@@ -7,22 +7,22 @@
 //! signal.
 
 mod attempts;
-pub(crate) mod backend_gc;
+pub mod backend_gc;
 mod delivery;
 mod email;
-pub(crate) mod encryption;
+pub mod encryption;
 pub(super) mod event_log;
-pub(crate) mod eviction;
-pub(crate) mod hooks;
+pub mod eviction;
+pub mod hooks;
 mod idle;
-pub(crate) mod local_gc;
+pub mod local_gc;
 pub(super) mod metrics_history;
-pub(crate) mod migration;
-pub(crate) mod monitor;
+pub mod migration;
+pub mod monitor;
 mod overdue;
-pub(crate) mod pack_maintenance;
-pub(crate) mod recovery;
-pub(crate) mod recovery_check;
-pub(crate) mod restore_points;
-pub(crate) mod staging_repair;
+pub mod pack_maintenance;
+pub mod recovery;
+pub mod recovery_check;
+pub mod restore_points;
+pub mod staging_repair;
 mod webhook;

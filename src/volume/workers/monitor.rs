@@ -9,28 +9,28 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::Usage;
+use cairnfs_base::runtime::{Shutdown, SpaceReserve, Worker, buffers, trim_heap};
+use cairnfs_base::telemetry::{metrics, resident_bytes};
+use cairnfs_base::types::{BackendId, ByteSize, Cid, counted};
+use cairnfs_metadata::{EventKind, Namespace};
+use cairnfs_replication::machine::DomainSet;
+use cairnfs_replication::{
+    Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, PolicyBook, Registry,
+};
+use cairnfs_store::{LocalStore, space_reserve};
 use parking_lot::RwLock;
 
 use super::eviction;
 use super::idle::IdleDetector;
 use super::metrics_history::MetricsSampler;
-use crate::backends::Usage;
+use crate::backend::disks::DiskWatcher;
+use crate::backend::spending;
+use crate::backend::spending::Spending;
 use crate::config::{EventsConfig, RuntimeSettings};
-use crate::metadata::{EventKind, Namespace};
-use crate::replication::machine::DomainSet;
-use crate::replication::{
-    Alarm, AlarmKind, BackendState, BackendStatus, Events, Evictor, PolicyBook, Registry,
-};
-use crate::runtime::{Shutdown, SpaceReserve, Worker, buffers, trim_heap};
-use crate::store::{LocalStore, space_reserve};
-use crate::telemetry::{metrics, resident_bytes};
-use crate::types::{BackendId, ByteSize, Cid, counted};
-use crate::volume::backend::disks::DiskWatcher;
-use crate::volume::backend::spending;
-use crate::volume::backend::spending::Spending;
-use crate::volume::folder_check::inode_shortage;
-use crate::volume::handle::Volume;
-use crate::volume::safety::Assessor;
+use crate::folder_check::inode_shortage;
+use crate::handle::Volume;
+use crate::safety::Assessor;
 
 /// Interval between checks while the volume is active.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ const HYSTERESIS_DIVISOR: u64 = 20;
 
 /// The state of the monitor thread: the components that it watches, and what it saw at its last
 /// check.
-pub(crate) struct Monitor {
+pub struct Monitor {
     events: Events,
     registry: Arc<Registry>,
     namespace: Arc<Namespace>,

@@ -7,16 +7,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Next, Schedule, Worker};
+use cairnfs_base::types::BackendId;
+
 use super::attempts::Attempts;
-use crate::runtime::{Next, Schedule, Worker};
-use crate::types::BackendId;
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the thread that maintains the packs of each reachable backend, with backoff after
 /// failures.
-pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
+pub fn start(volume: &Volume) -> std::io::Result<()> {
     let collector = Arc::clone(&volume.collector);
     let registry = Arc::clone(&volume.registry);
     let schedule =

@@ -15,18 +15,19 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::attempts::Attempts;
-use crate::metadata::{EventKind, Namespace};
-use crate::replication::{
+use cairnfs_base::runtime::{Clock, Next, Schedule, Shutdown, Worker};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Cid, Ino, VolumeId};
+use cairnfs_metadata::{EventKind, Namespace};
+use cairnfs_replication::{
     BlockCheck, Checkpointer, ContentName, Events, NamedFiles, PendingRollback, Registry,
     Replicator, SavedPatches, Survey, Unsent, may_be_acknowledged, names_of_contents,
 };
-use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
-use crate::types::error::{Result, failed};
-use crate::types::{Cid, Ino, VolumeId};
-use crate::vfs::{Rollback, Vfs};
-use crate::volume::handle::Volume;
-use crate::volume::recovery::whole::hold_after_rollback;
+use cairnfs_vfs::{Rollback, Vfs};
+
+use super::attempts::Attempts;
+use crate::handle::Volume;
+use crate::recovery::whole::hold_after_rollback;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time that a mount or a command waits for the backends. The background thread has no such
@@ -36,10 +37,10 @@ const FOREGROUND_DEADLINE: Duration = Duration::from_secs(30);
 const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
 
 /// Removes a file that never reached a backend. Under a mount, that must go through the kernel.
-pub(crate) type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<()>;
+pub type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<()>;
 
 /// Completes the pending repairs, rollback and block check, as the backends become reachable.
-pub(crate) struct RecoveryWorker {
+pub struct RecoveryWorker {
     volume: VolumeId,
     namespace: Arc<Namespace>,
     registry: Arc<Registry>,

@@ -11,22 +11,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::encryption::key_store::KeyStore;
+use cairnfs_backends::open::opens_by_listing_everything;
+use cairnfs_backends::{Backend, BackendError, BackendSpec, ErrorKind};
+use cairnfs_base::runtime::{Bridge, Clock, Next, Schedule, Worker, in_parallel};
+use cairnfs_base::types::{BackendId, Cid, Timestamp, VolumeId};
+use cairnfs_metadata::{MetadataError, Namespace, Note};
+use cairnfs_replication::machine::apart;
+use cairnfs_replication::{
+    BackendCollector, Checkpointer, Registry, ReplicationError, read_newest_manifest,
+};
 use serde::{Deserialize, Serialize};
 
 use super::attempts::Attempts;
-use crate::backends::encryption::key_store::KeyStore;
-use crate::backends::open::opens_by_listing_everything;
-use crate::backends::{Backend, BackendError, BackendSpec, ErrorKind};
-use crate::metadata::{MetadataError, Namespace, Note};
-use crate::replication::machine::apart;
-use crate::replication::{
-    BackendCollector, Checkpointer, Registry, ReplicationError, read_newest_manifest,
-};
-use crate::runtime::{Bridge, Clock, Next, Schedule, Worker, in_parallel};
-use crate::types::{BackendId, Cid, Timestamp, VolumeId};
-use crate::volume::backend::connect::open_reader;
-use crate::volume::backend::keys;
-use crate::volume::handle::Volume;
+use crate::backend::connect::open_reader;
+use crate::backend::keys;
+use crate::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ROUTINE_INTERVAL: Duration = Duration::from_hours(24);
@@ -75,7 +75,7 @@ impl CheckRecord {
 }
 
 /// Runs the recovery checks of a volume's backends, and stores a [`CheckRecord`] for each.
-pub(crate) struct RecoveryCheck {
+pub struct RecoveryCheck {
     dir: PathBuf,
     volume: VolumeId,
     namespace: Arc<Namespace>,

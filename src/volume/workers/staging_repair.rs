@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Clock, Next, Schedule, Worker};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Ino, VolumeId};
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::{Checkpointer, Registry, Replicator, SavedPatches, Survey};
+use cairnfs_vfs::Vfs;
+
 use super::attempts::Attempts;
-use crate::metadata::Namespace;
-use crate::replication::{Checkpointer, Registry, Replicator, SavedPatches, Survey};
-use crate::runtime::{Clock, Next, Schedule, Worker};
-use crate::types::error::{Result, failed};
-use crate::types::{Ino, VolumeId};
-use crate::vfs::Vfs;
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -29,7 +30,7 @@ struct RepairWorker {
 }
 
 /// Starts the thread, which ends on the volume's shutdown.
-pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
+pub fn start(volume: &Volume) -> std::io::Result<()> {
     let mut worker = RepairWorker {
         volume: volume.identity.id,
         registry: Arc::clone(&volume.registry),

@@ -6,16 +6,16 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::url_secrets::has_unescaped_password;
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, usage};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Client, StatusCode, Url};
 use serde_json::Value;
 
 use super::delivery::{Attempt, HookResult, with_retries};
-use crate::backends::url_secrets::has_unescaped_password;
 use crate::config::HookConfig;
-use crate::runtime::SecretSource;
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
 
 /// Returns the webhook URL without its potentially secret parts.
 pub(crate) fn redacted_url(webhook: &str) -> String {

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use cairnfs::backends::{BackendSpec, kind_of};
+use cairnfs_backends::{BackendSpec, kind_of};
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
     let spec = match BackendSpec::parse(text, &[]) {

@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs::archive::fuzz_backup_part(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs_archive::fuzz_backup_part(input));

@@ -2,8 +2,8 @@
 
 #![no_main]
 
-use cairnfs::archive::Archive;
-use cairnfs::content::car::{CarReader, read_index};
+use cairnfs_archive::Archive;
+use cairnfs_base::content::car::{CarReader, read_index};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Ok(mut reader) = CarReader::new(input) else { return };

@@ -6,8 +6,8 @@
 #[path = "../../program/archive/limits/dag.rs"]
 mod dag;
 
-use cairnfs::archive::Archive;
-use cairnfs::types::Cid;
+use cairnfs_archive::Archive;
+use cairnfs_base::types::Cid;
 
 #[derive(Clone, Copy)]
 struct Built {

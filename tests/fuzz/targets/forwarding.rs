@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs::vfs::fuzz_forwarding(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs_vfs::fuzz_forwarding(input));

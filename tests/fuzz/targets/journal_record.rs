@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs::replication::fuzz_journal(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs_replication::fuzz_journal(input));

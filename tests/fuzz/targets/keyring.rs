@@ -2,4 +2,4 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs::backends::fuzz_keyring(input));
+libfuzzer_sys::fuzz_target!(|input: &[u8]| cairnfs_backends::fuzz_keyring(input));

@@ -4,5 +4,5 @@
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let dir = tempfile::tempdir().unwrap();
-    cairnfs::metadata::fuzz_log(dir.path(), input).unwrap();
+    cairnfs_metadata::fuzz_log(dir.path(), input).unwrap();
 });

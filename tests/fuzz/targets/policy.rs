@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use cairnfs::replication::{Policy, PolicyBook, check_definition, expression};
+use cairnfs_replication::{Policy, PolicyBook, check_definition, expression};
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
     match text.parse::<Policy>() {

@@ -3,11 +3,11 @@
 #![no_main]
 
 use bytes::Bytes;
-use cairnfs::content::{
+use cairnfs_base::content::{
     ContentError, Node, escape_name, leaves, measure_file, parse_node, read_directory,
     unescape_name, walk_post_order,
 };
-use cairnfs::types::{Cid, cid};
+use cairnfs_base::types::{Cid, cid};
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     assert_eq!(unescape_name(&escape_name(input)), input);

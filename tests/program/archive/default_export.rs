@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use cairnfs::content::car::{CarReader, Section, encode_header, put_section};
-use cairnfs::types::{Cid, cid};
+use cairnfs_base::content::car::{CarReader, Section, encode_header, put_section};
+use cairnfs_base::types::{Cid, cid};
 
 use super::kubo_interop::{Kubo, first_word, same};
 use super::limits::dag::Dag;

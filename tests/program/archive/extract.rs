@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use cairnfs::types::cid;
+use cairnfs_base::types::cid;
 
 use super::limits::dag::Dag;
 use crate::support::{Mount, Random, World, sized, snapshot, wait_until};

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use cairnfs::content::car::{CarReader, Section, encode_header, put_section};
-use cairnfs::types::Cid;
+use cairnfs_base::content::car::{CarReader, Section, encode_header, put_section};
+use cairnfs_base::types::Cid;
 
 use super::kubo_interop::{Kubo, first_word, same};
 use crate::support::{Mount, Random, World};

@@ -290,7 +290,7 @@ fn gateway_and_commands_accept_every_spelling() {
     fs::write(world.path("note.car"), car).unwrap();
     kubo.empty();
     assert!(kubo.run(&["dag", "import", &world.text("note.car")]).ok().stdout.contains(&note));
-    let absent = format!("/ipfs/{}", cairnfs::types::cid::of_raw(b"absent"));
+    let absent = format!("/ipfs/{}", cairnfs_base::types::cid::of_raw(b"absent"));
     assert_eq!(gateway.get_with(&absent, &[("cache-control", "only-if-cached")]).0, 412);
     let tag = gateway.get(&format!("/ipfs/{root}/")).1["etag"].to_str().unwrap().to_owned();
     assert_eq!(gateway.get_with(&format!("/ipfs/{root}/"), &[("if-none-match", &tag)]).0, 304);

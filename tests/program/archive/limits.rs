@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::process::{Child, Stdio};
 
-use cairnfs::types::Cid;
+use cairnfs_base::types::Cid;
 use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use cairnfs::types::{Cid, cid};
+use cairnfs_base::types::{Cid, cid};
 
 use crate::support::{World, run};
 

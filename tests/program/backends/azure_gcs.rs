@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use cairnfs::backends::{Backend, BackendSpec, ErrorKind, PlaceSettings, conformance, open, wrap};
-use cairnfs::runtime::Bridge;
-use cairnfs::types::{Block, Cid};
+use cairnfs_backends::{Backend, BackendSpec, ErrorKind, PlaceSettings, conformance, open, wrap};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, Cid};
 
 use crate::support::{
     CLOUD_KEY, Cloud, CloudKind, Proxy, Volume, World, all_read, free_port, open_with_retries,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cairnfs::backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, open};
-use cairnfs::runtime::Bridge;
-use cairnfs::types::{Block, Cid, cid};
+use cairnfs_backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, open};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, Cid, cid};
 
 use crate::support::{
     KuboDaemon, Mount, Proxy, Random, Volume, World, open_with_retries, wait_until,
@@ -27,8 +27,8 @@ fn content(seed: u8) -> Vec<Block> {
     let mut blocks = Vec::new();
     // No two leaves are the same.
     let data: Vec<u8> = (0..3 << 20).map(|i: u32| ((i >> 12) ^ (i >> 16)) as u8 ^ seed).collect();
-    cairnfs::content::import_file(
-        &cairnfs::content::Profile::UNIXFS_V1_2025,
+    cairnfs_base::content::import_file(
+        &cairnfs_base::content::Profile::UNIXFS_V1_2025,
         &mut data.as_slice(),
         &mut |cid, data| {
             blocks.push(Block { cid, data });

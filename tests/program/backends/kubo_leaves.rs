@@ -8,11 +8,11 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairnfs::backends::{
+use cairnfs_backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Leaves, Presence, Source, open,
 };
-use cairnfs::runtime::Bridge;
-use cairnfs::types::{Block, Cid};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, Cid};
 use parking_lot::Mutex;
 
 use crate::support::{KuboDaemon, World};

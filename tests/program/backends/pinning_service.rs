@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cairnfs::backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, open};
-use cairnfs::runtime::Bridge;
-use cairnfs::types::Block;
+use cairnfs_backends::{Backend, BackendSpec, ErrorKind, Presence, conformance, open};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::Block;
 
 use crate::support::{
     ClusterPeer, KuboDaemon, Proxy, Volume, World, all_read, open_with_retries, wait_until,

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairnfs::backends::{
+use cairnfs_backends::{
     Backend, BackendSpec, ErrorKind, PlaceSettings, Presence, block_paths, conformance, open, wrap,
 };
-use cairnfs::types::{Block, Cid, cid};
+use cairnfs_base::types::{Block, Cid, cid};
 
 use crate::support::{
     Proxy, S3Implementation, S3Server, SECRET, World, all_read, cannot_run, open_with_retries,
@@ -224,7 +224,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
             let cid = block(1, 10).cid;
             assert_eq!(place.presence(&[cid]).await.unwrap(), [Presence::Absent]);
             store.delete("p");
-            let lost = |error: cairnfs::backends::BackendError| {
+            let lost = |error: cairnfs_backends::BackendError| {
                 assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
                 assert!(error.message.contains("was it"), "{error}");
             };
@@ -569,7 +569,7 @@ fn small_pack_is_not_stored_in_the_cold_class() {
     let server = S3Server::start_with(&world, S3Implementation::Minio, None);
     // MinIO refuses this class, which shows the requests that name it.
     let backend = opened(&server.url("p", "&storage_class=GLACIER_IR"), true);
-    let bridge = cairnfs::runtime::Bridge::start(2).unwrap();
+    let bridge = cairnfs_base::runtime::Bridge::start(2).unwrap();
     bridge.block_on(backend.put(&block(1, 2000))).unwrap();
     let batch: Vec<Block> = (2..20).map(|seed| block(seed, 10_000)).collect();
     let error = bridge.block_on(backend.put_many(&batch)).unwrap_err();

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use cairnfs::backends::{
+use cairnfs_backends::{
     Backend, BackendError, BackendSpec, ErrorKind, Presence, conformance, open,
 };
-use cairnfs::runtime::Bridge;
-use cairnfs::types::{Block, Cid};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, Cid};
 
 use crate::support::{
     Sshd, Volume, World, all_read, cannot_run, detach, open_with_retries, wait_until, write_files,

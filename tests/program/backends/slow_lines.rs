@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use cairnfs::backends::wrap::{Timeout, Wrapped};
-use cairnfs::backends::{Backend, BackendSpec, open};
-use cairnfs::runtime::{self, Bridge};
-use cairnfs::types::Block;
+use cairnfs_backends::wrap::{Timeout, Wrapped};
+use cairnfs_backends::{Backend, BackendSpec, open};
+use cairnfs_base::runtime::{self, Bridge};
+use cairnfs_base::types::Block;
 
 use crate::support::{KuboDaemon, Mount, Random, S3Server, Sshd, Volume, World, wait_until};
 

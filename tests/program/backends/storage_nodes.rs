@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use cairnfs::backends::{BackendSpec, conformance};
+use cairnfs_backends::{BackendSpec, conformance};
 use reqwest::Method;
 
 use crate::backends::s3::certificates;

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cairnfs::backends::{Backend, BackendSpec, ErrorKind, Presence, open};
-use cairnfs::runtime::Bridge;
-use cairnfs::types::Block;
+use cairnfs_backends::{Backend, BackendSpec, ErrorKind, Presence, open};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::Block;
 
 use crate::backends::s3::certificates;
 use crate::support::{ClusterPeer, DavKind, DavServer, KuboDaemon, TlsFront, World, cannot_run};

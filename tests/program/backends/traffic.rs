@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use cairnfs::backends::{BackendSpec, open};
-use cairnfs::runtime::{Bridge, Shutdown};
+use cairnfs_backends::{BackendSpec, open};
+use cairnfs_base::runtime::{Bridge, Shutdown};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::support::{Mount, Proxy, Random, S3Server, Volume, World, wait_until};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use cairnfs::backends::{
+use cairnfs_backends::{
     Backend, BackendSpec, ErrorKind, PlaceSettings, Presence, conformance, open, wrap,
 };
-use cairnfs::runtime::Bridge;
-use cairnfs::types::{Block, Cid};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::{Block, Cid};
 
 use crate::support::{
     DAV_SECRET, DavKind, DavServer, Mounted, Proxy, Volume, World, all_read, cannot_run,

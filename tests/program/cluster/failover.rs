@@ -54,7 +54,7 @@ fn settings_schedules_hooks_and_tokens_survive() {
 
     site.fail_over(a);
     assert_eq!([&own, &kept, &revoked].map(|token| status_for(token)), [200, 200, 401]);
-    let config = cairnfs::config::Config::load(&second.dir).unwrap().0;
+    let config = cairnfs_volume::config::Config::load(&second.dir).unwrap().0;
     assert_eq!(config.replication.collect_grace_s, 30 * 86_400);
     assert_ne!(config.mount.threads, 3);
     assert_eq!(config.hooks[0].command, ["/bin/true"]);
@@ -65,7 +65,7 @@ fn settings_schedules_hooks_and_tokens_survive() {
     second.cairn(&["config", "set", "replication.collect_grace_s=1d"]).ok();
     let _a = site.mount("a", "master", &[]);
     wait_until("the master has the changes", || {
-        let config = cairnfs::config::Config::load(&first.dir).unwrap().0;
+        let config = cairnfs_volume::config::Config::load(&first.dir).unwrap().0;
         config.replication.collect_grace_s == 86_400
             && first.cairn(&["--json", "schedule", "ls"]).ok().json()["schedules"] == json!([])
     });

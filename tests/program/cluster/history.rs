@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use cairnfs::runtime::Shutdown;
+use cairnfs_base::runtime::Shutdown;
 
 use super::site::write_synced;
 use crate::support::Random;

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use cairnfs::runtime::Shutdown;
+use cairnfs_base::runtime::Shutdown;
 use serde_json::{Value, json};
 
 use super::etcd::{Etcd, require_etcd};

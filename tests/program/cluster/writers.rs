@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use cairnfs::runtime::Shutdown;
+use cairnfs_base::runtime::Shutdown;
 use rusqlite::Connection;
 
 use super::forwarding::{NAMES, mount, three};

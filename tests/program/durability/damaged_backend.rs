@@ -127,7 +127,7 @@ fn gc_goes_on_past_a_lost_file_of_a_snapshot() {
     volume.cairn(&["sync"]).ok();
     mount.umount().ok();
     // The root follows the leaves in their pack, so it has the last mention of one.
-    let link = cairnfs::types::cid::of_raw(&data[..1 << 20]).to_bytes();
+    let link = cairnfs_base::types::cid::of_raw(&data[..1 << 20]).to_bytes();
     find_stored(&world.path("b"), &link).unwrap().flip(20);
 
     let volume = world.folder("recovered");
@@ -153,7 +153,7 @@ fn recovery_does_without_the_table_of_events() {
     let volume = volume_with_history(&world);
     world.remove_second_copies("b");
     for table in world.run_ok("find", &[&volume.text(), "-name", "events.parquet"]).lines() {
-        let block = cairnfs::types::cid::of_raw(&fs::read(table).unwrap()).to_string();
+        let block = cairnfs_base::types::cid::of_raw(&fs::read(table).unwrap()).to_string();
         assert_ne!(world.run_ok("find", &["b", "-name", &block, "-print", "-delete"]), "");
     }
 

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use cairnfs::backends::{Backend, BackendSpec, open};
-use cairnfs::content::parse_node;
-use cairnfs::runtime::failpoint::NAMES;
-use cairnfs::types::cid;
+use cairnfs_backends::{Backend, BackendSpec, open};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::runtime::failpoint::NAMES;
+use cairnfs_base::types::cid;
 
 use crate::support::{Ack, Random, Run, Stop, Volume, World, Writer, run, wait_until};
 

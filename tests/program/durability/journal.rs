@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use cairnfs::runtime::failpoint::NAMES;
+use cairnfs_base::runtime::failpoint::NAMES;
 
 use crate::support::{
     Mount, PATIENCE, Random, Run, S3Server, Sshd, Volume, World, content, run, seed, wait_until,

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use cairnfs::content::{DirectoryEntry, Link, Profile, build_directory};
-use cairnfs::types::{Block, Cid};
+use cairnfs_base::content::{DirectoryEntry, Link, Profile, build_directory};
+use cairnfs_base::types::{Block, Cid};
 use reqwest::Method;
 use serde_json::json;
 

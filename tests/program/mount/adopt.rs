@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use cairnfs::runtime::failpoint::NAMES;
+use cairnfs_base::runtime::failpoint::NAMES;
 
 use crate::resources::full_disk::Disk;
 use crate::support::{

@@ -6,7 +6,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
-use cairnfs::types::Timestamp;
+use cairnfs_base::types::Timestamp;
 use serde_json::Value;
 
 use super::stored::{assert_attributes, assert_contents};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use cairnfs::backends::BackendSpec;
+use cairnfs_backends::BackendSpec;
 use reqwest::Method;
 use serde_json::Value;
 

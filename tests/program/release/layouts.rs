@@ -3,10 +3,10 @@
 use std::fs;
 use std::sync::Arc;
 
-use cairnfs::metadata::EmbeddedEngine;
-use cairnfs::store::BlockIndex;
-use cairnfs::types::cid::of_raw;
-use cairnfs::vfs::EngineIndex;
+use cairnfs_base::types::cid::of_raw;
+use cairnfs_metadata::EmbeddedEngine;
+use cairnfs_store::BlockIndex;
+use cairnfs_vfs::EngineIndex;
 
 use super::stored::{assert_contents, pattern};
 use super::{FOURTH, THIRD, names_in, relocate, world_of_root};

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use cairnfs::types::cid::of_raw;
+use cairnfs_base::types::cid::of_raw;
 use serde_json::Value;
 
 use super::stored::{assert_contents, assert_synced, keys_of, pattern};

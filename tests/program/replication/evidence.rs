@@ -53,7 +53,7 @@ fn upload_replaces_a_damaged_object_of_the_right_length() {
     let volume = world.volume_on(&[s3.url("p", "")], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     let data = Random::new(1).bytes(500_000);
-    let name = cairnfs::types::cid::of_raw(&data).to_string();
+    let name = cairnfs_base::types::cid::of_raw(&data).to_string();
     let key = format!("blocks/{}/{name}", &name[name.len() - 3..name.len() - 1]);
     let damaged = world.path("damaged").join(&key);
     fs::create_dir_all(damaged.parent().unwrap()).unwrap();
@@ -77,7 +77,7 @@ fn damaged_leaf_is_repaired(settings: &str, index: usize) {
     let volume = world.volume_on(&[s3.url("p", settings)], "min=2,target=2");
     let data = Random::new(1).bytes(3 << 20);
     let leaf = &data[index << 20..(index + 1) << 20];
-    let name = cairnfs::types::cid::of_raw(leaf).to_string();
+    let name = cairnfs_base::types::cid::of_raw(leaf).to_string();
     let key = format!("blocks/{}/{name}", &name[name.len() - 3..name.len() - 1]);
     fs::write(world.path("damaged"), vec![0; leaf.len()]).unwrap();
     s3.upload(&world.path("damaged"), &format!("p/{key}"));

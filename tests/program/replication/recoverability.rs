@@ -90,7 +90,7 @@ fn an_outage_is_never_ok_and_its_alarms_name_files() {
     });
     let pins = volume.cairn(&["pin", "ls"]).ok().stdout;
     assert!(pins.contains("/renamed") && pins.contains("/f1"), "{pins}");
-    let cid = cairnfs::types::cid::of_raw(&content(1)).to_string();
+    let cid = cairnfs_base::types::cid::of_raw(&content(1)).to_string();
     assert!(volume.cairn(&["pin", "status", &cid]).ok().stdout.contains("/f1"));
 
     fs::rename(world.path("away"), world.path("b")).unwrap();

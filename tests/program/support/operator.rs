@@ -113,7 +113,7 @@ impl<'w> Mount<'w> {
 
 /// Returns whether a directory backend stores the single block of numbered file `n`.
 pub fn has_block_of(backend: &Path, n: usize) -> bool {
-    let name = cairnfs::types::cid::of_raw(&content(n)).to_string();
+    let name = cairnfs_base::types::cid::of_raw(&content(n)).to_string();
     let shard = &name[name.len() - 3..name.len() - 1];
     backend.join("blocks").join(shard).join(&name).exists()
 }

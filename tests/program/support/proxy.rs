@@ -10,8 +10,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cairnfs::backends::wrap::{Around, Attempt, Timeout, Wrapped};
-use cairnfs::backends::{Backend, BackendError, BackendSpec, Operation, open};
+use cairnfs_backends::wrap::{Around, Attempt, Timeout, Wrapped};
+use cairnfs_backends::{Backend, BackendError, BackendSpec, Operation, open};
 
 /// One in this many requests gets a fault. The same request never gets a second one, so an
 /// operation with many requests succeeds after enough retries.

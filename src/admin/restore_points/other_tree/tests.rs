@@ -3,23 +3,24 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use cairnfs_base::content::Profile;
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{PointKind, QuotaLimits};
+use cairnfs_vfs::OpenOptions;
+use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::{CreateOptions, Volume, VolumeMode};
+
 use super::adopt_state;
-use crate::admin::operation::Context;
-use crate::admin::policy::rules::{define, definitions_of, set_volume};
-use crate::admin::sql::SqlRunner;
-use crate::content::Profile;
-use crate::metadata::{PointKind, QuotaLimits};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::OpenOptions;
-use crate::volume::lookup::resolve;
-use crate::volume::{CreateOptions, Volume, VolumeMode};
+use crate::operation::Context;
+use crate::policy::rules::{define, definitions_of, set_volume};
+use crate::sql::SqlRunner;
 
 fn new_volume(dir: &Path) -> Arc<Volume> {
     let options = CreateOptions {
         backends: Vec::new(),
         policy: "level=LOCAL_DURABILITY".parse().unwrap(),
         profile: Profile::UNIXFS_V1_2025,
-        local: crate::config::LocalChange::default(),
+        local: cairnfs_volume::config::LocalChange::default(),
     };
     Volume::create(dir, &options).unwrap();
     Arc::new(Volume::open(dir, &VolumeMode::default()).unwrap())

@@ -4,6 +4,16 @@
 //! together with the copies that it must have. The jobs are the changes that were requested over
 //! HTTP since the volume was mounted.
 
+use cairnfs_volume::protocol::operations::backend::heal::Heal;
+use cairnfs_volume::protocol::operations::maintenance::WriteCheckpoint;
+use cairnfs_volume::protocol::operations::pins::ListedPin;
+use cairnfs_volume::protocol::operations::queue::{
+    ListQueue, PauseQueue, QueueItem, QueueListing, ResumeQueue, RetryQueued,
+};
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, VolumeState};
+use cairnfs_volume::protocol::operations::status::safety::ConditionKind;
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
+use cairnfs_volume::protocol::request::IntoMessage;
 use maud::{Markup, html};
 
 use super::pins::with_current_path;
@@ -18,16 +28,6 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::jobs::{Job, JobState};
-use crate::protocol::operations::backend::heal::Heal;
-use crate::protocol::operations::maintenance::WriteCheckpoint;
-use crate::protocol::operations::pins::ListedPin;
-use crate::protocol::operations::queue::{
-    ListQueue, PauseQueue, QueueItem, QueueListing, ResumeQueue, RetryQueued,
-};
-use crate::protocol::operations::status::report::{GetStatus, VolumeState};
-use crate::protocol::operations::status::safety::ConditionKind;
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::protocol::request::IntoMessage;
 
 /// Number of queue entries shown, highest risk first.
 const SHOWN_QUEUE_ITEMS: u16 = 50;

@@ -8,6 +8,11 @@ use std::os::unix::ffi::OsStrExt;
 
 use axum::extract::Query;
 use axum::response::IntoResponse;
+use cairnfs_backends::{BackendKind, BackendSpec, Setting, all_kinds};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::path::parse_path;
+use cairnfs_base::types::path_in_url;
+use cairnfs_volume::protocol::operations::backend::membership::{AddBackend, TestBackend};
 use maud::{Markup, html};
 use serde::Deserialize;
 use url::form_urlencoded::Serializer;
@@ -21,11 +26,6 @@ use crate::api::dashboard::outcome;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::backends::{BackendKind, BackendSpec, Setting, all_kinds};
-use crate::protocol::operations::backend::membership::{AddBackend, TestBackend};
-use crate::types::error::{Result, usage};
-use crate::types::input::path::parse_path;
-use crate::types::path_in_url;
 
 /// The keys of the settings common to all kinds that the form offers.
 const COMMON_KEYS: [&str; 6] = ["id", "domain", "tier", "capacity", "bandwidth", "price_gb_month"];
@@ -321,8 +321,9 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_backends::BackendSpec;
+
     use super::*;
-    use crate::backends::BackendSpec;
 
     #[test]
     fn form_examples_are_valid_backends() {

@@ -6,6 +6,18 @@
 //!
 //! A [`Location`] is either a backend or the volume's local store, which has no actions.
 
+use cairnfs_backends::Removable;
+use cairnfs_base::types::{grouped, readable_url};
+use cairnfs_replication::BackendState;
+use cairnfs_volume::protocol::operations::backend::heal::SimulateLoss;
+use cairnfs_volume::protocol::operations::backend::membership::{
+    EjectBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly, TestBackend,
+};
+use cairnfs_volume::protocol::operations::backend::migration::DrainBackend;
+use cairnfs_volume::protocol::operations::queue::{PauseQueue, ResumeQueue};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::operations::status::volume::{BackendDetails, Location};
+use cairnfs_volume::protocol::request::IntoMessage;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
@@ -20,18 +32,6 @@ use crate::api::dashboard::view::View;
 use crate::api::dashboard::{backend_form, outcome, reports};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
-use crate::backends::Removable;
-use crate::protocol::operations::backend::heal::SimulateLoss;
-use crate::protocol::operations::backend::membership::{
-    EjectBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly, TestBackend,
-};
-use crate::protocol::operations::backend::migration::DrainBackend;
-use crate::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::{BackendDetails, Location};
-use crate::protocol::request::IntoMessage;
-use crate::replication::BackendState;
-use crate::types::{grouped, readable_url};
 
 async fn find_backend(view: &View, id: &str) -> Result<Location, Problem> {
     let locations = view.call(ListBackends {}).await?;

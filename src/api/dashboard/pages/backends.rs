@@ -6,6 +6,11 @@
 //! emptier ones.
 
 use axum::response::IntoResponse;
+use cairnfs_base::types::grouped;
+use cairnfs_volume::protocol::operations::backend::heal::SimulateLoss;
+use cairnfs_volume::protocol::operations::backend::migration::Rebalance;
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
 
 use super::drain;
@@ -20,11 +25,6 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::backend::heal::SimulateLoss;
-use crate::protocol::operations::backend::migration::Rebalance;
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::volume::Location;
-use crate::types::grouped;
 
 /// Serves `GET /backends`.
 pub(crate) async fn backends(view: View) -> Page {

@@ -1,5 +1,11 @@
 //! The page that shows the nodes of a cluster, or the lag of a follower.
 
+use cairnfs_base::types::path_in_url;
+use cairnfs_volume::protocol::operations::status::cluster::{
+    ClusterNode, ClusterRole, ClusterStatus, GetCluster, LeaveCluster, NodeState, PromoteNode,
+};
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::protocol::operations::status::safety::lag_text;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
@@ -10,12 +16,6 @@ use crate::api::dashboard::components::{
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
-use crate::protocol::operations::status::cluster::{
-    ClusterNode, ClusterRole, ClusterStatus, GetCluster, LeaveCluster, NodeState, PromoteNode,
-};
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::safety::lag_text;
-use crate::types::path_in_url;
 
 /// Serves `GET /cluster`, or with `promote=NAME` the form that confirms a handover.
 pub(crate) async fn cluster(view: View, query: Fields) -> Page {

@@ -2,6 +2,11 @@
 //!
 //! A drain moves every copy off a backend, so that the backend can be removed.
 
+use cairnfs_base::types::grouped;
+use cairnfs_volume::protocol::operations::backend::heal::SimulateLoss;
+use cairnfs_volume::protocol::operations::backend::migration::{
+    DrainBackend, DrainPreview, PreviewDrain,
+};
 use maud::{Markup, html};
 
 use crate::api::dashboard::action::Action;
@@ -11,9 +16,6 @@ use crate::api::dashboard::components::{
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::extract::PathParam;
-use crate::protocol::operations::backend::heal::SimulateLoss;
-use crate::protocol::operations::backend::migration::{DrainBackend, DrainPreview, PreviewDrain};
-use crate::types::grouped;
 
 /// Serves `GET /backends/ID/drain`.
 pub(crate) async fn preview_page(view: View, PathParam(id): PathParam) -> Page {

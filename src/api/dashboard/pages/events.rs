@@ -8,6 +8,14 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use axum::response::IntoResponse;
+use cairnfs_base::types::input::number::parse_count;
+use cairnfs_base::types::input::time::parse_time;
+use cairnfs_base::types::{Cid, Timestamp, grouped};
+use cairnfs_metadata::{EventKind, EventQuery, Severity};
+use cairnfs_replication::without_alarm_kind;
+use cairnfs_volume::protocol::operations::pins::{ListPins, What};
+use cairnfs_volume::protocol::operations::status::events::{Event, ListEvents};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use maud::{Markup, html};
 
 use super::pins::{backend_choices, parse_choice};
@@ -19,14 +27,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::metadata::{EventKind, EventQuery, Severity};
-use crate::protocol::operations::pins::{ListPins, What};
-use crate::protocol::operations::status::events::{Event, ListEvents};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::replication::without_alarm_kind;
-use crate::types::input::number::parse_count;
-use crate::types::input::time::parse_time;
-use crate::types::{Cid, Timestamp, grouped};
 
 /// Maximum number of events per page.
 const PAGE_SIZE: usize = 100;

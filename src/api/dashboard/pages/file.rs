@@ -4,6 +4,19 @@
 //! of a file's pin. A directory has no pin, and links to the pins below it. Sections that reveal
 //! other files are hidden from a token that is bound to a user.
 
+use cairnfs_backends::kind_named;
+use cairnfs_base::types::path_in_url;
+use cairnfs_replication::{BackendState, CopyStatus};
+use cairnfs_volume::protocol::operations::archive::{Export, MetadataLayout};
+use cairnfs_volume::protocol::operations::info::GetInfo;
+use cairnfs_volume::protocol::operations::pins::{
+    GetPinStatus, Pin, ReplicatePins, VerifyPins, What,
+};
+use cairnfs_volume::protocol::operations::policy::{
+    ExplainPolicy, PolicyExplanation, PolicyScope, PreviewPolicy, SetPolicy,
+};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
 
 use super::files::{breadcrumbs, is_in_snapshots};
@@ -21,17 +34,6 @@ use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
-use crate::backends::kind_named;
-use crate::protocol::operations::archive::{Export, MetadataLayout};
-use crate::protocol::operations::info::GetInfo;
-use crate::protocol::operations::pins::{GetPinStatus, Pin, ReplicatePins, VerifyPins, What};
-use crate::protocol::operations::policy::{
-    ExplainPolicy, PolicyExplanation, PolicyScope, PreviewPolicy, SetPolicy,
-};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::Location;
-use crate::replication::{BackendState, CopyStatus};
-use crate::types::path_in_url;
 
 const POLICY: Input = Input::new(
     "text",

@@ -3,6 +3,10 @@
 //! Each edit has a `GET` handler that shows its form and a `POST` handler that runs it as a job.
 //! Paths are bytes throughout, so an entry whose name is not UTF-8 can still be moved or deleted.
 
+use cairnfs_base::types::{Name, grouped, path_in_url, printable_path};
+use cairnfs_volume::protocol::operations::files::{
+    EditFiles, FileEdit, FileListing, FileOrder, ListFiles, SortBy,
+};
 use maud::{Markup, html};
 
 use super::files::{SplitPath, breadcrumbs, listing_url, split_path};
@@ -16,10 +20,6 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::VolumePath;
 use crate::api::jobs::Job;
-use crate::protocol::operations::files::{
-    EditFiles, FileEdit, FileListing, FileOrder, ListFiles, SortBy,
-};
-use crate::types::{Name, grouped, path_in_url, printable_path};
 
 /// Number of entries named before a folder is deleted.
 const PREVIEW_ENTRIES: u16 = 10;

@@ -7,11 +7,17 @@
 use axum::body::Body;
 use axum::extract::Query;
 use axum::http::HeaderMap;
+use cairnfs_admin::files::names::with_replace_advice;
+use cairnfs_base::types::path_in_url;
+use cairnfs_metadata::SNAPSHOTS_FOLDER;
+use cairnfs_volume::protocol::handler::Expected;
+use cairnfs_volume::protocol::operations::files::{
+    Entry, FileListing, FileOrder, ListFiles, SortBy,
+};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::past::entries::{deleted_section, time_picker};
-use crate::admin::files::names::with_replace_advice;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, counted, number, pager, sentence};
 use crate::api::dashboard::copies::Outages;
@@ -20,10 +26,6 @@ use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::VolumePath;
 use crate::api::receive;
-use crate::metadata::SNAPSHOTS_FOLDER;
-use crate::protocol::handler::Expected;
-use crate::protocol::operations::files::{Entry, FileListing, FileOrder, ListFiles, SortBy};
-use crate::types::path_in_url;
 
 /// Number of entries per page.
 const PAGE_SIZE: u16 = 100;

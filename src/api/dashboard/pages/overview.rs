@@ -8,6 +8,14 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::grouped;
+use cairnfs_metadata::{EventQuery, Severity};
+use cairnfs_volume::protocol::operations::backup::BackupRecord;
+use cairnfs_volume::protocol::operations::status::cluster::GetCluster;
+use cairnfs_volume::protocol::operations::status::events::ListEvents;
+use cairnfs_volume::protocol::operations::status::report::{Alarm, GetStatus, Move, VolumeState};
+use cairnfs_volume::protocol::operations::status::safety::Safety;
+use cairnfs_volume::protocol::operations::status::volume::{Location, VolumeStatus};
 use maud::{Markup, html};
 
 use super::events::{event_list, kinds_without_requests};
@@ -21,14 +29,6 @@ use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
-use crate::metadata::{EventQuery, Severity};
-use crate::protocol::operations::backup::BackupRecord;
-use crate::protocol::operations::status::cluster::GetCluster;
-use crate::protocol::operations::status::events::ListEvents;
-use crate::protocol::operations::status::report::{Alarm, GetStatus, Move, VolumeState};
-use crate::protocol::operations::status::safety::Safety;
-use crate::protocol::operations::status::volume::{Location, VolumeStatus};
-use crate::types::grouped;
 
 /// Number of events shown on the overview.
 const RECENT_EVENTS: usize = 6;

@@ -5,6 +5,13 @@
 //! file to one copy, so it first shows the result of a dry run and asks for confirmation.
 
 use axum::response::IntoResponse;
+use cairnfs_base::types::grouped;
+use cairnfs_metadata::EventQuery;
+use cairnfs_volume::protocol::operations::pins::{
+    GetPinStatus, Pin, PinsUnpinned, ReplicatePins, SelectedPin, Unpin, VerifyPins, What,
+};
+use cairnfs_volume::protocol::operations::queue::{CancelQueued, RetryQueued};
+use cairnfs_volume::protocol::operations::status::events::ListEvents;
 use maud::{Markup, html};
 
 use super::events::event_list;
@@ -18,13 +25,6 @@ use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::PathParam;
-use crate::metadata::EventQuery;
-use crate::protocol::operations::pins::{
-    GetPinStatus, Pin, PinsUnpinned, ReplicatePins, SelectedPin, Unpin, VerifyPins, What,
-};
-use crate::protocol::operations::queue::{CancelQueued, RetryQueued};
-use crate::protocol::operations::status::events::ListEvents;
-use crate::types::grouped;
 
 /// Number of events shown for one pin.
 const HISTORY_EVENTS: usize = 50;

@@ -11,6 +11,12 @@ use std::cmp::Reverse;
 use std::time::SystemTime;
 
 use axum::response::IntoResponse;
+use cairnfs_base::types::input::cid::is_cid_reference;
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::{ByteSize, Timestamp, path_in_url};
+use cairnfs_volume::protocol::operations::pins::{ListPins, ListedPin, Pin, What};
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
 use percent_encoding::percent_decode_str;
 
@@ -25,12 +31,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::protocol::operations::pins::{ListPins, ListedPin, Pin, What};
-use crate::protocol::operations::status::report::ListBackends;
-use crate::protocol::operations::status::volume::Location;
-use crate::types::input::cid::is_cid_reference;
-use crate::types::input::duration::parse_duration;
-use crate::types::{ByteSize, Timestamp, path_in_url};
 
 /// Number of pins per page.
 const PAGE_SIZE: u16 = 100;

@@ -8,6 +8,13 @@
 //! rejected is shown again as it was submitted, while the others show the current values.
 
 use axum::response::IntoResponse;
+use cairnfs_base::types::input::number::parse_count;
+use cairnfs_replication::{Policy, check_name};
+use cairnfs_volume::protocol::operations::policy::{
+    DefinePolicy, ListPolicies, Policies, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
+};
+use cairnfs_volume::protocol::operations::settings::GetSettings;
+use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
@@ -18,13 +25,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::dashboard::{confirm_policy, outcome, settings_form};
-use crate::protocol::operations::policy::{
-    DefinePolicy, ListPolicies, Policies, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
-};
-use crate::protocol::operations::settings::GetSettings;
-use crate::protocol::operations::status::report::ListBackends;
-use crate::replication::{Policy, check_name};
-use crate::types::input::number::parse_count;
 
 /// The highest number of copies that a policy accepts.
 const MAX_COPIES: u8 = 100;

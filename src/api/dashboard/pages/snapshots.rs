@@ -6,6 +6,12 @@
 //! Restoring and deleting each have a confirmation page, which the query selects. Every form posts
 //! to [`change`], which runs the action as a job and shows a failure at the field that caused it.
 
+use cairnfs_base::types::{grouped, path_in_url};
+use cairnfs_metadata::SNAPSHOTS_FOLDER;
+use cairnfs_volume::protocol::operations::past::SuggestDestination;
+use cairnfs_volume::protocol::operations::snapshot::{
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
+};
 use maud::{Markup, html};
 
 use super::files::listing_url;
@@ -19,12 +25,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::metadata::SNAPSHOTS_FOLDER;
-use crate::protocol::operations::past::SuggestDestination;
-use crate::protocol::operations::snapshot::{
-    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
-};
-use crate::types::{grouped, path_in_url};
 
 const NAME: Input = Input::new("name", "Name", "Leave empty to use the current time.");
 const FOLDER: Input = Input::new("folder", "Folder", "Leave empty for the whole volume.");

@@ -7,6 +7,11 @@
 use std::collections::BTreeMap;
 
 use axum::extract::Query;
+use cairnfs_base::types::{Timestamp, grouped};
+use cairnfs_volume::protocol::operations::pins::MapPins;
+use cairnfs_volume::protocol::operations::status::history::{GetHistory, History, Series};
+use cairnfs_volume::protocol::operations::status::report::GetStatus;
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -18,11 +23,6 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::limits::HISTORY_POINTS;
-use crate::protocol::operations::pins::MapPins;
-use crate::protocol::operations::status::history::{GetHistory, History, Series};
-use crate::protocol::operations::status::report::GetStatus;
-use crate::protocol::operations::status::volume::VolumeStatus;
-use crate::types::{Timestamp, grouped};
 
 /// A time range that the user can select.
 struct TimeRange {
@@ -357,8 +357,9 @@ fn remaining_bytes(limit: u64, used: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_volume::protocol::operations::status::history::Series;
+
     use super::*;
-    use crate::protocol::operations::status::history::Series;
 
     #[test]
     fn storage_ratio_needs_enough_data() {

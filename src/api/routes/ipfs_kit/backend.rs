@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::types::printable;
 use serde::Deserialize;
 use url::Url;
 use utoipa::ToSchema;
 
 use super::fields::{bytes_of_gb, check_action};
 use crate::api::error::{Problem, usage};
-use crate::backends::BackendSpec;
-use crate::types::printable;
 
 /// A backend to add or change. Its address is either `url`, or `backend_type` with `endpoint`.
 #[derive(Debug, Default, PartialEq, Deserialize, ToSchema)]

@@ -1,7 +1,8 @@
 //! Fields that several IPFS Kit requests have in common.
 
+use cairnfs_base::types::printable;
+
 use crate::api::error::{Problem, usage};
-use crate::types::printable;
 
 const BYTES_PER_GB: f64 = 1e9;
 /// The largest accepted size. It fits the signed integers of `cairn.toml`.

@@ -4,13 +4,13 @@ use std::time::SystemTime;
 
 use axum::extract::State;
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, Health, VolumeState};
+use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::auth::Caller;
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::protocol::operations::status::report::{GetStatus, Health, VolumeState};
-use crate::protocol::operations::status::volume::VolumeStatus;
 
 /// The volume's state under IPFS Kit's names.
 #[derive(Debug, Serialize, ToSchema)]

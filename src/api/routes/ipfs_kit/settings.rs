@@ -3,14 +3,14 @@
 //! Each field stands for a key of the replication policy or of `cairn.toml`. A request's fields are
 //! translated to those keys and merged into a [`SettingsPatch`], which rejects contradictions.
 
+use cairnfs_base::types::printable;
+use cairnfs_volume::protocol::operations::settings::VolumeSettings;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::fields::{bytes_of_gb, gb_of_bytes};
 use crate::api::error::{Problem, usage};
 use crate::api::routes::settings_patch::{SettingsPatch, backend_list, policy_part};
-use crate::protocol::operations::settings::VolumeSettings;
-use crate::types::printable;
 
 /// Settings under IPFS Kit's names. Omitted fields stay unchanged.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -7,6 +7,17 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_archive::backup::Compression;
+use cairnfs_archive::backup::browse::ListedBackup;
+use cairnfs_archive::backup::check::{Verified, parse_sample};
+use cairnfs_archive::backup::create::{Created, Options};
+use cairnfs_archive::backup::retention::Retention;
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_volume::protocol::operations::backup::{
+    BackupChange, ChangeBackup, DrillBackup, ExportBackup, ImportBackup, ImportedBackup,
+    ListBackups, PruneBackups, TargetName, VerifyBackups,
+};
+use cairnfs_volume::protocol::request::{IntoMessage, Message};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -16,17 +27,6 @@ use crate::api::error::{Problem, usage};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::archive::backup::Compression;
-use crate::archive::backup::browse::ListedBackup;
-use crate::archive::backup::check::{Verified, parse_sample};
-use crate::archive::backup::create::{Created, Options};
-use crate::archive::backup::retention::Retention;
-use crate::protocol::operations::backup::{
-    BackupChange, ChangeBackup, DrillBackup, ExportBackup, ImportBackup, ImportedBackup,
-    ListBackups, PruneBackups, TargetName, VerifyBackups,
-};
-use crate::protocol::request::{IntoMessage, Message};
-use crate::types::input::duration::parse_duration;
 
 /// Returns the target that a request names. `default` is a path in the first backup folder.
 fn parse_target(

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::maintenance::{Fsck, FsckReport};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -11,7 +12,6 @@ use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::api::routes::types::ProviderState;
-use crate::protocol::operations::maintenance::{Fsck, FsckReport};
 
 /// Options for a consistency check.
 #[derive(Debug, Deserialize, ToSchema)]

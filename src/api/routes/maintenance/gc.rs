@@ -5,6 +5,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::gc::CollectGarbage;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -14,7 +15,6 @@ use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::api::routes::types::ProviderState;
-use crate::protocol::operations::gc::CollectGarbage;
 
 /// Options for garbage collection. The default is a dry run in every location.
 #[derive(Debug, Deserialize, ToSchema)]

@@ -6,6 +6,9 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::quota::{
+    ListQuotas, Quota, Quotas, RemoveQuota, RemovedQuota, SetQuota,
+};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -16,9 +19,6 @@ use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
 use crate::api::quantity::{Quantity, within_int64};
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::protocol::operations::quota::{
-    ListQuotas, Quota, Quotas, RemoveQuota, RemovedQuota, SetQuota,
-};
 
 /// The subtree whose quotas are listed.
 #[derive(Debug, Deserialize, IntoParams)]

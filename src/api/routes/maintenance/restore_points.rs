@@ -5,6 +5,9 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::restore_points::{
+    CompareTrees, Differences, ListVersions, RestorePath, RestoredPath, Versions,
+};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -14,9 +17,6 @@ use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::protocol::operations::restore_points::{
-    CompareTrees, Differences, ListVersions, RestorePath, RestoredPath, Versions,
-};
 
 /// Number of paths that a comparison lists unless the request has a `limit`.
 const DEFAULT_DIFF_LIMIT: u32 = 1000;

@@ -3,6 +3,11 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_volume::protocol::operations::schedule::{
+    ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
+    Schedules, SetSchedule,
+};
 
 use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
@@ -10,11 +15,6 @@ use crate::api::error::{Problem, usage};
 use crate::api::extract::{JsonBody, PathParam};
 use crate::api::jobs::Job;
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::archive::backup::schedule::ScheduleSpec;
-use crate::protocol::operations::schedule::{
-    ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
-    Schedules, SetSchedule,
-};
 
 /// List the schedules with their progress and history.
 #[utoipa::path(get, path = "/api/schedules", tag = "backup", responses((status = 200, body = Schedules)))]

@@ -3,6 +3,10 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::snapshot::{
+    CreateSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot, RestoredTree,
+    ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
+};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -12,10 +16,6 @@ use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, PathParam};
 use crate::api::jobs::Job;
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::protocol::operations::snapshot::{
-    CreateSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot, RestoredTree,
-    ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
-};
 
 /// List the snapshots, oldest first.
 #[utoipa::path(get, path = "/api/snapshots", tag = "snapshots", responses((status = 200, body = Snapshots)))]

@@ -5,6 +5,9 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use cairnfs_volume::protocol::auth::{
+    CreateToken, CreatedToken, DelegateToken, ListTokens, RevokeToken, RevokedToken, Tokens,
+};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -13,9 +16,6 @@ use crate::api::error::{Problem, ProblemCode, usage};
 use crate::api::extract::{JsonBody, PathParam};
 use crate::api::quantity::Quantity;
 use crate::api::routes::types::{JsonResult, ProviderState};
-use crate::protocol::auth::{
-    CreateToken, CreatedToken, DelegateToken, ListTokens, RevokeToken, RevokedToken, Tokens,
-};
 
 /// List the tokens, without their secrets (admin).
 #[utoipa::path(get, path = "/api/tokens", tag = "tokens", responses((status = 200, body = Tokens)))]

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_volume::protocol::operations::gc::{ListTrash, RestoreTrash, RestoredFile, TrashPage};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -12,7 +13,6 @@ use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
 use crate::api::routes::types::{JsonResult, ProviderState, page_size};
-use crate::protocol::operations::gc::{ListTrash, RestoreTrash, RestoredFile, TrashPage};
 
 /// Pagination of the trash.
 #[derive(Debug, Deserialize, IntoParams)]

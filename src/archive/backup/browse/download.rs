@@ -13,16 +13,16 @@ use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 
+use cairnfs_base::content::unescape_name;
+use cairnfs_base::types::{Acl, Cid, FileKind, acl, printable_path};
 use data_encoding::BASE64;
 use tar::{Builder, EntryType, Header};
 
 use super::{Browser, Visit, Walk};
-use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, Result};
-use crate::archive::backup::manifest::Entry;
-use crate::archive::backup::reader::{FileWalk, Piece, leaf_content, missing};
-use crate::content::unescape_name;
-use crate::types::{Acl, Cid, FileKind, acl, printable_path};
+use crate::backup::Progress;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::manifest::Entry;
+use crate::backup::reader::{FileWalk, Piece, leaf_content, missing};
 
 /// The size at which a window is sent.
 const WINDOW_BYTES: u64 = 128 << 20;
@@ -90,7 +90,7 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
 
 /// Streams one file or directory to a writer. Damage ends the download with an error, so the output
 /// never has an unfilled gap.
-pub(crate) struct Download<'d, 't> {
+pub struct Download<'d, 't> {
     browser: &'d mut Browser<'t>,
     out: &'d mut dyn Write,
     progress: Progress<'d>,

@@ -7,15 +7,16 @@
 
 use std::io::{BufRead, BufReader, Read};
 
+use cairnfs_base::content::{Link, Node, inline_block, parse_node};
+use cairnfs_base::runtime::pipeline;
+use cairnfs_base::types::{Block, Cid, cid};
+
 use super::{BATCH_BYTES, BlockSink, PendingFile, Source, TreeSummary};
-use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, Result};
-use crate::archive::backup::index::PartKind;
-use crate::archive::backup::manifest::Problems;
-use crate::archive::backup::part_writer::PartWriter;
-use crate::content::{Link, Node, inline_block, parse_node};
-use crate::runtime::pipeline;
-use crate::types::{Block, Cid, cid};
+use crate::backup::Progress;
+use crate::backup::error::{BackupError, Result};
+use crate::backup::index::PartKind;
+use crate::backup::manifest::Problems;
+use crate::backup::part_writer::PartWriter;
 
 /// Number of leaves that are prefetched ahead of the one being read.
 const LOOKAHEAD: usize = 16;

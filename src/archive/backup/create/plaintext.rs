@@ -3,15 +3,16 @@
 //! A target is *new* to a volume until it holds one of the volume's backups. A target that
 //! publishes needs the owner's choice for every backup, and any other only while it is new.
 
-use crate::archive::backup::error::BackupError;
-use crate::archive::backup::keys::Credentials;
-use crate::archive::backup::repository::{Access, Encryption, Repository};
-use crate::archive::backup::store::Location;
-use crate::backends::{BackendSpec, Destination, EncryptionChoice};
-use crate::types::error::{Result, usage};
+use cairnfs_backends::{BackendSpec, Destination, EncryptionChoice};
+use cairnfs_base::types::error::{Result, usage};
+
+use crate::backup::error::BackupError;
+use crate::backup::keys::Credentials;
+use crate::backup::repository::{Access, Encryption, Repository};
+use crate::backup::store::Location;
 
 /// A target that is about to get a backup, with the owner's choice of encryption.
-pub(crate) struct PlannedTarget {
+pub struct PlannedTarget {
     pub location: Location,
     pub destination: Destination,
 }

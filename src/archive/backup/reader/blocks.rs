@@ -5,14 +5,14 @@
 //! then wait in the reader's temporary `SQLite` database, so each part is usually read once.
 
 use bytes::Bytes;
+use cairnfs_base::content::inline_block;
+use cairnfs_base::types::{Cid, cid};
 use rusqlite::{Connection, OptionalExtension, params};
 
 use super::{Piece, Reader, missing};
-use crate::archive::backup::error::{Result, catch_damage};
-use crate::archive::backup::index::Index;
-use crate::archive::backup::manifest::Entry;
-use crate::content::inline_block;
-use crate::types::{Cid, cid};
+use crate::backup::error::{Result, catch_damage};
+use crate::backup::index::Index;
+use crate::backup::manifest::Entry;
 
 /// The table `expected` counts the files that still need each leaf. Its column `last` has the
 /// number of the last file counted, so that a file counts once. The table `waiting` holds the
@@ -26,7 +26,7 @@ const SCHEMA: &str = "
 const MAX_WAITING_BYTES: u64 = 512 << 20;
 
 /// Loads blocks in file order, and keeps those that are read early until they are needed.
-pub(in crate::archive::backup) struct OrderedBlocks {
+pub(in crate::backup) struct OrderedBlocks {
     /// Number of files that have been announced with [`Self::expect`].
     announced_files: i64,
     /// The total size of the blocks in the table `waiting`.

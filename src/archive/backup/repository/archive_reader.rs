@@ -8,11 +8,12 @@
 use std::io::Read;
 use std::sync::mpsc::{TrySendError, sync_channel};
 
-use crate::archive::backup::error::BackupError;
-use crate::content::car::{CarError, CarReader, Section};
-use crate::runtime::side_by_side;
-use crate::types::cid::Verdict;
-use crate::types::{Block, Cid, cid};
+use cairnfs_base::content::car::{CarError, CarReader, Section};
+use cairnfs_base::runtime::side_by_side;
+use cairnfs_base::types::cid::Verdict;
+use cairnfs_base::types::{Block, Cid, cid};
+
+use crate::backup::error::BackupError;
 
 /// Bytes of blocks that pass from the decoding thread at a time.
 const BATCH_BYTES: usize = 1 << 20;
@@ -44,7 +45,7 @@ impl Batch {
 
 /// Passes each block of an archive to `visit`, after checking its hash, and returns the roots.
 /// Reading continues after a mismatch, which is then returned as `Damaged`.
-pub(in crate::archive::backup) fn read_archive(
+pub(in crate::backup) fn read_archive(
     input: Box<dyn Read + Send>,
     visit: &mut dyn FnMut(Block) -> Result<(), BackupError>,
 ) -> Result<Vec<Cid>, BackupError> {

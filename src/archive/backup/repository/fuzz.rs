@@ -4,11 +4,12 @@
 
 use std::io::{Cursor, Write};
 
+use cairnfs_base::types::Block;
+
 use super::read_archive;
-use crate::archive::backup::codec::{self, Compression};
-use crate::archive::backup::index::PartIndex;
-use crate::archive::backup::salvage::salvage;
-use crate::types::Block;
+use crate::backup::codec::{self, Compression};
+use crate::backup::index::PartIndex;
+use crate::backup::salvage::salvage;
 
 /// Reads and salvages `input` as a part in each compression, and parses it as a part's index.
 ///

@@ -8,16 +8,16 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use cairnfs_base::content::unescape_name;
+use cairnfs_base::runtime::{Refusal, SavedAttributes};
+use cairnfs_base::types::{FileKind, acl, printable};
+use cairnfs_metadata::InodeFlags;
 use data_encoding::BASE64;
 use rustix::fs::{XattrFlags, lsetxattr};
 
 use super::job::{Options, Restored, Step};
-use crate::archive::backup::manifest::Entry;
-use crate::archive::destination::{Destination, open_for_reading};
-use crate::content::unescape_name;
-use crate::metadata::InodeFlags;
-use crate::runtime::{Refusal, SavedAttributes};
-use crate::types::{FileKind, acl, printable};
+use crate::backup::manifest::Entry;
+use crate::destination::{Destination, open_for_reading};
 
 /// Returns whether running the file gives a user additional rights, as a set-user-ID file does.
 pub(super) fn is_privileged(entry: &Entry) -> bool {

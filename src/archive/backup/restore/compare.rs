@@ -8,15 +8,15 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use cairnfs_base::content::{Profile, leaf};
+use cairnfs_base::types::{Block, Cid, cid};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use crate::archive::backup::Progress;
-use crate::archive::backup::error::Result;
-use crate::archive::backup::manifest::Entry;
-use crate::archive::backup::reader::{Piece, Reader, leaf_content};
-use crate::content::{Profile, leaf};
-use crate::types::{Block, Cid, cid};
+use crate::backup::Progress;
+use crate::backup::error::Result;
+use crate::backup::manifest::Entry;
+use crate::backup::reader::{Piece, Reader, leaf_content};
 
 /// Bytes that are read at a time where zeros are expected.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -8,18 +8,18 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use bytes::Bytes;
+use cairnfs_base::content::{ContentError, FileVisitor, Node, Profile, parse_node, visit_file};
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_metadata::Origin;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::backup::error::{BackupError, Result};
-use crate::archive::backup::reader::Reader;
-use crate::content::{ContentError, FileVisitor, Node, Profile, parse_node, visit_file};
-use crate::metadata::Origin;
-use crate::types::{Cid, cid};
+use crate::backup::error::{BackupError, Result};
+use crate::backup::reader::Reader;
 
 /// A change that only the volume can make.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Graft {
+pub struct Graft {
     /// The path from the top of the destination.
     pub path: Vec<u8>,
     pub change: GraftChange,
@@ -28,7 +28,7 @@ pub(crate) struct Graft {
 /// The change that a [`Graft`] makes at its path.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum GraftChange {
+pub enum GraftChange {
     /// Creates a private file with this content, under its own policy unless that is empty.
     File { root: String, policy: String },
     /// Records the origin of an existing inode, and for a directory the root of its block file.
@@ -38,7 +38,7 @@ pub(crate) enum GraftChange {
 /// Why one graft was not made.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum GraftFailure {
+pub enum GraftFailure {
     /// The backup lacks a block.
     Damaged(String),
     /// The destination has rejected the graft.
@@ -53,7 +53,7 @@ impl std::fmt::Display for GraftFailure {
 }
 
 /// Makes grafts in the volume whose mount is the destination of a restore.
-pub(crate) trait Grafter {
+pub trait Grafter {
     /// Returns the profile of the files that are written to the mount.
     fn profile(&self) -> Profile;
 

@@ -8,13 +8,13 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::{cid, hex};
 use rusqlite::{Connection, Row};
 use serde::{Deserialize, Serialize};
 
 use super::graft::Grafter;
-use crate::archive::backup::error::Result;
-use crate::archive::backup::manifest::{Entry, Problems};
-use crate::types::{cid, hex};
+use crate::backup::error::Result;
+use crate::backup::manifest::{Entry, Problems};
 
 /// `steps` has one row per name to create, each directory before its entries. `wants` has the file
 /// ranges that are still to be written. `links` has the first name of each hard-linked inode, and
@@ -31,7 +31,7 @@ pub(super) const SCHEMA: &str = "
 
 /// The action for a name that exists in the destination with other content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnConflict {
+pub enum OnConflict {
     /// Stop before anything is written.
     Fail,
     /// Keep the existing file.
@@ -44,7 +44,7 @@ pub(crate) enum OnConflict {
 
 /// The settings of a restore. Paths in the backup are relative to its top directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Options {
+pub struct Options {
     pub destination: PathBuf,
     /// Restore only these paths and everything below them; everything if empty.
     pub include: Vec<Vec<u8>>,
@@ -90,7 +90,7 @@ pub(super) struct Job<'j> {
 
 /// The result of a restore.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Restored {
+pub struct Restored {
     pub id: String,
     /// Number of names created, other than directories.
     pub files: u64,

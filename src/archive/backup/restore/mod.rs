@@ -6,7 +6,7 @@
 
 mod attributes;
 mod compare;
-pub(crate) mod graft;
+pub mod graft;
 mod job;
 mod plan;
 mod selection;
@@ -18,7 +18,7 @@ use std::path::Path;
 
 use self::graft::Grafter;
 use self::job::Job;
-pub(crate) use self::job::{OnConflict, Options, Restored};
+pub use self::job::{OnConflict, Options, Restored};
 use super::Progress;
 use super::error::BackupError;
 use super::index::{Index, RebuiltIndexes};
@@ -26,7 +26,7 @@ use super::lock::Lock;
 use super::manifest::Manifest;
 use super::reader::Reader;
 use super::repository::Repository;
-use crate::archive::destination::Destination;
+use crate::destination::Destination;
 
 /// The mode of a new destination until it gets its saved mode at the end.
 const PRIVATE_MODE: u32 = 0o700;
@@ -37,7 +37,7 @@ const DRILL_LOCK: &str = "lock";
 
 /// Restores a backup. Files that are damaged or cannot be created are reported in the result, and
 /// do not stop the rest. `grafter` is given if the destination is in a mount.
-pub(crate) fn restore(
+pub fn restore(
     target: &Repository,
     manifest: &Manifest,
     options: &Options,
@@ -83,7 +83,7 @@ fn remove_abandoned_drills(scratch: &Path) {
 
 /// Restores the files of a backup into a temporary directory in `scratch`, reads them back and
 /// compares them with their CIDs. The directory is then deleted.
-pub(crate) fn drill(
+pub fn drill(
     target: &Repository,
     manifest: &Manifest,
     scratch: &Path,

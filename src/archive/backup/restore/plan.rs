@@ -13,6 +13,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use cairnfs_base::content::unescape_name;
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::{FileKind, Name, cid, counted, printable};
 use rusqlite::{OptionalExtension, params};
 
 use super::attributes::{is_privileged, saved_attributes};
@@ -20,17 +23,12 @@ use super::compare::{has_content, has_leaf, has_only_zeros};
 use super::graft::{Grafter, keeps_its_cid};
 use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary_path};
 use super::selection::{Resolved, Selection};
-use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
-use crate::archive::backup::index::Index;
-use crate::archive::backup::manifest::{Entry, Manifest, Problems, join};
-use crate::archive::backup::reader::{Listing, Piece, Reader};
-use crate::archive::destination::{
-    Destination, is_about_one_name, is_within, kind_of, open_for_reading,
-};
-use crate::content::unescape_name;
-use crate::runtime::if_exists;
-use crate::types::{FileKind, Name, cid, counted, printable};
+use crate::backup::Progress;
+use crate::backup::error::{BackupError, Message, Result, catch_damage};
+use crate::backup::index::Index;
+use crate::backup::manifest::{Entry, Manifest, Problems, join};
+use crate::backup::reader::{Listing, Piece, Reader};
+use crate::destination::{Destination, is_about_one_name, is_within, kind_of, open_for_reading};
 
 /// Number of alternative names that are tried for one conflict.
 const MAX_RENAMES: u32 = 100;

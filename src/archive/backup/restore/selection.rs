@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::archive::backup::error::{BackupError, catch_damage};
-use crate::archive::backup::manifest::{Entry, join};
-use crate::archive::backup::patterns::Patterns;
-use crate::archive::backup::reader::Reader;
-use crate::types::FileKind;
+use cairnfs_base::types::FileKind;
+
+use crate::backup::error::{BackupError, catch_damage};
+use crate::backup::manifest::{Entry, join};
+use crate::backup::patterns::Patterns;
+use crate::backup::reader::Reader;
 
 /// The subtrees to restore, given by their top paths. An empty set selects the whole backup.
 pub(super) struct Selection {

@@ -15,23 +15,23 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
+use cairnfs_base::content::{inline_block, unescape_name};
+use cairnfs_base::runtime::{Writeback, open_entry};
+use cairnfs_base::types::{Block, Cid, cid, printable};
+use cairnfs_metadata::InodeFlags;
 use rusqlite::{Connection, OptionalExtension, params};
 
 use self::grafts::Grafting;
 use super::attributes;
 use super::job::{Job, Options, Restored, Step, StepKind, temporary_path};
 use super::plan::is_own_file;
-use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
-use crate::archive::backup::reader::{Reader, leaf_content, missing};
-use crate::archive::destination::{
+use crate::backup::Progress;
+use crate::backup::error::{BackupError, Message, Result, catch_damage};
+use crate::backup::reader::{Reader, leaf_content, missing};
+use crate::destination::{
     Destination, Narrowing, close_written, create_empty, is_about_one_name, kind_of, publish,
     remove_if_present, replaced,
 };
-use crate::content::{inline_block, unescape_name};
-use crate::metadata::InodeFlags;
-use crate::runtime::{Writeback, open_entry};
-use crate::types::{Block, Cid, cid, printable};
 
 /// The name of a marker file, which exists in a formerly empty destination until its restore has
 /// finished.

@@ -15,6 +15,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_backends::{
+    self as backends, Backend, BackendSpec, ErrorKind, Layout, NoMarker, Presence, Topic, wrap,
+};
+use cairnfs_base::content::{Profile, import_file, parse_node};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::error::{Error, ErrorCode};
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,14 +29,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::OpenMode;
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
-use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
-use crate::backends::{
-    self, Backend, BackendSpec, ErrorKind, Layout, NoMarker, Presence, Topic, wrap,
-};
-use crate::content::{Profile, import_file, parse_node};
-use crate::runtime::Bridge;
-use crate::types::error::{Error, ErrorCode};
-use crate::types::{Block, Cid, cid};
+use crate::backup::error::{BackupError, Message, Result, catch_damage};
 
 /// Prefix of the names of all objects.
 const PREFIX: &str = "cairn-backup/";

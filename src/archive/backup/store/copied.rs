@@ -8,12 +8,12 @@ use std::io::{Read, Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{BackendError, PlainFolder};
+use cairnfs_base::runtime::Bridge;
 use tempfile::NamedTempFile;
 
 use super::object::{Store, is_stray, temporary_file};
-use crate::archive::backup::error::{BackupError, Message, Result};
-use crate::backends::{BackendError, PlainFolder};
-use crate::runtime::Bridge;
+use crate::backup::error::{BackupError, Message, Result};
 
 /// Bytes per download request.
 const READ_BYTES: u64 = 4 << 20;

@@ -8,13 +8,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::if_exists;
+use cairnfs_base::types::printable;
 use tempfile::NamedTempFile;
 
 use super::OpenMode;
 use super::object::{Store, is_stray};
-use crate::archive::backup::error::{BackupError, Message, Result};
-use crate::runtime::if_exists;
-use crate::types::printable;
+use crate::backup::error::{BackupError, Message, Result};
 
 /// The folder of objects that are still being written.
 const STAGING: &str = "tmp";

@@ -17,14 +17,15 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::object::Store;
+use cairnfs_backends::{BackendSpec, EncryptionChoice, UrlOptions};
+use cairnfs_base::types::printable;
+
 use super::error::{BackupError, Message, Result};
-use crate::backends::{BackendSpec, EncryptionChoice, UrlOptions};
-use crate::types::printable;
 
 /// The address of a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Location {
+pub enum Location {
     /// An absolute path.
     Directory(PathBuf),
     /// A backend URL.

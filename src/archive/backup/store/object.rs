@@ -10,11 +10,11 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write;
 
+use cairnfs_backends::Condition;
+use cairnfs_base::types::error::Error;
 use tempfile::NamedTempFile;
 
-use crate::archive::backup::error::{BackupError, Result};
-use crate::backends::Condition;
-use crate::types::error::Error;
+use crate::backup::error::{BackupError, Result};
 
 /// Returns whether a file was left by a file manager, a NAS or a copy tool.
 pub(super) fn is_stray(name: &str) -> bool {

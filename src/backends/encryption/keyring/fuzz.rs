@@ -2,12 +2,13 @@
 
 use std::sync::LazyLock;
 
+use cairnfs_base::types::{cid, hex};
+
 use super::Keyring;
-use crate::backends::encryption::epoch::Keys;
-use crate::backends::encryption::key_file::KeyFile;
-use crate::backends::encryption::merge::{Evidence, merge};
-use crate::backends::encryption::signed::Signed;
-use crate::types::{cid, hex};
+use crate::encryption::epoch::Keys;
+use crate::encryption::key_file::KeyFile;
+use crate::encryption::merge::{Evidence, merge};
+use crate::encryption::signed::Signed;
 
 /// The volume's own keyring. It is random, so no input can contain its keys.
 static OWN: LazyLock<Option<Keys>> = LazyLock::new(|| {

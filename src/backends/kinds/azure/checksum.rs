@@ -10,8 +10,8 @@ use reqsign_azure_storage::{Credential, RequestSigner, StaticCredentialProvider}
 use reqsign_core::{Context, Signer};
 
 use super::AzureKey;
-use crate::backends::kinds::object::transport::Transport;
-use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
+use crate::kinds::object::transport::Transport;
+use crate::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
 
 /// An HTTP transport that adds `Content-MD5` to each upload before it passes the request on.
 pub(super) struct Md5Transport {

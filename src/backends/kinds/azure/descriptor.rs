@@ -1,8 +1,8 @@
 //! The registry entry of the Azure kind.
 
 use super::{AUTH_HELP, AzureSettings};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind = BackendKind::new(
     "azblob",

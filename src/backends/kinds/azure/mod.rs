@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, usage};
 use opendal::services::Azblob;
 use url::Url;
 
@@ -18,12 +20,10 @@ use self::checksum::Md5Transport;
 use super::object::open::open_store;
 use super::object::settings::{Client, CommonSettings, object_store_config};
 use super::object::{Description, Store};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
+use crate::registry::config::{BackendConfig, OpenContext};
 
 /// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the line AZURE_STORAGE_ACCOUNT_KEY=... or \

@@ -14,25 +14,25 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use reqwest::Method;
 use serde::Deserialize;
 
 use super::settings::{ClusterSettings, ReplicationFactor};
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::Address;
-use crate::backends::http::client;
-use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
-use crate::backends::ipfs::holder::{Holders, NamePin, cluster_key};
-use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
-use crate::backends::ipfs::names;
-use crate::backends::kinds::kubo::{Release, flushes, is_too_old};
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::Address;
+use crate::http::client;
+use crate::http::rpc::Rpc;
+use crate::ipfs::admission::{FreeSpace, PutLocks};
+use crate::ipfs::holder::{Holders, NamePin, cluster_key};
+use crate::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
+use crate::ipfs::names;
+use crate::kinds::kubo::{Release, flushes, is_too_old};
+use crate::settings::PlaceOptions;
 
 /// Oldest supported IPFS Cluster version. Earlier versions do not stream listings.
 const MIN_VERSION: Release = Release { major: 1, minor: 0 };

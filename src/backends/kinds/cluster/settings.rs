@@ -9,20 +9,20 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
 use url::Url;
 
 use super::backend::ClusterBackend;
 use super::error::HINTS;
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::http::address::{AUTH_HELP, Address, Scheme};
-use crate::backends::http::client;
-use crate::backends::kinds::kubo::KUBO;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::settings::flag;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::parse_duration;
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::http::address::{AUTH_HELP, Address, Scheme};
+use crate::http::client;
+use crate::kinds::kubo::KUBO;
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::settings::flag;
 
 /// URL scheme and defaults of the cluster's REST API.
 static CLUSTER: Scheme = Scheme {

@@ -9,15 +9,15 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{Backoff, Cid};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use reqwest::Method;
 use serde::Deserialize;
 
 use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend};
 use super::error::of_message;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::ipfs::listing::LENGTH;
-use crate::types::{Backoff, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::ipfs::listing::LENGTH;
 
 /// CIDs per status request. At 110 characters each, they must fit the server's 4 KiB header limit.
 const CIDS_PER_REQUEST: usize = 30;

@@ -11,20 +11,20 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use reqwest::Method;
 use serde::Deserialize;
 
 use super::backend::{ACKNOWLEDGEMENT_MAX, ClusterBackend, KuboNode};
 use super::error::is_not_pinned;
 use super::status::{PinStatus, State};
-use crate::backends::backend::Presence;
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::error::is_absent;
-use crate::backends::ipfs::admission::run_all;
-use crate::backends::ipfs::car::{form, generations};
-use crate::backends::ipfs::listing::{LENGTH, Pin};
-use crate::types::{Block, Cid, cid};
+use crate::backend::Presence;
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::error::is_absent;
+use crate::ipfs::admission::run_all;
+use crate::ipfs::car::{form, generations};
+use crate::ipfs::listing::{LENGTH, Pin};
 
 /// Maximum number of concurrent small requests.
 const CONCURRENCY: usize = 16;

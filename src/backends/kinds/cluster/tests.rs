@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::holder::Holders;
-use crate::backends::kinds::kubo::tests::{Canned, answer, chunked, ok, wait};
-use crate::backends::{BackendSpec, open};
-use crate::types::{Block, Cid};
+use cairnfs_base::types::{Block, Cid};
+
+use crate::backend::{Backend, Presence};
+use crate::error::{BackendError, ErrorKind};
+use crate::ipfs::holder::Holders;
+use crate::kinds::kubo::tests::{Canned, answer, chunked, ok, wait};
+use crate::{BackendSpec, open};
 
 const CLEAN_TRAILER: &str = "0\r\nX-Stream-Error: \r\n\r\n";
 /// An error trailer as IPFS Cluster sends it: an empty value precedes the real one.

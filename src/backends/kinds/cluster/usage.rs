@@ -4,15 +4,15 @@
 //! raises an *alert* when a peer stops reporting one. The usable space follows from the free space
 //! of the peers and the number of replicas. The backend is healthy while enough peers are up.
 
+use cairnfs_base::types::Block;
 use reqwest::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::backend::ClusterBackend;
-use crate::backends::backend::Usage;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::operation::may_use_reserve;
-use crate::types::Block;
+use crate::backend::Usage;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::operation::may_use_reserve;
 
 /// A byte count that stands for "unlimited".
 const NO_LIMIT: u64 = 1 << 62;

@@ -13,8 +13,8 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::blocking::{THREADS, run};
 use super::errno;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::as_is::{FileVisitor, Files};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::as_is::{FileVisitor, Files};
 
 /// Number of entries that the directory walk may buffer ahead of the consumer.
 const LISTING_BUFFER: usize = 1024;

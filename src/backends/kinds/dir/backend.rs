@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::{DiskSpace, SpaceReserve, Worker};
+use cairnfs_base::types::{Block, Cid};
 use rustix::fs::StatVfsMountFlags;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
@@ -18,14 +20,12 @@ use super::blocking::{THREADS, run};
 use super::blocks::{Blocks, Capacity};
 use super::errno::{classify_read_error, errno_of, explain};
 use super::root::Root;
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::journal::JournalStore;
-use crate::backends::leaves::Leaves;
-use crate::backends::operation::may_use_reserve;
-use crate::backends::settings::PlaceOptions;
-use crate::runtime::{DiskSpace, SpaceReserve, Worker};
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::journal::JournalStore;
+use crate::leaves::Leaves;
+use crate::operation::may_use_reserve;
+use crate::settings::PlaceOptions;
 
 /// Reason reported when the backend is read-only without being configured that way.
 const MOUNTED_READ_ONLY: &str = "its filesystem is mounted read-only";

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::error::{BackendError, ErrorKind};
 
 /// Maximum concurrent calls, which also bounds the threads that an unresponsive disk can hang. A
 /// cancelled call keeps its thread until it returns; further calls wait for a permit and may time

@@ -14,6 +14,8 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use cairnfs_base::runtime::{buffers, descriptor_share, failpoint};
+use cairnfs_base::types::{Block, Cid, cid};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
@@ -21,12 +23,10 @@ use rustix::io::Errno;
 use super::errno::errno_of;
 use super::root::{Root, Temporary, entries, make_dir, open_dir};
 use super::usage::Counter;
-use crate::backends::backend::{ListPage, Presence};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::blocks::shard_of;
-use crate::runtime::{buffers, descriptor_share, failpoint};
-use crate::types::{Block, Cid, cid};
+use crate::backend::{ListPage, Presence};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::blocks::shard_of;
 
 /// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;

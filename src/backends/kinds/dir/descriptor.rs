@@ -15,14 +15,14 @@ use super::backend::DirBackend;
 use super::removable::{DISK, MAX_AWAY, REMOVABLE, check_setting};
 use super::settings::DirSettings;
 use super::suitability::allows_large_directories;
-use crate::backends::backend::Backend;
-use crate::backends::error::Result;
-use crate::backends::layout::as_is::AsIsBackend;
-use crate::backends::layout::pack::{self, PackBackend, PackFormat};
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
-use crate::backends::settings::CONTROL_CHARACTER;
+use crate::backend::Backend;
+use crate::error::Result;
+use crate::layout::as_is::AsIsBackend;
+use crate::layout::pack::{self, PackBackend, PackFormat};
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
+use crate::settings::CONTROL_CHARACTER;
 
 pub(crate) static KIND: BackendKind =
     directory_kind("dir", &[("file", "Plain blocks")], "file:///path").with_settings(&[
@@ -187,7 +187,7 @@ impl BackendConfig for ArchiveSettings {
 
 /// Returns the server of a directory on a network share.
 fn share_host(path: &Path) -> Option<String> {
-    crate::runtime::file_server_of(path).unwrap_or_else(|error| {
+    cairnfs_base::runtime::file_server_of(path).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the mount table");
         None
     })

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::error::{BackendError, ErrorKind};
 
 /// Converts an errno to a backend error with a hint for the operator.
 ///

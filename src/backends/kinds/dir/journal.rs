@@ -10,15 +10,15 @@ use std::os::unix::fs::FileExt;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::failpoint;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::backend::DirBackend;
 use super::errno::errno_of;
 use super::root::{Root, entries, flush, make_dir, open_dir};
-use crate::backends::error::Result;
-use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
-use crate::runtime::failpoint;
+use crate::error::Result;
+use crate::journal::{FOLDER, JournalMode, JournalStore};
 
 /// The maximum size of one write call. After a larger write, the kernel caches the segment in large
 /// folios, which every append and flush would then have to walk.

@@ -36,4 +36,4 @@ mod tests;
 mod usage;
 
 pub use self::backend::DirBackend;
-pub(crate) use self::root::marker_at;
+pub use self::root::marker_at;

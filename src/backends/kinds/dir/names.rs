@@ -6,15 +6,15 @@ use std::fs::File;
 use std::io::Read;
 use std::os::fd::AsFd;
 
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{Cid, cid};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::errno::errno_of;
 use super::root::{Root, entries, make_dir, open_dir};
-use crate::backends::check;
-use crate::backends::error::Result;
-use crate::runtime::failpoint;
-use crate::types::{Cid, cid};
+use crate::check;
+use crate::error::Result;
 
 /// Read limit for a name file, in bytes. A valid file holds a single CID and is much smaller.
 const FILE_MAX: u64 = 4096;

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::{SpaceReserve, buffers, failpoint};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
@@ -24,10 +25,9 @@ use super::blocking::run;
 use super::blocks::Blocks;
 use super::errno::{classify_read_error, errno_of, explain};
 use super::root::{FileIdentity, entries_after, make_dir, open_dir};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack, is_spare};
-use crate::backends::operation::may_use_reserve;
-use crate::runtime::{SpaceReserve, buffers, failpoint};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack, is_spare};
+use crate::operation::may_use_reserve;
 
 const FOLDER: &str = "packs";
 const HEAD: &str = "head";
@@ -40,7 +40,7 @@ const RESERVE_BYTES: u64 = 4 << 20;
 const RESERVE_MARGIN_BYTES: u64 = 32 << 20;
 
 /// A [`PackStore`] on the `packs` directory of a backend.
-pub(crate) struct Packs {
+pub struct Packs {
     folder: Arc<Folder>,
     threads: Arc<Semaphore>,
 }

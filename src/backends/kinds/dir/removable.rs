@@ -7,15 +7,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
 use uuid::Uuid;
 
 use super::root::marker_at;
-use crate::backends::error::{BackendError, Condition};
-use crate::backends::registry::setting::Setting;
-use crate::backends::settings::flag;
-use crate::backends::url_options::UrlOptions;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::parse_duration;
+use crate::error::{BackendError, Condition};
+use crate::registry::setting::Setting;
+use crate::settings::flag;
+use crate::url_options::UrlOptions;
 
 pub(crate) const REMOVABLE: Setting = Setting::new("removable", "Removable disk", "1")
     .with_help("Set to 1 for a disk that is not always plugged in.");
@@ -32,7 +32,7 @@ const DISK_DIGITS: usize = 8;
 
 /// The settings of a backend with `removable=1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Removable {
+pub struct Removable {
     /// How long the disk may stay unplugged before an alarm is raised.
     pub max_away: Duration,
     /// Whether the disk receives a copy of every file. That is the default, unless the URL has
@@ -58,13 +58,13 @@ impl Removable {
 
 /// Returns the value of `disk=` if `url` names a directory. A custom backend kind may use that key
 /// for something else.
-pub(crate) fn pinned_disk(url: &str) -> Option<String> {
+pub fn pinned_disk(url: &str) -> Option<String> {
     let is_directory = ["file:", "car:", "parquet:"].iter().any(|scheme| url.starts_with(scheme));
     if is_directory { UrlOptions::of(url).disk } else { None }
 }
 
 /// Returns the value of `disk=` for the backend with this marker.
-pub(crate) fn disk_id(marker: Uuid) -> String {
+pub fn disk_id(marker: Uuid) -> String {
     marker.simple().to_string().chars().take(DISK_DIGITS).collect()
 }
 

@@ -13,17 +13,17 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Writeback, write_direct};
 use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::errno::{classify_read_error, errno_of, explain};
 use super::sync::Syncer;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::marker::{
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::marker::{
     MARKER, MARKER_MAX, Marker, MarkerCopy, MarkerRepair, SECOND_MARKER, either, is_lost, no_marker,
 };
-use crate::runtime::{Writeback, write_direct};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
 /// initialization can leave behind.
@@ -461,7 +461,7 @@ fn create_path(path: &Path) -> Result<()> {
 }
 
 /// Returns the ID of the backend at `path`, or `None` if the directory or its marker is missing.
-pub(crate) fn marker_at(path: &Path) -> Result<Option<Uuid>> {
+pub fn marker_at(path: &Path) -> Result<Option<Uuid>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(root) => Ok(read_marker(path, &root)?.map(|marker| marker.id)),

@@ -5,9 +5,10 @@
 
 use std::path::PathBuf;
 
-use crate::backends::layout::pack;
-use crate::backends::settings::flag;
-use crate::types::error::Result;
+use cairnfs_base::types::error::Result;
+
+use crate::layout::pack;
+use crate::settings::flag;
 
 /// Settings parsed from the URL of a directory backend.
 pub(crate) struct DirSettings {

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::errno::{errno_of, explain};
 use super::root::flush;
 use super::sync::has_type;
-use crate::backends::error::{BackendError, ErrorKind};
+use crate::error::{BackendError, ErrorKind};
 
 /// Tests the required system calls in `tmp`, the temporary directory of the backend at `path`.
 pub(super) fn check(path: &Path, tmp: &OwnedFd) -> Result<(), BackendError> {

@@ -132,7 +132,7 @@ fn sync_in_parallel(
             }
         }
     };
-    crate::runtime::on_threads(files.len().min(THREADS), work);
+    cairnfs_base::runtime::on_threads(files.len().min(THREADS), work);
     outcome.into_inner()
 }
 

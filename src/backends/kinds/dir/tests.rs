@@ -6,14 +6,14 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, cid};
 
 use super::backend::DirBackend;
 use super::errno;
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::blocks::shard_of;
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, cid};
+use crate::backend::{Backend, Presence};
+use crate::error::{BackendError, ErrorKind};
+use crate::layout::blocks::shard_of;
+use crate::settings::PlaceOptions;
 
 struct Fixture {
     dir: tempfile::TempDir,
@@ -69,7 +69,7 @@ async fn blocks_persist_across_reopen() {
 #[tokio::test]
 async fn reads_format_1_directory() {
     // Work on a copy of the fixture, because opening it may create missing directories.
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/dir-1");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/golden/dir-1");
     let fixture = Fixture::new();
     copy_tree(&golden, &fixture.root());
 
@@ -337,7 +337,7 @@ async fn damaged_name_lists_as_empty_cid() {
     fs::write(fixture.root().join("names/volumes/v/2"), "").unwrap();
 
     let values: Vec<_> = backend.names("").await.unwrap().into_iter().map(|(_, id)| id).collect();
-    assert_eq!(values, [block("1").cid, crate::types::cid::of_nothing()]);
+    assert_eq!(values, [block("1").cid, cairnfs_base::types::cid::of_nothing()]);
     assert_eq!(backend.names("other").await.unwrap(), []);
 
     // A name cannot be the parent directory of another name.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::backends::error::{BackendError, ErrorKind, Result};
+use crate::error::{BackendError, ErrorKind, Result};
 
 /// The longest time that a batch waits for announced items.
 const MAX_DELAY: Duration = Duration::from_secs(20);

@@ -13,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_base::runtime::replace_file;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::cid::sha256;
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::Cache;
 
 use super::chain::ActivePiece;
-use crate::runtime::replace_file;
-use crate::types::Cid;
-use crate::types::cid::sha256;
 
 /// The number of new keys at which the cache file is rewritten.
 const UNSAVED_MAX: usize = 32;
@@ -292,8 +292,9 @@ fn store_keys(file: &Path, encoded: &[u8]) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid::of_raw;
+
     use super::*;
-    use crate::types::cid::of_raw;
 
     #[test]
     fn newest_piece_of_a_key_wins_until_its_removal_is_scheduled() {

@@ -7,19 +7,19 @@
 
 use alloy_primitives::{Address as Account, Bytes, U256, address};
 use alloy_sol_types::SolCall;
+use cairnfs_base::runtime::progress::restart_deadline;
+use cairnfs_base::types::Cid;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use super::signer::Permission;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::{Address, Scheme};
-use crate::backends::http::client::printable_excerpt;
-use crate::backends::http::error::{self, ErrorHints};
-use crate::backends::http::rpc::Rpc;
-use crate::runtime::progress::restart_deadline;
-use crate::types::Cid;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::{Address, Scheme};
+use crate::http::client::printable_excerpt;
+use crate::http::error::{self, ErrorHints};
+use crate::http::rpc::Rpc;
 
 /// The main network and the Calibration test network.
 const NETWORKS: [Network; 2] = [

@@ -15,6 +15,9 @@ use std::time::{Duration, Instant, SystemTime};
 use alloy_primitives::{U256, keccak256};
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::content::piece::data_size;
+use cairnfs_base::runtime::progress::restart_deadline;
+use cairnfs_base::types::{Cid, counted};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use uuid::Uuid;
 
@@ -26,15 +29,12 @@ use super::piece::{self, HEADER_LEN, Piece};
 use super::provider::{Polling, Provider};
 use super::settings::FilecoinSettings;
 use super::signer::{Permission, Scope, Signer};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::kinds::object::Extension;
-use crate::backends::kinds::object::adapter::{ObjectEntry, Objects};
-use crate::backends::layout::pack::is_pack;
-use crate::backends::marker::MARKER;
-use crate::backends::notice::{Notices, Topic};
-use crate::content::piece::data_size;
-use crate::runtime::progress::restart_deadline;
-use crate::types::{Cid, counted};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::kinds::object::Extension;
+use crate::kinds::object::adapter::{ObjectEntry, Objects};
+use crate::layout::pack::is_pack;
+use crate::marker::MARKER;
+use crate::notice::{Notices, Topic};
 
 /// The maximum age of the catalog for a read. An epoch of the chain takes 30 s.
 const MAX_CATALOG_AGE: Duration = Duration::from_secs(10);

@@ -11,14 +11,14 @@ use super::catalog::Catalog;
 use super::data_set::DataSet;
 use super::settings::{AUTH_HELP, FilecoinSettings};
 use super::signer::Signer;
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::object::adapter::store_of;
-use crate::backends::kinds::object::open::open_store;
-use crate::backends::kinds::object::{Description, Store};
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::kinds::object::adapter::store_of;
+use crate::kinds::object::open::open_store;
+use crate::kinds::object::{Description, Store};
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind = BackendKind::new(
     "filecoin",

@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
+use cairnfs_base::types::counted;
+
 use super::chain::EPOCHS_PER_DAY;
-use crate::backends::notice::{Notices, Topic};
-use crate::types::counted;
+use crate::notice::{Notices, Topic};
 
 const SECONDS_PER_DAY: u64 = 86_400;
 /// A data set is proven once a day, so this allows for one missed proof.

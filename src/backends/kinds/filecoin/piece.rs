@@ -7,11 +7,11 @@
 use std::io::Write;
 
 use bytes::Bytes;
+use cairnfs_base::content::piece::CommP;
+use cairnfs_base::types::{Cid, cid};
 use data_encoding::HEXLOWER;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::content::piece::CommP;
-use crate::types::{Cid, cid};
+use crate::error::{BackendError, ErrorKind};
 
 pub(super) const HEADER_LEN: u64 = 512;
 const TITLE: &str = "cairn object 1";

@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use alloy_primitives::{Address as Account, Bytes as Hex};
 use bytes::Bytes;
+use cairnfs_base::runtime::progress::restart_deadline;
+use cairnfs_base::types::{Backoff, Cid};
 use reqwest::header::RANGE;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::{Address, Scheme};
-use crate::backends::http::client::printable_excerpt;
-use crate::backends::http::error::{self, ErrorHints, is_absent};
-use crate::backends::http::rpc::{Rpc, RpcResponse};
-use crate::runtime::progress::restart_deadline;
-use crate::types::{Backoff, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::{Address, Scheme};
+use crate::http::client::printable_excerpt;
+use crate::http::error::{self, ErrorHints, is_absent};
+use crate::http::rpc::{Rpc, RpcResponse};
 
 /// The maximum time that the provider and the chain may take to complete one step.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(4);

@@ -5,15 +5,15 @@
 use std::time::Duration;
 
 use alloy_primitives::{Address as Account, U256, keccak256};
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
 use url::Url;
 
 use super::{chain, provider};
-use crate::backends::http::address::Address;
-use crate::backends::http::client;
-use crate::backends::layout::pack;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::parse_duration;
+use crate::http::address::Address;
+use crate::http::client;
+use crate::layout::pack;
 
 pub(super) const AUTH_HELP: &str = "the session key, as 64 hexadecimal digits";
 /// The default pack size. It is large because each pack (an object that holds many blocks) costs a
@@ -147,7 +147,7 @@ impl FilecoinSettings {
 
 #[cfg(test)]
 mod tests {
-    use crate::backends::spec::BackendSpec;
+    use crate::spec::BackendSpec;
 
     #[test]
     fn invalid_url_gives_hint() {

@@ -7,11 +7,11 @@
 
 use alloy_primitives::{Address, B256, Bytes, U256, keccak256};
 use alloy_sol_types::{Eip712Domain, SolStruct, SolValue, eip712_domain};
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{Cid, Secret};
 use k256::ecdsa::SigningKey;
 
 use super::settings::AUTH_HELP;
-use crate::types::error::{Result, usage};
-use crate::types::{Cid, Secret};
 
 /// Ethereum adds this to the recovery ID in the last byte of a signature.
 const RECOVERY_ID_OFFSET: u8 = 27;

@@ -1,8 +1,8 @@
 //! The registry entry of the GCS kind.
 
 use super::{AUTH_HELP, GoogleSettings};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind =
     BackendKind::new("gcs", &[("gcs", "Google Cloud")], "gcs://BUCKET/PREFIX", |url| {

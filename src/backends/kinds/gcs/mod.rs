@@ -11,18 +11,18 @@ pub(crate) mod descriptor;
 use std::sync::Arc;
 
 use ::cid::multibase::Base;
+use cairnfs_base::types::Secret;
+use cairnfs_base::types::error::{Result, usage};
 use opendal::services::Gcs;
 use url::Url;
 
 use super::object::open::open_store;
 use super::object::settings::{Client, CommonSettings, flag, is_plain, object_store_config};
 use super::object::{Description, Store, VersionTags};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::types::Secret;
-use crate::types::error::{Result, usage};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
+use crate::registry::config::{BackendConfig, OpenContext};
 
 /// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "a service account's JSON key";

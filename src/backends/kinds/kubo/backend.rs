@@ -14,25 +14,25 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use quick_cache::sync::Cache;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::is_not_pinned;
 use super::inventory_index::InventoryIndex;
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::Address;
-use crate::backends::http::client;
-use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::admission::{FreeSpace, PutLocks};
-use crate::backends::ipfs::holder::{Holders, NamePin, index_key};
-use crate::backends::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
-use crate::backends::leaves::Leaves;
-use crate::backends::operation::may_use_reserve;
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::Address;
+use crate::http::client;
+use crate::http::rpc::Rpc;
+use crate::ipfs::admission::{FreeSpace, PutLocks};
+use crate::ipfs::holder::{Holders, NamePin, index_key};
+use crate::ipfs::listing::{Listings, NameStore, Pin, Pinned, Pins};
+use crate::leaves::Leaves;
+use crate::operation::may_use_reserve;
+use crate::settings::PlaceOptions;
 
 /// Oldest supported Kubo version.
 pub(super) const MIN_VERSION: Release = Release { major: 0, minor: 40 };
@@ -476,16 +476,16 @@ impl Backend for KuboBackend {
 
     async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
         self.refuse_writes()?;
-        crate::backends::ipfs::names::point(self, name, cid).await
+        crate::ipfs::names::point(self, name, cid).await
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
-        crate::backends::ipfs::names::all(self, prefix).await
+        crate::ipfs::names::all(self, prefix).await
     }
 
     async fn delete_name(&self, name: &str) -> Result<()> {
         self.refuse_writes()?;
-        crate::backends::ipfs::names::forget(self, name).await
+        crate::ipfs::names::forget(self, name).await
     }
 
     async fn usage(&self) -> Result<Usage> {

@@ -6,15 +6,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use reqwest::Method;
 use serde::Deserialize;
 
 use super::error::of_message;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::error::is_absent;
-use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::holder::{raw, unpinned};
-use crate::types::{Block, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::error::is_absent;
+use crate::http::rpc::Rpc;
+use crate::ipfs::holder::{raw, unpinned};
 
 /// How many reads must return corrupt data before a block is removed.
 const READS_BEFORE_REMOVAL: usize = 2;

@@ -6,12 +6,12 @@ use url::Url;
 
 use super::backend::KuboBackend;
 use super::scheme::KUBO;
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::http::address::{AUTH_HELP, Address};
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::http::address::{AUTH_HELP, Address};
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind = BackendKind::new(
     "kubo",

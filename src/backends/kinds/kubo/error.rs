@@ -7,9 +7,9 @@
 use reqwest::StatusCode;
 use serde::Deserialize;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::printable_excerpt;
-use crate::backends::http::error::{ErrorHints, of_status};
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client::printable_excerpt;
+use crate::http::error::{ErrorHints, of_status};
 
 /// Error hints for the Kubo RPC.
 pub(crate) static HINTS: ErrorHints = ErrorHints {

@@ -14,12 +14,12 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::types::{Block, Cid, cid};
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::holder::{cid_of, codec_of, has_supported_hash, raw};
-use crate::types::{Block, Cid, cid};
+use crate::error::{BackendError, ErrorKind};
+use crate::ipfs::holder::{cid_of, codec_of, has_supported_hash, raw};
 
 /// Version of the inventory format.
 const FORMAT: i128 = 1;

@@ -11,15 +11,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use cairnfs_base::types::{Cid, cid};
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
 use super::inventory::Row;
-use crate::backends::backend::ListPage;
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{BlockLocation, Index, label};
-use crate::types::{Cid, cid};
+use crate::backend::ListPage;
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::{BlockLocation, Index, label};
 
 /// Cached contents of a folder's inventories, keyed by holder CID.
 pub(crate) struct InventoryIndex {

@@ -14,6 +14,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{CarReader, encode_header};
+use cairnfs_base::types::Cid;
 use http_body::{Body, Frame};
 use reqwest::Method;
 use serde::Deserialize;
@@ -24,15 +26,13 @@ use uuid::Uuid;
 
 use super::backend::{execute, execute_on_pin};
 use super::store::confirm_pins;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::Address;
-use crate::backends::http::error::is_absent;
-use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head};
-use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::holder::Holders;
-use crate::backends::ipfs::listing::Pins;
-use crate::content::car::{CarReader, encode_header};
-use crate::types::Cid;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::Address;
+use crate::http::error::is_absent;
+use crate::http::multipart::{CONTENT_TYPE, form_end, form_head};
+use crate::http::rpc::Rpc;
+use crate::ipfs::holder::Holders;
+use crate::ipfs::listing::Pins;
 
 /// Size of the chunks in which an archive is uploaded.
 const CHUNK_BYTES: usize = 1 << 18;
@@ -165,7 +165,7 @@ impl Publisher {
     ///
     /// # Errors
     /// `Denied` if the secret cannot be read, `Invalid` for bad certificates.
-    pub(crate) fn new(address: &Address, name: &str) -> Result<Self> {
+    pub fn new(address: &Address, name: &str) -> Result<Self> {
         // Volume folders never contain a colon, so this cannot collide with one.
         Ok(Self { rpc: Rpc::new(address)?, holders: Holders::new(&format!("publish:{name}")) })
     }

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::backends::error::Result;
-use crate::backends::http::address::Address;
-use crate::backends::http::client::block_on_open;
-use crate::backends::http::rpc::Rpc;
+use crate::error::Result;
+use crate::http::address::Address;
+use crate::http::client::block_on_open;
+use crate::http::rpc::Rpc;
 
 /// Timeout for `repo/stat`. It names the repository only after counting every block.
 const STAT_DEADLINE: Duration = Duration::from_millis(1500);
@@ -122,7 +122,7 @@ mod tests {
 
     use super::super::tests::{Canned, answer, ok};
     use super::*;
-    use crate::backends::{BackendSpec, open};
+    use crate::{BackendSpec, open};
 
     /// Returns the failure domain of a node that answers `repo/stat` with `stat`.
     fn domain(stat: Vec<u8>, ipfs_path: &Path, settings: &str) -> String {

@@ -7,15 +7,15 @@
 use std::io;
 use std::time::Duration;
 
+use cairnfs_base::types::Cid;
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde::Deserialize;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::Address;
-use crate::backends::http::rpc::Rpc;
-use crate::types::Cid;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::Address;
+use crate::http::rpc::Rpc;
 
 /// Maximum number of addresses to report or to dial.
 const ADDRESSES_MAX: usize = 20;
@@ -47,7 +47,7 @@ impl Retriever {
     ///
     /// # Errors
     /// `Denied` if the secret cannot be read, `Invalid` for bad certificates.
-    pub(crate) fn new(address: &Address) -> Result<Self> {
+    pub fn new(address: &Address) -> Result<Self> {
         Ok(Self { rpc: Rpc::new(address)? })
     }
 

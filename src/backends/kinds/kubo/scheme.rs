@@ -1,7 +1,7 @@
 //! The URL schemes and defaults of the Kubo RPC.
 
 use super::error;
-use crate::backends::http::address::Scheme;
+use crate::http::address::Scheme;
 
 /// Scheme of `ipfs://` and `ipfs+https://` URLs, which address Kubo's RPC API.
 pub(crate) static KUBO: Scheme = Scheme {

@@ -17,15 +17,15 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use cairnfs_base::types::{Block, Cid};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use uuid::Uuid;
 
 use super::backend::KuboBackend;
 use super::inventory::{self, Row};
 use super::store::CONCURRENCY;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::ipfs::listing::{NameStore, Pinned};
-use crate::types::{Block, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::ipfs::listing::{NameStore, Pinned};
 
 /// Maximum number of attempts at an update that conflicts with other writers.
 const ATTEMPTS_MAX: usize = 8;

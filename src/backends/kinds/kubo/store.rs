@@ -7,20 +7,20 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use serde::Deserialize;
 
 use super::backend::{KuboBackend, execute_on_pin};
 use super::error::of_message;
 use super::inventory::{self, Row};
-use crate::backends::backend::Presence;
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::error::is_absent;
-use crate::backends::http::rpc::RpcResponse;
-use crate::backends::ipfs::car::{form, generations};
-use crate::backends::ipfs::listing::{NameStore, Pinned};
-use crate::types::{Block, Cid, cid};
+use crate::backend::Presence;
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::error::is_absent;
+use crate::http::rpc::RpcResponse;
+use crate::ipfs::car::{form, generations};
+use crate::ipfs::listing::{NameStore, Pinned};
 
 /// Maximum number of concurrent small requests.
 pub(crate) const CONCURRENCY: usize = 16;
@@ -315,9 +315,9 @@ impl KuboBackend {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use cairnfs_base::content::{Profile, import_file};
 
     use super::*;
-    use crate::content::{Profile, import_file};
 
     #[test]
     fn nodes_are_ordered_after_their_children() {

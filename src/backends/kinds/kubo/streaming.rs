@@ -13,6 +13,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{CarError, encode_header, put_section_head};
+use cairnfs_base::types::{Block, Cid};
 use http_body::{Body, Frame, SizeHint};
 use reqwest::Method;
 use serde::Deserialize;
@@ -22,14 +24,12 @@ use super::backend::{ACKNOWLEDGEMENT_MAX, KuboBackend};
 use super::inventory::{self, Row};
 use super::shared_pins::NewInventory;
 use super::store::Link;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::multipart::{CONTENT_TYPE, form_end, form_head, in_form};
-use crate::backends::ipfs::car::form;
-use crate::backends::ipfs::holder::raw;
-use crate::backends::ipfs::listing::NameStore;
-use crate::backends::leaves::{Leaves, join_read};
-use crate::content::car::{CarError, encode_header, put_section_head};
-use crate::types::{Block, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::multipart::{CONTENT_TYPE, form_end, form_head, in_form};
+use crate::ipfs::car::form;
+use crate::ipfs::holder::raw;
+use crate::ipfs::listing::NameStore;
+use crate::leaves::{Leaves, join_read};
 
 /// Number of blocks to read ahead of the connection.
 const READAHEAD: usize = 2;

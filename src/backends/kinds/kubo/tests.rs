@@ -8,15 +8,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::Block;
 use parking_lot::Mutex;
 
 use super::backend::{MIN_VERSION, is_durable, is_too_old};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::holder::Holders;
-use crate::backends::{BackendSpec, open};
-use crate::runtime::Bridge;
-use crate::types::Block;
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::ipfs::holder::Holders;
+use crate::{BackendSpec, open};
 
 /// A mock HTTP server that chooses each response by request path and records the request heads.
 pub(crate) struct Canned {

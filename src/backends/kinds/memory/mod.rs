@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use parking_lot::Mutex;
 
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::operation::Operation;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::operation::Operation;
 
 /// An in-memory backend for tests. It can simulate latency, a full or read-only disk, outages, data
 /// loss and corruption.
@@ -123,14 +123,12 @@ impl MemoryBackend {
     }
 
     /// Counts `bytes` as used in addition to the stored blocks.
-    #[cfg(test)]
-    pub(crate) fn hold(&self, bytes: u64) {
+    pub fn hold(&self, bytes: u64) {
         self.state.lock().extra_used_bytes = bytes;
     }
 
     /// Returns the free space in bytes, or `None` if the capacity is unlimited.
-    #[cfg(test)]
-    pub(crate) fn free_space(&self) -> Option<u64> {
+    pub fn free_space(&self) -> Option<u64> {
         let state = self.state.lock();
         state.capacity.map(|capacity| capacity.saturating_sub(state.used_bytes()))
     }

@@ -23,8 +23,8 @@ use opendal::{
 };
 
 use super::store::{CONCURRENCY, Description, Store, VersionTags};
-use crate::backends::error::BackendError;
-use crate::backends::notice::Notices;
+use crate::error::BackendError;
+use crate::notice::Notices;
 
 /// An object or a subfolder in a listing. Entries sort by key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -11,9 +11,9 @@ use opendal::options::{ListOptions, ReadOptions};
 use super::error::http_status::RANGE_NOT_SATISFIABLE;
 use super::error::{explain, status_of};
 use super::store::Store;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client;
-use crate::backends::layout::as_is::{FileVisitor, Files};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::client;
+use crate::layout::as_is::{FileVisitor, Files};
 
 /// Read-only access to objects under a prefix that Cairn does not manage.
 pub(crate) struct Objects {

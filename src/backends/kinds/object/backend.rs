@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use uuid::Uuid;
 
 use super::bucket::{Bucket, open_or_create};
@@ -18,16 +19,13 @@ use super::capacity;
 use super::capacity::UsageCounter;
 use super::conditions::ignores_conditions;
 use super::store::{CONCURRENCY, Store};
-use crate::backends::backend::{
-    Backend, Capabilities, ListPage, ObjectService, Presence, Trial, Usage,
-};
-use crate::backends::error::Result;
-use crate::backends::http::client;
-use crate::backends::journal::JournalStore;
-use crate::backends::layout::pack::{Limits, PackBackend};
-use crate::backends::notice::Notice;
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, ListPage, ObjectService, Presence, Trial, Usage};
+use crate::error::Result;
+use crate::http::client;
+use crate::journal::JournalStore;
+use crate::layout::pack::{Limits, PackBackend};
+use crate::notice::Notice;
+use crate::settings::PlaceOptions;
 
 /// The number of concurrent puts to a store whose objects are files on a disk.
 const FILESYSTEM_PARALLEL_PUTS: usize = 8;

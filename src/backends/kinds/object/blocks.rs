@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid, printable};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ReadOptions, WriteOptions};
 
@@ -20,11 +21,10 @@ use super::error::http_status::{CONFLICT, NOT_IMPLEMENTED, PRECONDITION_FAILED};
 use super::error::{is_archived, is_broken, may_be_unsupported, status_of};
 use super::keys::{BLOCKS, key_of, key_of_cid};
 use super::store::{CONCURRENCY, VersionTags};
-use crate::backends::backend::{ListPage, Presence};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::notice::Topic;
-use crate::types::{Block, Cid, cid, printable};
+use crate::backend::{ListPage, Presence};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::notice::Topic;
 
 /// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use cairnfs_base::types::printable;
 use futures_util::TryStreamExt;
 use opendal::Operator;
 use opendal::options::{ListOptions, WriteOptions};
@@ -19,12 +20,11 @@ use super::error::{already_exists, explain, may_be_unsupported, status_of};
 use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::marker::{
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::marker::{
     MARKER, Marker, MarkerCopy, MarkerRepair, SECOND_MARKER, either, is_lost, no_marker,
 };
-use crate::backends::notice::Topic;
-use crate::types::printable;
+use crate::notice::Topic;
 
 /// The top-level folders that can remain after an interrupted initialization, or after the marker
 /// was deleted.

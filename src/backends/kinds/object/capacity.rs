@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use cairnfs_base::types::Block;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -16,11 +17,10 @@ use tokio::sync::watch;
 use super::bucket::{Bucket, StorageSpace};
 use super::keys::key_of_cid;
 use super::store::CONCURRENCY;
-use crate::backends::backend::Usage;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::operation::may_use_reserve;
-use crate::backends::pacing::{request_rate, with_request_rate};
-use crate::types::Block;
+use crate::backend::Usage;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::operation::may_use_reserve;
+use crate::pacing::{request_rate, with_request_rate};
 
 /// Blocks per listing page.
 const BLOCKS_PER_PAGE: usize = 1000;

@@ -8,9 +8,9 @@ use std::error::Error as StdError;
 
 use reqwest::header::HeaderMap;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::backends::http::client::{TransportFailure, printable_excerpt};
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
+use crate::http::client::{TransportFailure, printable_excerpt};
 
 /// S3's error code for an object that must be restored before it can be read.
 pub(super) const ARCHIVED: &str = "InvalidObjectState";

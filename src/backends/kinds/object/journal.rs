@@ -13,8 +13,8 @@ use super::error::http_status::NOT_IMPLEMENTED;
 use super::error::{already_exists, status_of};
 use super::packs::{READ_PART_BYTES, is_missing};
 use super::store::VersionTags;
-use crate::backends::error::Result;
-use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
+use crate::error::Result;
+use crate::journal::{FOLDER, JournalMode, JournalStore};
 
 fn segment_key(name: &str) -> String {
     format!("{FOLDER}/{name}")

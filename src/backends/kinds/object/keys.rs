@@ -1,7 +1,8 @@
 //! The object keys of blocks.
 
-use crate::backends::layout::blocks::shard_of;
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
+
+use crate::layout::blocks::shard_of;
 
 pub(crate) const BLOCKS: &str = "blocks/";
 

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use cairnfs_base::types::{Cid, cid, printable};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use opendal::options::{ListOptions, WriteOptions};
 use parking_lot::Mutex;
@@ -18,9 +19,8 @@ use super::bucket::Bucket;
 use super::error::http_status::{CONFLICT, NOT_IMPLEMENTED, PRECONDITION_FAILED};
 use super::error::{already_exists, status_of};
 use super::store::CONCURRENCY;
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::types::{Cid, cid, printable};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
 
 const NAMES: &str = "names/";
 /// Size limit for a name object, in bytes. A valid one holds a single CID and is much smaller.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::as_is::Objects;
 use super::backend::ObjectBackend;
 use super::store::Store;
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::layout::as_is::AsIsBackend;
-use crate::backends::layout::pack::{Limits, PackFormat};
-use crate::backends::registry::config::OpenContext;
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::layout::as_is::AsIsBackend;
+use crate::layout::pack::{Limits, PackFormat};
+use crate::registry::config::OpenContext;
 
 /// Opens a backend on the store that `make_store` builds.
 ///

@@ -24,8 +24,8 @@ use super::capacity::refuse_beyond_capacity;
 use super::error::http_status::{CONFLICT, NOT_FOUND, NOT_IMPLEMENTED, PRECONDITION_FAILED};
 use super::error::{is_archived, is_broken, status_of};
 use super::store::{CONCURRENCY, VersionTags};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag, is_pack};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag, is_pack};
 
 const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
@@ -43,7 +43,7 @@ pub(super) fn is_missing(error: &opendal::Error) -> bool {
 }
 
 /// A [`PackStore`] on the `packs/` prefix of a backend.
-pub(crate) struct Packs {
+pub struct Packs {
     pub(super) bucket: Arc<Bucket>,
 }
 

@@ -13,8 +13,8 @@ use opendal::options::{ListOptions, ReadOptions};
 
 use super::error::{explain, is_archived};
 use super::store::{CONCURRENCY, Store};
-use crate::backends::error::{BackendError, Result};
-use crate::backends::layout::plain_folder::PlainFolder;
+use crate::error::{BackendError, Result};
+use crate::layout::plain_folder::PlainFolder;
 
 /// Reads and writes the objects of a store as ordinary files, without the layout of a backend.
 pub(crate) struct ObjectFolder(pub Store);

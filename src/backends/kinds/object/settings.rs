@@ -11,13 +11,13 @@ use percent_encoding::percent_decode_str;
 use url::Url;
 
 use super::transport::Transport;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::backends::layout::pack;
-pub(crate) use crate::backends::settings::flag;
-use crate::runtime::SecretSource;
-use crate::types::error::{Error, Result, usage};
-use crate::types::printable;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
+use crate::layout::pack;
+pub(crate) use crate::settings::flag;
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Error, Result, usage};
+use cairnfs_base::types::printable;
 
 /// Maximum prefix length in bytes. Cairn's keys need about 100 more bytes after the prefix.
 const PREFIX_MAX: usize = 512;

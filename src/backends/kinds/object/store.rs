@@ -11,8 +11,8 @@ use opendal::options::{ReadOptions, WriteOptions};
 use opendal::{Metadata, OperationContext, Operator};
 
 use super::transport::checksums::Checksums;
-use crate::backends::error::BackendError;
-use crate::backends::notice::Notices;
+use crate::error::BackendError;
+use crate::notice::Notices;
 
 /// Maximum number of concurrent uploads, lookups or downloads within one call.
 pub(crate) const CONCURRENCY: usize = 16;
@@ -122,7 +122,7 @@ pub(crate) trait Extension: Send + Sync {
         Ok(())
     }
 
-    /// See [`crate::backends::backend::ObjectService::locked_until`].
+    /// See [`crate::backend::ObjectService::locked_until`].
     fn locked_until(&self) -> Option<SystemTime> {
         None
     }

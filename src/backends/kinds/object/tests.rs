@@ -2,7 +2,7 @@
 
 #![cfg(all(feature = "azure", feature = "gcs", feature = "s3", feature = "sftp"))]
 
-use crate::backends::{BackendSpec, ErrorKind, open};
+use crate::{BackendSpec, ErrorKind, open};
 
 fn spec(url: &str) -> BackendSpec {
     BackendSpec::parse(url, &[]).unwrap()

@@ -10,9 +10,9 @@ use uuid::Uuid;
 use super::bucket::Bucket;
 use super::packs::is_missing;
 use super::transport::checksums::with_damage;
-use crate::backends::backend::Trial;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::notice::Topic;
+use crate::backend::Trial;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::notice::Topic;
 
 fn scratch_key() -> String {
     format!("tmp/test-{}", Uuid::new_v4())

@@ -5,12 +5,12 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
 use url::{Host, Url};
 
 use super::members;
-use crate::backends::http::client;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
+use crate::http::client;
 
 /// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the node's access token";

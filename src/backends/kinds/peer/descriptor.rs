@@ -7,11 +7,11 @@ use url::Url;
 use super::address::{AUTH_HELP, Address};
 use super::members::Route;
 use super::{PeerBackend, members};
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind = BackendKind::new(
     "cairn",

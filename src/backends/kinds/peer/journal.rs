@@ -6,15 +6,15 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::VolumeId;
 use reqwest::Method;
 use serde_json::json;
 
 use super::wire::MAX_CIDS_PER_REQUEST;
 use super::{PeerBackend, RequestBody};
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::journal::vote::{InSyncSet, Term, Vote, Voter};
-use crate::backends::journal::{JournalMode, JournalStore};
-use crate::types::VolumeId;
+use crate::error::{ErrorKind, Result};
+use crate::journal::vote::{InSyncSet, Term, Vote, Voter};
+use crate::journal::{JournalMode, JournalStore};
 
 /// The size limit of a listing of segments, in bytes. It is enough for 600,000 segments.
 const LISTING_MAX: usize = 64 << 20;

@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use cairnfs_base::types::error::{Result, usage};
 use parking_lot::RwLock;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Certificate, ClientBuilder};
 
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::types::error::{Result, usage};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
 
 pub(super) const SCHEME: &str = "cairn+node";
 /// The name in every node's certificate. A client trusts only the one certificate that it expects.
-pub(crate) const SERVER_NAME: &str = "cairn-peer";
+pub const SERVER_NAME: &str = "cairn-peer";
 /// The path under which a node's peer server serves its store.
-pub(crate) const STORE_PATH: &str = "/store";
+pub const STORE_PATH: &str = "/store";
 
 /// The route to each node's store, by node name.
 static ROUTES: RwLock<BTreeMap<String, Route>> = RwLock::new(BTreeMap::new());
@@ -29,7 +29,7 @@ static ROUTES: RwLock<BTreeMap<String, Route>> = RwLock::new(BTreeMap::new());
 /// The *peer server* of a node, through which its mount serves the other nodes of the cluster, with
 /// this process's credentials for it.
 #[derive(Clone)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     pub address: SocketAddr,
     /// The server's certificate, in PEM format.
     pub certificate: String,
@@ -56,7 +56,7 @@ impl Endpoint {
 
 /// The way to reach a node's store.
 #[derive(Clone)]
-pub(crate) enum Route {
+pub enum Route {
     /// Through the peer server of the node's mount.
     Served(Endpoint),
     /// This machine's own store, while no mount serves it.
@@ -64,14 +64,14 @@ pub(crate) enum Route {
 }
 
 /// Sets the route to a node's store, or removes it if `route` is `None`.
-pub(crate) fn set_route(node: &str, route: Option<Route>) {
+pub fn set_route(node: &str, route: Option<Route>) {
     match route {
         Some(route) => ROUTES.write().insert(node.to_owned(), route),
         None => ROUTES.write().remove(node),
     };
 }
 
-pub(crate) fn clear_routes() {
+pub fn clear_routes() {
     ROUTES.write().clear();
 }
 
@@ -92,11 +92,11 @@ pub(super) fn route(node: &str) -> Result<Route, BackendError> {
 }
 
 /// Returns the backend URL of a node's store.
-pub(crate) fn url_of(node: &str) -> String {
+pub fn url_of(node: &str) -> String {
     format!("{SCHEME}://{node}?complete=1")
 }
 
 /// Returns the node whose store a backend URL names.
-pub(crate) fn node_of(url: &str) -> Option<&str> {
+pub fn node_of(url: &str) -> Option<&str> {
     url.strip_prefix(SCHEME)?.strip_prefix("://")?.split(['/', '?', ':']).next()
 }

@@ -9,7 +9,7 @@
 mod address;
 pub(crate) mod descriptor;
 mod journal;
-pub(crate) mod members;
+pub mod members;
 pub mod wire;
 
 use std::ops::Range;
@@ -26,26 +26,27 @@ use uuid::Uuid;
 
 use self::address::Address;
 pub use self::address::PORT;
+use cairnfs_base::content::car::{encode_header, put_section, section_len};
+use cairnfs_base::runtime::progress::Transfer;
+use cairnfs_base::types::error::usage;
+use cairnfs_base::types::{Block, Cid};
+
 use self::members::Endpoint;
 use self::wire::{
     BODY_MAX, CAR, Description, ErrorBody, FORMAT, JournalSupport, MAX_CIDS_PER_REQUEST, Page,
     Role, STORE, Stored,
 };
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client;
-use crate::backends::http::client::TransportFailure;
-use crate::backends::http::send_queues::SendQueues;
-use crate::backends::journal::JournalStore;
-use crate::backends::journal::vote::TERM_HEADER;
-use crate::backends::operation::may_use_reserve;
-use crate::backends::pacing::{admit_download, admit_request};
-use crate::backends::settings::PlaceOptions;
-use crate::content::car::{encode_header, put_section, section_len};
-use crate::runtime::progress::Transfer;
-use crate::types::error::usage;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::client;
+use crate::http::client::TransportFailure;
+use crate::http::send_queues::SendQueues;
+use crate::journal::JournalStore;
+use crate::journal::vote::TERM_HEADER;
+use crate::operation::may_use_reserve;
+use crate::pacing::{admit_download, admit_request};
+use crate::settings::PlaceOptions;
 
 /// A node that does not respond within this time is considered unreachable.
 const OPEN_DEADLINE: Duration = Duration::from_secs(9);
@@ -116,7 +117,7 @@ fn http_client(
     address: &Address,
     endpoint: Option<&Endpoint>,
     queues: &SendQueues,
-) -> crate::types::error::Result<Client> {
+) -> cairnfs_base::types::error::Result<Client> {
     match endpoint {
         Some(endpoint) => queues.attach(endpoint.client()?).build().map_err(usage),
         None => client::client(address.ca.as_deref(), address.is_loopback(), queues),

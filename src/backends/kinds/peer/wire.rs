@@ -1,12 +1,12 @@
 //! The messages that a storage node (`cairn serve`) and its clients exchange over HTTP. The
 //! protocol is specified in `src/docs/reference/node.md`.
 
+use cairnfs_base::types::macros::named_enum;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::backends::backend::{Capabilities, Presence};
-use crate::backends::error::ErrorKind;
-use crate::types::macros::named_enum;
+use crate::backend::{Capabilities, Presence};
+use crate::error::ErrorKind;
 
 /// Version of the protocol.
 pub const FORMAT: u32 = 1;

@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use reqwest::Method;
 use reqwest::header::ACCEPT;
 
 use super::api::{File, FileKind};
 use super::error::is_refused;
 use super::upload::{Polling, UnfinishedUploads, Upload};
-use crate::backends::backend::{Capabilities, Layout};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::car::archive;
-use crate::backends::ipfs::holder::{Holders, NamePin};
-use crate::backends::ipfs::listing::NameStore;
-use crate::backends::kinds::peer::wire::RAW;
-use crate::backends::layout::bundle::{Account, Bundle, Dead, Entry, EntryPage, LABEL};
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid};
+use crate::backend::{Capabilities, Layout};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::rpc::Rpc;
+use crate::ipfs::car::archive;
+use crate::ipfs::holder::{Holders, NamePin};
+use crate::ipfs::listing::NameStore;
+use crate::kinds::peer::wire::RAW;
+use crate::layout::bundle::{Account, Bundle, Dead, Entry, EntryPage, LABEL};
+use crate::settings::PlaceOptions;
 
 /// The time for which the gateway may reject a new archive. After that, the gateway is assumed to
 /// belong to another account.

@@ -8,15 +8,15 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_base::types::Cid;
 use reqwest::{Body, Method};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::account::PinataAccount;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::ipfs::holder::NamePin;
-use crate::backends::layout::bundle::{Dead, Entry};
-use crate::types::Cid;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::ipfs::holder::NamePin;
+use crate::layout::bundle::{Dead, Entry};
 
 /// Number of files per listing page.
 const FILES_PER_PAGE: &str = "1000";
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn parses_file_metadata() {
-        let root = crate::types::cid::of_raw(b"x");
+        let root = cairnfs_base::types::cid::of_raw(b"x");
         let text = format!(
             r#"{{"data":{{"id":"0191-a","cid":"{root}","size":3,"name":"n","is_duplicate":true,
                "keyvalues":{{"cairn-label":"{root}","cairn-dead":"AQI","other":7}}}}}}"#

@@ -1,8 +1,8 @@
 //! The registry entry of the Pinata kind.
 
 use super::settings::{AUTH_HELP, PinataSettings};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind =
     BackendKind::new("pinata", &[("pinata", "Pinata")], "pinata://FOLDER", |url| {

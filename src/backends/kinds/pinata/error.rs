@@ -8,11 +8,9 @@
 use reqwest::StatusCode;
 use serde_json::Value;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::printable_excerpt;
-use crate::backends::http::error::{
-    ErrorHints, HttpStatus, of_gateway_status, of_message, of_status,
-};
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client::printable_excerpt;
+use crate::http::error::{ErrorHints, HttpStatus, of_gateway_status, of_message, of_status};
 
 /// Error hints for the Files API.
 pub(super) static API_HINTS: ErrorHints = ErrorHints {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use super::account::{PinataAccount, handshake};
 use super::settings::PinataSettings;
 use super::upload::UnfinishedUploads;
-use crate::backends::error::{BackendError, Result};
-use crate::backends::http::client;
-use crate::backends::http::rpc::Rpc;
-use crate::backends::ipfs::holder::Holders;
-use crate::backends::layout::bundle::BundleBackend;
-use crate::backends::settings::PlaceOptions;
+use crate::error::{BackendError, Result};
+use crate::http::client;
+use crate::http::rpc::Rpc;
+use crate::ipfs::holder::Holders;
+use crate::layout::bundle::BundleBackend;
+use crate::settings::PlaceOptions;
 
 /// Timeout for the initial credential check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);

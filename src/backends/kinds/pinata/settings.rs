@@ -6,17 +6,17 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
 use url::Url;
 
 use super::error::{API_HINTS, GATEWAY_HINTS, UPLOAD_HINTS};
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::http::address::{Address, Scheme, folder};
-use crate::backends::http::client;
-use crate::backends::http::error::ErrorHints;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::http::address::{Address, Scheme, folder};
+use crate::http::client;
+use crate::http::error::ErrorHints;
+use crate::registry::config::{BackendConfig, OpenContext};
 
 /// Describes the secret that `auth=` supplies, for error messages.
 pub(crate) const AUTH_HELP: &str = "the JWT of an API key";

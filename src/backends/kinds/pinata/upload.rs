@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use ::cid::multibase::Base;
 use bytes::Bytes;
+use cairnfs_base::runtime::progress::restart_deadline;
+use cairnfs_base::types::{Backoff, Cid};
 use reqwest::header::HeaderName;
 use reqwest::{Body, Method, Url};
 use serde_json::Value;
 
 use super::account::PinataAccount;
 use super::api::{Data, File, FileKind};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
-use crate::runtime::progress::restart_deadline;
-use crate::types::{Backoff, Cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::multipart::{CONTENT_TYPE, ChunkedBody, in_form};
 
 /// Archives above this size in bytes are uploaded in chunks. This is the limit in Pinata's own
 /// client, below the documented 100 MB.
@@ -389,7 +389,7 @@ mod tests {
         let upload = Upload {
             kind: FileKind::Blocks,
             name: "n",
-            root: crate::types::cid::of_raw(b""),
+            root: cairnfs_base::types::cid::of_raw(b""),
             keyvalues: serde_json::json!({"a": "b"}),
             archive: VecDeque::new(),
         };

@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::types::{Cid, Timestamp};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{ACKNOWLEDGEMENT_MAX, PinningBackend};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::error::is_absent;
-use crate::backends::ipfs::listing::LENGTH;
-use crate::types::{Cid, Timestamp};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::error::is_absent;
+use crate::ipfs::listing::LENGTH;
 
 /// Filter that matches every status. Without it, a service returns only `pinned` requests.
 const ALL_STATUSES: &str = "queued,pinning,pinned,failed";

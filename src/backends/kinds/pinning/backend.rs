@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use parking_lot::Mutex;
 use reqwest::Method;
 use reqwest::header::{ACCEPT, CACHE_CONTROL};
@@ -18,20 +19,19 @@ use tokio::sync::OnceCell;
 
 use super::api::Filter;
 use super::settings::PinningSettings;
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::address::Address;
-use crate::backends::http::client;
-use crate::backends::http::rpc::{Rpc, RpcResponse};
-use crate::backends::ipfs::admission::PutLocks;
-use crate::backends::ipfs::holder::{Holders, NamePin};
-use crate::backends::ipfs::listing::NameStore;
-use crate::backends::ipfs::names;
-use crate::backends::kinds::kubo::KuboBackend;
-use crate::backends::kinds::peer::wire::RAW;
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::address::Address;
+use crate::http::client;
+use crate::http::rpc::{Rpc, RpcResponse};
+use crate::ipfs::admission::PutLocks;
+use crate::ipfs::holder::{Holders, NamePin};
+use crate::ipfs::listing::NameStore;
+use crate::ipfs::names;
+use crate::kinds::kubo::KuboBackend;
+use crate::kinds::peer::wire::RAW;
+use crate::settings::PlaceOptions;
 
 /// Timeout for the initial credential check.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);

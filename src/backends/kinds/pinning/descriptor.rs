@@ -1,9 +1,9 @@
 //! The registry entry of the pinning service kind.
 
 use super::settings::PinningSettings;
-use crate::backends::http::address::AUTH_HELP;
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::http::address::AUTH_HELP;
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind = BackendKind::new(
     "pinning",

@@ -6,19 +6,19 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::runtime::SecretSource;
+use cairnfs_base::types::error::{Result, usage};
 use url::Url;
 
 use super::backend::PinningBackend;
 use super::error::{GATEWAY_HINTS, HINTS};
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::http::address::{AUTH_HELP, Address, Scheme, folder};
-use crate::backends::http::client;
-use crate::backends::kinds::kubo::KUBO;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::settings::flag;
-use crate::runtime::SecretSource;
-use crate::types::error::{Result, usage};
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::http::address::{AUTH_HELP, Address, Scheme, folder};
+use crate::http::client;
+use crate::kinds::kubo::KUBO;
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::settings::flag;
 
 /// URL scheme and defaults of the Pinning Service API.
 static SERVICE: Scheme = Scheme {

@@ -11,21 +11,21 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairnfs_base::runtime::progress::restart_deadline;
+use cairnfs_base::types::{Backoff, Block, Cid, cid};
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde::Deserialize;
 
 use super::api::{Filter, ListedPin, ORIGINS_MAX, Request, State};
 use super::backend::{PinningBackend, Staging};
-use crate::backends::backend::{Backend, ListPage, Presence};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client::printable_excerpt;
-use crate::backends::http::error::is_absent;
-use crate::backends::ipfs::admission::run_all;
-use crate::backends::ipfs::car::generations;
-use crate::runtime::progress::restart_deadline;
-use crate::types::{Backoff, Block, Cid, cid};
+use crate::backend::{Backend, ListPage, Presence};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::client::printable_excerpt;
+use crate::http::error::is_absent;
+use crate::ipfs::admission::run_all;
+use crate::ipfs::car::generations;
 
 /// Maximum number of concurrent requests. Kept low because services meter requests.
 const CONCURRENCY: usize = 8;

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
+use cairnfs_base::types::{Block, Cid};
 use url::Url;
 
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::ErrorKind;
-use crate::backends::ipfs::holder::Holders;
-use crate::backends::kinds::kubo::tests::{Canned, answer, ok, wait};
-use crate::backends::{BackendSpec, open};
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Presence};
+use crate::error::ErrorKind;
+use crate::ipfs::holder::Holders;
+use crate::kinds::kubo::tests::{Canned, answer, ok, wait};
+use crate::{BackendSpec, open};
 
 fn block() -> Block {
     Block::raw("x".into())

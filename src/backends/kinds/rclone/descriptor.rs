@@ -6,15 +6,15 @@ use std::time::Duration;
 use super::process::Launcher;
 use super::remote::Remote;
 use super::settings::{DRIVE_USAGE, RcloneSettings, USAGE};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::backends::kinds::object::adapter::store_of;
-use crate::backends::kinds::object::open::open_store;
-use crate::backends::kinds::object::{Description, Store};
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
+use crate::kinds::object::adapter::store_of;
+use crate::kinds::object::open::open_store;
+use crate::kinds::object::{Description, Store};
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 /// Opening starts rclone, which may renew a token and resolve each folder of the path.
 const OPEN_DEADLINE: Duration = Duration::from_secs(30);

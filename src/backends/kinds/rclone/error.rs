@@ -1,7 +1,7 @@
 //! Classifies rclone's errors. Its API reports every fault as status 500 with the remote's text.
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::printable_excerpt;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client::printable_excerpt;
 
 /// The delay before the next attempt, once a daily limit of Google Drive is reached.
 pub(super) const DAILY_LIMIT_DELAY_MS: u64 = 3600 * 1000;

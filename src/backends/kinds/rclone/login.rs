@@ -9,9 +9,9 @@ use serde::Deserialize;
 
 use super::process::Launcher;
 use super::settings::{DRIVE_REMOTE, DRIVE_USAGE, RcloneSettings};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::open::parse;
-use crate::backends::spec::BackendSpec;
+use crate::error::{BackendError, ErrorKind};
+use crate::open::parse;
+use crate::spec::BackendSpec;
 
 /// The file that Google's console offers for download.
 #[derive(Deserialize)]
@@ -26,7 +26,7 @@ struct OauthClient {
 }
 
 /// The sign-in of the account that a `gdrive://` URL names.
-pub(crate) struct DriveLogin {
+pub struct DriveLogin {
     /// The rclone executable.
     program: PathBuf,
     /// The rclone configuration file that stores the OAuth client and its token.
@@ -104,7 +104,7 @@ impl DriveLogin {
                 "the sign-in did not complete, so nothing was changed; see the messages above";
             return Err(BackendError::new(ErrorKind::Denied, text));
         }
-        crate::runtime::replace_file(&self.config, new_text.as_bytes(), 0o600)
+        cairnfs_base::runtime::replace_file(&self.config, new_text.as_bytes(), 0o600)
             .map_err(io_error_at(&self.config))
     }
 }

@@ -11,16 +11,16 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::Secret;
 use parking_lot::Mutex;
 use reqwest::{Client, Method, RequestBuilder};
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client::{self, printable_excerpt};
-use crate::backends::kinds::kubo::{Release, is_too_old};
-use crate::runtime::Worker;
-use crate::types::Secret;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::client::{self, printable_excerpt};
+use crate::kinds::kubo::{Release, is_too_old};
 
 /// The oldest supported version of rclone. Earlier ones lack Unix sockets, or write files in place.
 const MIN_VERSION: Release = Release { major: 1, minor: 63 };

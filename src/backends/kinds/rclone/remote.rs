@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::progress::restart_deadline;
 use opendal::OperationContext;
 use opendal::raw::percent_encode_path;
 use parking_lot::Mutex;
@@ -25,16 +26,15 @@ use uuid::Uuid;
 
 use super::error::{CallKind, DAILY_LIMIT_DELAY_MS, is_rejected_login, of_text};
 use super::process::{Launcher, Server, Supervisor};
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::http::client::TransportFailure;
-use crate::backends::http::rejections::{Login, PAUSE_NOTE};
-use crate::backends::http::{lost_requests, send_queues};
-use crate::backends::kinds::object::adapter::{ObjectEntry, Objects};
-use crate::backends::kinds::object::transport::read_body;
-use crate::backends::kinds::object::{Extension, Space};
-use crate::backends::marker::{MARKER, SECOND_MARKER};
-use crate::backends::pacing::admit_request;
-use crate::runtime::progress::restart_deadline;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::http::client::TransportFailure;
+use crate::http::rejections::{Login, PAUSE_NOTE};
+use crate::http::{lost_requests, send_queues};
+use crate::kinds::object::adapter::{ObjectEntry, Objects};
+use crate::kinds::object::transport::read_body;
+use crate::kinds::object::{Extension, Space};
+use crate::marker::{MARKER, SECOND_MARKER};
+use crate::pacing::admit_request;
 
 /// Maximum number of concurrent calls.
 const CONCURRENT_CALLS: usize = 16;

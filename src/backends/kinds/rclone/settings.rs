@@ -5,14 +5,14 @@
 
 use std::path::PathBuf;
 
+use cairnfs_base::types::error::{Result, usage};
 use percent_encoding::percent_decode_str;
 use url::Url;
 
 use super::process::Launcher;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack;
-use crate::backends::settings::flag;
-use crate::types::error::{Result, usage};
+use crate::error::{BackendError, ErrorKind};
+use crate::layout::pack;
+use crate::settings::flag;
 
 pub(super) const USAGE: &str = "rclone://REMOTE/PATH";
 pub(super) const DRIVE_USAGE: &str = "gdrive://FOLDER";
@@ -185,7 +185,7 @@ impl RcloneSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backends::spec::BackendSpec;
+    use crate::spec::BackendSpec;
 
     #[test]
     fn url_names_the_remote_and_path() {

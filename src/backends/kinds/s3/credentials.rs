@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
+use cairnfs_base::types::Secret;
 use reqsign_aws_v4::{
     Credential, DefaultCredentialProvider, EnvCredentialProvider, ProcessCredentialProvider,
     ProfileCredentialProvider, SSOCredentialProvider, StaticCredentialProvider,
@@ -17,8 +18,6 @@ use reqsign_core::{
     CommandExecute, CommandOutput, Context, Error, FileRead, ProvideCredential,
     ProvideCredentialChain,
 };
-
-use crate::types::Secret;
 
 /// How long the `credential_process` of an AWS profile may run.
 const PROCESS_DEADLINE: Duration = Duration::from_secs(20);

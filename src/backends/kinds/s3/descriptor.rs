@@ -1,8 +1,8 @@
 //! The registry entry of the S3 kind.
 
 use super::{AUTH_HELP, S3Settings};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind =
     BackendKind::new("s3", &[("s3", "S3")], "s3://BUCKET/PREFIX", |url| {

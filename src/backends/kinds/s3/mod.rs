@@ -15,6 +15,10 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::input::time::{parse_time, rfc3339};
 use opendal::Operator;
 use opendal::raw::percent_encode_path;
 use opendal::services::S3;
@@ -30,15 +34,11 @@ use super::object::settings::{CommonSettings, endpoint, flag, is_plain, object_s
 use super::object::transport::Transport;
 use super::object::{Description, Store};
 use super::object_lock::{LockSettings, ObjectLock, Renewed};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client;
-use crate::backends::notice::Topic;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::types::Timestamp;
-use crate::types::error::{Result, usage};
-use crate::types::input::duration::parse_duration;
-use crate::types::input::time::{parse_time, rfc3339};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client;
+use crate::notice::Topic;
+use crate::registry::config::{BackendConfig, OpenContext};
 
 /// Describes the credentials that `auth=` must supply, for error messages.
 pub(crate) const AUTH_HELP: &str = "the lines AWS_ACCESS_KEY_ID=... and \

@@ -14,16 +14,16 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::runtime::progress::restart_deadline;
 use futures_util::TryStreamExt;
 use opendal::options::{ListOptions, ReadOptions};
 use opendal::{Metadata, Operator};
 use tokio::sync::Mutex;
 
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::kinds::object::adapter::{ObjectEntry, Objects};
-use crate::backends::kinds::object::error::explain;
-use crate::backends::marker::MARKER;
-use crate::runtime::progress::restart_deadline;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::kinds::object::adapter::{ObjectEntry, Objects};
+use crate::kinds::object::error::explain;
+use crate::marker::MARKER;
 
 /// A deleted name or journal segment reappears if it was deleted at most this long before the last
 /// write to its folder, or later.

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use cairnfs_base::runtime::progress;
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use russh_sftp::client::RawSftpSession;
@@ -26,8 +27,7 @@ use uuid::Uuid;
 
 use super::error::Failure;
 use super::settings::SftpSettings;
-use crate::backends::http::rejections::PAUSE_NOTE;
-use crate::runtime::progress;
+use crate::http::rejections::PAUSE_NOTE;
 
 /// Connections per backend. The server handles the requests of one connection serially, including
 /// the time that it waits for its disk.

@@ -6,15 +6,15 @@ use url::Url;
 
 use super::root::{RemoteDir, open_or_create};
 use super::settings::{AUTH_HELP, SftpSettings};
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::http::client;
-use crate::backends::kinds::object::adapter::store_of;
-use crate::backends::kinds::object::{Description, ObjectBackend, ObjectFolder, Store};
-use crate::backends::layout::pack;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::backends::registry::kind::BackendKind;
-use crate::backends::registry::setting::Setting;
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::http::client;
+use crate::kinds::object::adapter::store_of;
+use crate::kinds::object::{Description, ObjectBackend, ObjectFolder, Store};
+use crate::layout::pack;
+use crate::registry::config::{BackendConfig, OpenContext};
+use crate::registry::kind::BackendKind;
+use crate::registry::setting::Setting;
 
 pub(crate) static KIND: BackendKind =
     BackendKind::new("sftp", &[("sftp", "SFTP")], "sftp://USER@HOST/folder", parse)

@@ -5,8 +5,8 @@
 
 use russh_sftp::protocol::StatusCode;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::client::printable_excerpt;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::client::printable_excerpt;
 
 /// The reason an SFTP operation failed.
 #[derive(Debug, Clone, thiserror::Error)]

@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::Block;
 use opendal::OperationContext;
 
 use super::connection::{Connection, DirEntry};
 use super::error::Failure;
 use super::root::RemoteDir;
-use crate::backends::error::Result;
-use crate::backends::kinds::object::adapter::{ObjectEntry, Objects, failed};
-use crate::backends::kinds::object::{BLOCKS, Extension, PROBE, Space};
-use crate::types::Block;
+use crate::error::Result;
+use crate::kinds::object::adapter::{ObjectEntry, Objects, failed};
+use crate::kinds::object::{BLOCKS, Extension, PROBE, Space};
 
 /// The size limit for a journal segment or a pack (a file of many blocks). Offsets within a pack
 /// are 32 bits wide.

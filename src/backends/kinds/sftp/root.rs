@@ -8,17 +8,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use cairnfs_base::types::{Timestamp, printable};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::connection::{Connection, ConnectionPool, DirEntry, MoveError, Temporary};
 use super::error::{Failure, explain};
 use super::settings::SftpSettings;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::marker::{
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::marker::{
     MARKER, MARKER_MAX, Marker, MarkerCopy, SECOND_MARKER, either, is_lost, no_marker,
 };
-use crate::types::{Timestamp, printable};
 
 /// Entries allowed in a directory without a marker. They cover everything that an interrupted
 /// initialization can leave behind.

@@ -6,13 +6,13 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use cairnfs_base::types::error::{Result, usage};
 use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
-use crate::backends::http::client;
-use crate::backends::http::rejections::Login;
-use crate::backends::settings::flag;
-use crate::types::error::{Result, usage};
+use crate::http::client;
+use crate::http::rejections::Login;
+use crate::settings::flag;
 
 const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for a folder in the \
                      user's home directory";

@@ -1,6 +1,6 @@
 //! Tests of SFTP URL parsing and connection errors.
 
-use crate::backends::{BackendSpec, ErrorKind, open};
+use crate::{BackendSpec, ErrorKind, open};
 
 fn spec(url: &str) -> BackendSpec {
     BackendSpec::parse(url, &[]).unwrap()

@@ -15,6 +15,7 @@ pub(super) mod service;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cairnfs_base::types::error::{Result, usage};
 use http::HeaderValue;
 use opendal::OperationContext;
 use percent_encoding::percent_decode_str;
@@ -24,13 +25,12 @@ use self::service::Dav;
 use super::object::open::open_store;
 use super::object::settings::{Client, CommonSettings, flag, object_store_config};
 use super::object::{Description, Extension, Space, Store, VersionTags};
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::http::address::AUTH_HELP;
-use crate::backends::http::client;
-use crate::backends::layout::pack;
-use crate::backends::registry::config::{BackendConfig, OpenContext};
-use crate::types::error::{Result, usage};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind};
+use crate::http::address::AUTH_HELP;
+use crate::http::client;
+use crate::layout::pack;
+use crate::registry::config::{BackendConfig, OpenContext};
 
 const USAGE: &str = "write webdavs://HOST/folder, or webdav://HOST:PORT/folder without TLS";
 /// Maximum length of the directory path in bytes. Leaves room for the server's own prefix and for
@@ -219,8 +219,8 @@ impl BackendConfig for WebdavSettings {
 
 #[cfg(test)]
 mod tests {
-    use crate::backends::open::kind_of;
-    use crate::backends::spec::BackendSpec;
+    use crate::open::kind_of;
+    use crate::spec::BackendSpec;
 
     #[test]
     fn parses_webdav_url() {

@@ -30,12 +30,12 @@ use tokio::sync::Mutex as AsyncMutex;
 use uuid::Uuid;
 
 use super::propfind::{Resource, children_of, ends_with_error, parse_multistatus};
-use crate::backends::http::rejections::{Login, PAUSE_NOTE};
-use crate::backends::kinds::object::Space;
-use crate::backends::kinds::object::error::http_status::{
+use crate::http::rejections::{Login, PAUSE_NOTE};
+use crate::kinds::object::Space;
+use crate::kinds::object::error::http_status::{
     CONFLICT, FORBIDDEN, METHOD_NOT_ALLOWED, NOT_FOUND,
 };
-use crate::backends::kinds::object::error::{Cause, Failure, status_of};
+use crate::kinds::object::error::{Cause, Failure, status_of};
 
 /// Objects in this directory are written in place, without a temporary name.
 const TMP: &str = "tmp/";

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -21,12 +22,11 @@ use super::scan::{
     ArchivePart, SCAN_COMPLETE, Scan, block_file_path, indexed_archive_len, is_named_by_multihash,
     parse_archive_part,
 };
-use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::pack::{BlockLocation, Index};
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::pack::{BlockLocation, Index};
+use crate::settings::PlaceOptions;
 
 /// Maximum number of concurrent file requests.
 const CONCURRENCY: usize = 16;

@@ -7,11 +7,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{CarError, CarReader};
+use cairnfs_base::types::{Block, Cid};
 
 use super::files::Files;
-use crate::backends::error::Result;
-use crate::content::car::{CarError, CarReader};
-use crate::types::{Block, Cid};
+use crate::error::Result;
 
 /// Maximum size of a section's length prefix and CID. Identity digests have up to 128 bytes.
 const SECTION_HEADER_MAX: u64 = 10 + 160;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::backends::error::Result;
+use crate::error::Result;
 
 /// Callback that receives a file's relative path and its length in bytes.
 pub(crate) type FileVisitor<'e> = &'e mut (dyn FnMut(String, u64) -> Result<()> + Send);
@@ -13,7 +13,7 @@ pub(crate) type FileVisitor<'e> = &'e mut (dyn FnMut(String, u64) -> Result<()> 
 /// A read-only collection of files.
 #[async_trait]
 pub(crate) trait Files: Send + Sync + 'static {
-    /// Returns the [`Backend::kind`](crate::backends::Backend::kind) that a regular backend on this
+    /// Returns the [`Backend::kind`](crate::Backend::kind) that a regular backend on this
     /// storage has.
     fn kind(&self) -> &'static str;
 

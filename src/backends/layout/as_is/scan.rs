@@ -18,13 +18,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use ::cid::multibase::{self, Base};
 use ::cid::multihash::Multihash;
+use cairnfs_base::types::{Block, Cid, cid};
 
 use super::backend::{Phase, ScanFailure, Source, index_error};
 use super::car;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::layout::blocks::{CID_PATH_COUNT, block_paths};
-use crate::backends::layout::pack::{Index, is_pack, label};
-use crate::types::{Block, Cid, cid};
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::blocks::{CID_PATH_COUNT, block_paths};
+use crate::layout::pack::{Index, is_pack, label};
 
 /// The name of the pseudo-pack that is added to the index when a scan completes.
 pub(super) const SCAN_COMPLETE: &str = "*";

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::content::car::{encode_header, put_section, put_v2_header};
+use cairnfs_base::types::cid::sha256;
+use cairnfs_base::types::{Block, Cid, cid};
 use tokio::sync::watch;
 
 use super::backend::AsIsBackend;
 use super::files::{FileVisitor, Files};
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::settings::PlaceOptions;
-use crate::backends::{BackendSpec, open_in};
-use crate::content::car::{encode_header, put_section, put_v2_header};
-use crate::types::cid::sha256;
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Presence};
+use crate::error::{BackendError, ErrorKind};
+use crate::settings::PlaceOptions;
+use crate::{BackendSpec, open_in};
 
 fn filled_block(seed: u8, len: usize) -> Block {
     Block::raw(vec![seed; len].into())
@@ -121,7 +121,7 @@ async fn reads_blocks_from_existing_files_and_archives() {
 }
 
 fn block_paths_of(block: &Block) -> Vec<std::path::PathBuf> {
-    crate::backends::block_paths(Path::new(""), &block.cid)
+    crate::block_paths(Path::new(""), &block.cid)
 }
 
 /// Returns every file with its length.

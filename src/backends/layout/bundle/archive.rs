@@ -10,15 +10,15 @@ use std::collections::{BTreeSet, HashSet, VecDeque};
 
 use ::cid::multibase::Base;
 use bytes::Bytes;
+use cairnfs_base::content::{DirectoryEntry, Link, Profile, build_directory};
+use cairnfs_base::types::error::{Result, damaged};
+use cairnfs_base::types::{Block, Cid, cid};
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::ipfs::car::archive;
-use crate::backends::layout::pack::label;
-use crate::content::{DirectoryEntry, Link, Profile, build_directory};
-use crate::types::error::{Result, damaged};
-use crate::types::{Block, Cid, cid};
+use crate::error::{BackendError, ErrorKind};
+use crate::ipfs::car::archive;
+use crate::layout::pack::label;
 
 /// Name of the directory entry that holds the label.
 pub(crate) const LABEL: &str = ".cairn";
@@ -169,8 +169,9 @@ pub(super) fn split_into_bundles(blocks: Vec<Block>) -> Vec<Vec<Block>> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::content::read_directory;
+
     use super::*;
-    use crate::content::read_directory;
 
     fn block(seed: u8, len: usize) -> Block {
         Block::raw(vec![seed; len].into())

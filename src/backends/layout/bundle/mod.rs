@@ -22,6 +22,7 @@ use std::path::Path;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::stream::{StreamExt, TryStreamExt, iter};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, RwLock};
@@ -32,15 +33,14 @@ use super::pack::{
     BlockLocation, Index,
     label::{self, Label, Offsets, ParsedLabel, Row, SizedCid},
 };
-use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::ipfs::admission::PutLocks;
-use crate::backends::ipfs::listing::NameStore;
-use crate::backends::ipfs::names;
-use crate::backends::operation::may_use_reserve;
-use crate::backends::settings::PlaceOptions;
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Capabilities, ListPage, Presence, Usage};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::ipfs::admission::PutLocks;
+use crate::ipfs::listing::NameStore;
+use crate::ipfs::names;
+use crate::operation::may_use_reserve;
+use crate::settings::PlaceOptions;
 
 /// Maximum number of concurrent requests.
 const CONCURRENCY: usize = 8;

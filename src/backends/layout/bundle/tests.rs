@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use crate::backends::backend::Layout;
-use crate::backends::ipfs::holder::{Holders, NamePin};
-use crate::backends::{MemoryBackend, conformance};
+use crate::backend::Layout;
+use crate::ipfs::holder::{Holders, NamePin};
+use crate::{MemoryBackend, conformance};
 
 /// The data stored in an account.
 #[derive(Default)]

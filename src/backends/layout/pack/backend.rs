@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, Semaphore};
@@ -39,10 +40,9 @@ use super::name::is_encoded;
 use super::readahead::Readahead;
 use super::store::{PackReader, PackStore, Tag};
 use super::unpacked::UnpackedBytes;
-use crate::backends::backend::Backend;
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::types::{Block, Cid};
+use crate::backend::Backend;
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
 
 /// Maximum number of concurrent metadata requests.
 pub(super) const CONCURRENCY: usize = 16;

@@ -7,6 +7,13 @@
 
 use std::ops::Range;
 
+use cairnfs_base::content::car::{
+    IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
+    varint_len,
+};
+use cairnfs_base::runtime::buffers::Buffer;
+use cairnfs_base::types::error::{Result, damaged};
+use cairnfs_base::types::{Block, Cid, cid};
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
@@ -14,13 +21,6 @@ use super::damage::salvage::sections_from_index;
 use super::label::{
     self, BLOCKS_MAX, Contents, Label, Offsets, ParsedLabel, Read, Row, Sealed, SizedCid, lost,
 };
-use crate::content::car::{
-    IndexBuilder, V2_DATA_OFFSET, encode_header, put_section, put_v2_header, section_len,
-    varint_len,
-};
-use crate::runtime::buffers::Buffer;
-use crate::types::error::{Result, damaged};
-use crate::types::{Block, Cid, cid};
 
 /// Size of the initial read, which covers the header and most labels.
 pub(super) const LABEL_READ_BYTES: u64 = 32 << 10;
@@ -263,10 +263,10 @@ pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> Sections {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use cairnfs_base::content::car::CarReader;
 
     use super::super::label::BLOCK_MAX;
     use super::*;
-    use crate::content::car::CarReader;
 
     const NOW: i64 = 1_794_000_000;
 

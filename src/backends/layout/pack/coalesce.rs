@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::store::PackReader;
-use crate::backends::error::BackendError;
+use crate::error::BackendError;
 
 /// The limit for a merged request: four leaves of 1 MiB with their framing. With larger requests,
 /// too few would be in flight at once.

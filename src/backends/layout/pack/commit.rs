@@ -10,6 +10,8 @@ use std::cell::Cell;
 use std::collections::HashSet;
 
 use bytes::Bytes;
+use cairnfs_base::types::error::failed;
+use cairnfs_base::types::{Block, Cid};
 use tokio::sync::oneshot;
 
 use super::backend::PackBackend;
@@ -17,13 +19,11 @@ use super::damage::file_blocks::FileBlocks;
 use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Contents, NamedPack, Sealed, SizedCid};
 use super::name::{now, pack_name};
-use crate::backends::check;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::leaves::Leaves;
-use crate::backends::operation::may_use_reserve;
-use crate::backends::pacing::is_express;
-use crate::types::error::failed;
-use crate::types::{Block, Cid};
+use crate::check;
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::leaves::Leaves;
+use crate::operation::may_use_reserve;
+use crate::pacing::is_express;
 
 /// A queued put and the channel for its result.
 pub(super) struct QueuedPut {

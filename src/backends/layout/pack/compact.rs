@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use cairnfs_base::types::Block;
 use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, Refresh, index_error};
@@ -25,9 +26,8 @@ use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, DecodedPack, NamedPack};
 use super::name::{as_second, is_encoded, is_second, now};
-use crate::backends::backend::Backend;
-use crate::backends::error::{ErrorKind, Result};
-use crate::types::Block;
+use crate::backend::Backend;
+use crate::error::{ErrorKind, Result};
 
 /// If the free space would hold fewer packs than this, replaced packs are deleted without a grace
 /// period.

@@ -6,13 +6,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use cairnfs_base::types::error::{Result, damaged};
+use cairnfs_base::types::{Block, Cid, Timestamp, cid};
 use uuid::Uuid;
 
 use super::label::{Contents, Label, Read, Row, Sealed};
 use super::parquet_page::Page;
 use super::{car, parquet, parquet_page};
-use crate::types::error::{Result, damaged};
-use crate::types::{Block, Cid, Timestamp, cid};
 
 /// The file format of a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

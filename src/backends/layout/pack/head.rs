@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use ::cid::multibase::Base;
+use cairnfs_base::types::cid;
+use cairnfs_base::types::error::{Result, damaged, usage};
 use serde::{Deserialize, Serialize};
 
 use super::name::{is_index, now};
-use crate::types::cid;
-use crate::types::error::{Result, damaged, usage};
 
 /// Seconds for which retired packs are kept, for readers with a stale index.
 pub(super) const READER_GRACE_S: i64 = 3600;

@@ -16,11 +16,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cairnfs_base::types::error::{Result, damaged, failed};
+use cairnfs_base::types::{Block, Cid, cid};
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
-
-use crate::types::error::{Result, damaged, failed};
-use crate::types::{Block, Cid, cid};
 
 /// Format version of the label.
 const FORMAT: i128 = 1;

@@ -9,6 +9,8 @@ use std::collections::{HashMap, HashSet};
 use std::slice;
 use std::time::Duration;
 
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::{Block, Cid};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -19,12 +21,10 @@ use super::damage::file_blocks::FileBlocks;
 use super::index::{BlockLocation, Index};
 use super::label::{BLOCKS_MAX, NamedPack};
 use super::limits::SIZES;
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::Result;
-use crate::backends::leaves::Leaves;
-use crate::backends::pacing::is_express;
-use crate::runtime::buffers;
-use crate::types::{Block, Cid};
+use crate::backend::{Backend, Presence};
+use crate::error::Result;
+use crate::leaves::Leaves;
+use crate::pacing::is_express;
 
 /// Leaves with fewer bytes than this in total are stored as separate objects, which need no
 /// repacking when they are deleted. They are packed nevertheless if their root needs a pack anyway.
@@ -125,7 +125,7 @@ impl LeafPacks {
     }
 
     /// Returns which blocks are stored, in packs or as separate objects. A stored block may be
-    /// reported as absent; see [`crate::backends::Backend::presence_for_upload`].
+    /// reported as absent; see [`crate::Backend::presence_for_upload`].
     pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut presences = self.packed_presence(backend, cids).await?;
         let (unpacked, slots): (Vec<Cid>, Vec<_>) = cids

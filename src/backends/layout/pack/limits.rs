@@ -1,9 +1,10 @@
 //! Size limits of packs, and the `pack_size=` setting.
 
+use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::{Block, ByteSize};
+
 use super::format::PackFormat;
 use super::label::BLOCK_MAX;
-use crate::types::error::{Result, usage};
-use crate::types::{Block, ByteSize};
 
 /// Minimum number of blocks in a pack on a disk. See [`Limits::small_files`].
 pub(super) const MIN_BLOCKS_ON_DISK: usize = 8;

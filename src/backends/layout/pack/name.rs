@@ -5,9 +5,9 @@
 //! have variants of such a name: packs of second copies, spare starts and index objects.
 
 use ::cid::multibase::Base;
+use cairnfs_base::types::{Timestamp, cid};
 
 use super::format::PackFormat;
-use crate::types::{Timestamp, cid};
 
 /// Assumed maximum clock skew between writers, in seconds. It bounds how far back a new pack's name
 /// can sort.

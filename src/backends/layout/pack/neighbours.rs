@@ -5,13 +5,14 @@
 
 use std::ops::Range;
 
+use cairnfs_base::types::{Block, Cid};
+
 use super::backend::{PackBackend, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::label::{DecodedPack, Row};
 use super::name::is_encoded;
-use crate::backends::error::BackendError;
-use crate::types::{Block, Cid};
+use crate::error::BackendError;
 
 /// A pack up to this size is read whole, because its label would be a large part of it.
 const WHOLE_PACK_BYTES: u64 = 1 << 20;

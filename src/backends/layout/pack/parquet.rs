@@ -19,13 +19,13 @@ use ::parquet::file::properties::{EnabledStatistics, WriterProperties};
 use ::parquet::file::writer::SerializedFileWriter;
 use ::parquet::schema::parser::parse_message_type;
 use ::parquet::schema::types::ColumnPath;
+use cairnfs_base::types::error::{Result, damaged};
+use cairnfs_base::types::{Block, Cid, cid};
 use ipld_core::ipld::Ipld;
 use uuid::Uuid;
 
 use super::label::{self, BLOCKS_MAX, Label, Offsets, ParsedLabel, Read, Row, Sealed, lost};
 use super::parquet_page::Page;
-use crate::types::error::{Result, damaged};
-use crate::types::{Block, Cid, cid};
 
 /// Size of the initial read, which usually covers the label and everything after it.
 pub(super) const TAIL: u64 = 64 << 10;
@@ -272,7 +272,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::backends::layout::pack::format::PackFormat;
+    use crate::layout::pack::format::PackFormat;
 
     const CREATED: i64 = 1_794_000_000;
 
@@ -444,7 +444,7 @@ mod tests {
 
     #[test]
     fn random_bytes_are_not_a_page() {
-        let seed = crate::runtime::test_seed();
+        let seed = cairnfs_base::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);
         for _ in 0..20_000 {

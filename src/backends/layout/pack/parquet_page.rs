@@ -5,9 +5,9 @@
 //! file.
 
 use bytes::Bytes;
+use cairnfs_base::types::error::{Result, damaged};
 
-use crate::backends::layout::page_header::PageHeader;
-use crate::types::error::{Result, damaged};
+use crate::layout::page_header::PageHeader;
 
 /// Maximum size of a page header.
 const HEADER_MAX: u64 = 64;

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::label::BLOCK_MAX;
 use super::store::PackReader;
-use crate::backends::error::BackendError;
+use crate::error::BackendError;
 
 /// Maximum readahead size, and the size of an aligned *chunk*. A read of a larger block may exceed
 /// it.

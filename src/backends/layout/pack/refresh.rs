@@ -12,6 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::progress;
+use cairnfs_base::types::error::{Error, ErrorCode, damaged};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
@@ -24,10 +26,8 @@ use super::head::{HEAD_MAX, Head, Positions, decode_dead};
 use super::label::{BLOCKS_MAX, Label, Read};
 use super::name::{cursor_before, is_encoded, is_pack};
 use super::store::HeadState;
-use crate::backends::backend::Backend;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::runtime::progress;
-use crate::types::error::{Error, ErrorCode, damaged};
+use crate::backend::Backend;
+use crate::error::{BackendError, ErrorKind, Result};
 
 /// The interval between progress messages while many labels are read.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);

@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::cid;
 
-use crate::backends::error::Result;
-use crate::types::cid;
+use crate::error::Result;
 
 /// An opaque object version, such as an `ETag`.
 #[derive(Debug, Clone, PartialEq, Eq)]

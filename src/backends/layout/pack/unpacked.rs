@@ -7,12 +7,12 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::progress;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::backends::backend::{Backend, Usage};
-use crate::backends::error::BackendError;
-use crate::runtime::progress;
+use crate::backend::{Backend, Usage};
+use crate::error::BackendError;
 
 pub(super) const FILE_NAME: &str = "unpacked.json";
 const BLOCKS_PER_PAGE: usize = 1000;

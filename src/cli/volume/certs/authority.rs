@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Clock, SystemClock};
+use cairnfs_base::types::error::{Result, failed};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
 };
-
-use crate::runtime::{Clock, SystemClock};
-use crate::types::error::{Result, failed};
 
 /// The folder with the authority's key and the list of machines. No machine needs it.
 pub(super) const FOLDER: &str = "authority";

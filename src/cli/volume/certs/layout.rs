@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Result, not_found, usage};
+use cairnfs_base::types::{printable, shell_word};
 use serde::{Deserialize, Serialize};
 
 use super::machine::Machine;
-use crate::types::error::{Result, not_found, usage};
-use crate::types::{printable, shell_word};
 
 /// The list of a cluster's machines. It is stored beside the authority's key, so that a later run
 /// can add a machine.

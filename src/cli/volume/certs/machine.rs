@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use cairnfs_base::types::error::{Error, Result, usage};
+use cairnfs_base::types::printable;
 use serde::{Deserialize, Serialize};
 use url::Host;
 
 use crate::daemon::cluster::url::check_name;
-use crate::types::error::{Error, Result, usage};
-use crate::types::printable;
 
 /// The standard client port of etcd.
 const DEFAULT_CLIENT_PORT: u16 = 2379;

@@ -13,6 +13,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Directory, if_exists, replace_file};
+use cairnfs_base::types::error::{Error, Result, failed, not_found, usage};
+use cairnfs_base::types::input::duration::parse_duration;
+use cairnfs_base::types::{Suggestion, counted};
 use clap::Args;
 use serde::Serialize;
 
@@ -21,10 +25,6 @@ use self::layout::Layout;
 use self::machine::Machine;
 use crate::cli::output::{Output, shown};
 use crate::daemon::cluster::url::check_name;
-use crate::runtime::{Directory, if_exists, replace_file};
-use crate::types::error::{Error, Result, failed, not_found, usage};
-use crate::types::input::duration::parse_duration;
-use crate::types::{Suggestion, counted};
 
 const LAYOUT_FILE: &str = "cluster.json";
 const DEFAULT_NAME: &str = "cairn";

@@ -8,22 +8,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::BackendSpec;
+use cairnfs_base::runtime::Worker;
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, busy};
+use cairnfs_metadata::EventKind;
+use cairnfs_replication::cause_and_hint;
+use cairnfs_volume::settings::credentials;
+use cairnfs_volume::settings::unconfirmed::Unconfirmed;
+use cairnfs_volume::{Volume, record_event};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::backends::BackendSpec;
 use crate::daemon::cluster::node::Node;
 use crate::daemon::cluster::peer::messages::PeerRequest;
 use crate::daemon::cluster::settings::shares_settings;
 use crate::daemon::state::DaemonState;
-use crate::metadata::EventKind;
-use crate::replication::cause_and_hint;
-use crate::runtime::Worker;
-use crate::types::BackendId;
-use crate::types::error::{Result, busy};
-use crate::volume::settings::credentials;
-use crate::volume::settings::unconfirmed::Unconfirmed;
-use crate::volume::{Volume, record_event};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which etcd's alarms are read, and credentials that have failed are tried again.

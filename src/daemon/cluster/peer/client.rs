@@ -9,6 +9,12 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_backends::http_client::{TransportFailure, causes};
+use cairnfs_backends::peer::members::SERVER_NAME;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::error::{Error, Result, busy, usage};
+use cairnfs_vfs::forward::{Connection, PROTOCOL_VERSION};
+use cairnfs_volume::protocol::request::decode;
 use cid::multibase::Base;
 use futures_util::{Stream, TryStreamExt};
 use reqwest::header::HeaderValue;
@@ -21,13 +27,7 @@ use super::messages::{
     BLOCK_PATH, MOUNT_PATH, PeerRequest, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget,
 };
-use crate::backends::http_client::{TransportFailure, causes};
-use crate::backends::peer::members::SERVER_NAME;
 use crate::daemon::cluster::directory::Member;
-use crate::protocol::request::decode;
-use crate::types::Cid;
-use crate::types::error::{Error, Result, busy, usage};
-use crate::vfs::forward::{Connection, PROTOCOL_VERSION};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,14 +3,14 @@
 //! The followers forward changes to the leader. A request that is marked "Leader only" is not run
 //! by any other node.
 
+use cairnfs_base::types::error::{Error, Result};
+use cairnfs_replication::Damage;
+use cairnfs_volume::protocol::auth::Access;
+use cairnfs_volume::protocol::handler::Expected;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::daemon::cluster::directory::Successor;
-use crate::protocol::auth::Access;
-use crate::protocol::handler::Expected;
-use crate::replication::Damage;
-use crate::types::error::{Error, Result};
 
 /// The endpoint for a [`PeerRequest`].
 pub(crate) const REQUEST_PATH: &str = "/v1/request";

@@ -19,6 +19,20 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bytes::Bytes;
+use cairnfs_admin::remote::admit_forwarded;
+use cairnfs_backends::ErrorKind;
+use cairnfs_backends::node::auth::credentials::bearer_token;
+use cairnfs_backends::peer::members::STORE_PATH;
+use cairnfs_backends::peer::wire::ErrorBody;
+use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, usage};
+use cairnfs_metadata::EventKind;
+use cairnfs_replication::voting::await_backlog;
+use cairnfs_vfs::forward::{PROTOCOL_VERSION, serve};
+use cairnfs_volume::protocol::handler::Written;
+use cairnfs_volume::protocol::request::{Message, encode};
+use cairnfs_volume::record_event;
+use cairnfs_volume::settings::credentials::open_backends;
 use cid::multibase::Base;
 use futures_util::StreamExt;
 use serde_json::Value;
@@ -29,22 +43,8 @@ use super::messages::{
     BLOCK_PATH, MOUNT_PATH, PeerRequest, Position, RECORD_PATH, REQUEST_PATH, Reply, TARGET_HEADER,
     UPLOAD_PATH, UploadTarget, Uploaded,
 };
-use crate::admin::remote::admit_forwarded;
-use crate::backends::ErrorKind;
-use crate::backends::peer::members::STORE_PATH;
-use crate::backends::peer::wire::ErrorBody;
 use crate::daemon::cluster::elector::Elector;
 use crate::daemon::placement::may_be_forwarded;
-use crate::metadata::EventKind;
-use crate::node::auth::credentials::bearer_token;
-use crate::protocol::handler::Written;
-use crate::protocol::request::{Message, encode};
-use crate::replication::voting::await_backlog;
-use crate::types::Ino;
-use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::vfs::forward::{PROTOCOL_VERSION, serve};
-use crate::volume::record_event;
-use crate::volume::settings::credentials::open_backends;
 
 /// The time for which the leader holds a request for changes while there are none.
 const CHANGE_WAIT: Duration = Duration::from_secs(1);

@@ -13,8 +13,8 @@ use rusqlite::types::ValueRef;
 use serde::{Deserialize, Serialize};
 
 use super::{LoadedQuery, SqlError};
-use crate::metadata::error::MetadataError;
-use crate::metadata::tabular::{ColumnType, Field, TableFormat, value_text};
+use crate::error::MetadataError;
+use crate::tabular::{ColumnType, Field, TableFormat, value_text};
 
 /// The size limit of the spool. A query can produce rows without end, and the spool is on the
 /// volume's disk.

@@ -10,9 +10,9 @@ use super::errors::storage_error;
 use super::external_sort::ExternalSorter;
 use super::free_space::CommitKind;
 use super::lsm_tree::{View, is_block_index_key};
-use crate::metadata::engine::row_buffer::Row;
-use crate::metadata::engine::traits::{Commit, Reader, Transaction};
-use crate::metadata::error::Result;
+use crate::engine::row_buffer::Row;
+use crate::engine::traits::{Commit, Reader, Transaction};
+use crate::error::Result;
 
 /// A transaction that collects its writes in an external sort. It reads from its starting snapshot,
 /// and does not see its own writes.

@@ -20,7 +20,7 @@ use fjall::Slice;
 use parking_lot::Mutex;
 
 use super::versioned_rows::{LATEST, VersionedRows};
-use crate::metadata::engine::traits::Commit;
+use crate::engine::traits::Commit;
 
 /// Maximum bytes of retained write sets. A transaction slow enough to exceed this must retry.
 const MAX_RETAINED_BYTES: usize = 8 << 20;

@@ -6,9 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use cairnfs_base::runtime::if_exists;
 use parking_lot::Mutex;
-
-use crate::runtime::if_exists;
 
 /// The name of the note in the engine's directory.
 pub(super) const FILE: &str = "damage.txt";

@@ -7,7 +7,7 @@
 use std::io;
 use std::path::Path;
 
-use crate::metadata::error::MetadataError;
+use crate::error::MetadataError;
 
 /// Returns the error for every commit and sync that follows a failed one.
 pub(super) fn poisoned_error(reason: &str) -> MetadataError {

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::metadata::engine::row_buffer::{BufferedRow, Row, RowBuffer};
+use crate::engine::row_buffer::{BufferedRow, Row, RowBuffer};
 
 /// Size of a run that is sorted in memory.
 const RUN_BYTES: usize = if cfg!(test) { 4096 } else { 16 << 20 };

@@ -7,9 +7,10 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::if_exists;
+
 use super::errors::io_error;
-use crate::metadata::error::{MetadataError, Result};
-use crate::runtime::if_exists;
+use crate::error::{MetadataError, Result};
 
 /// Checks that the journal in `dir` exists and has no commits. Call this before opening fjall,
 /// which would replay them over newer tables.

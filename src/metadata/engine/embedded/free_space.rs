@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::metadata::error::MetadataError;
+use crate::error::MetadataError;
 
 /// Free space below which commits that only add data are refused. A table write that hits a full
 /// disk blocks all commits until the volume is reopened (committed data is safe), so it is better

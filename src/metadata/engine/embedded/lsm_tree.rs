@@ -22,10 +22,10 @@ use super::damage_note::DamageNote;
 use super::errors::{io_error, is_damage, open_error, storage_error};
 use super::versioned_rows::{LATEST, VersionedRows, Visit, scan_over};
 use super::wal::{Replayed, Wal};
-use crate::metadata::engine::row_buffer::{Row, rows_in};
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
+use crate::engine::row_buffer::{Row, rows_in};
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
 
 /// Key of the log position up to which tables are flushed, stored as a big-endian u64.
 pub(super) const LOG_KEY: &[u8] = b"Flog";

@@ -15,18 +15,19 @@
 use std::collections::HashSet;
 use std::path::Path;
 
+use cairnfs_base::types::Ino;
+
 use super::lsm_tree::{LOG_KEY, is_block_index_key};
 use super::wal::salvage::for_each_intact_commit;
-use crate::metadata::engine::row_buffer::rows_in;
-use crate::metadata::engine::traits::Engine;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::decode;
-use crate::types::Ino;
+use crate::engine::row_buffer::rows_in;
+use crate::engine::traits::Engine;
+use crate::error::Result;
+use crate::keys;
+use crate::records::decode;
 
 /// The extent to which [`redo_log`] has restored the changes after a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Redone {
+pub enum Redone {
     /// No change was restored, because no unbroken run of commits spans the checkpoint.
     Nothing,
     /// The changes before a damaged commit were restored, and later ones are lost.
@@ -91,7 +92,7 @@ fn staged_header_of(key: &[u8]) -> Option<Ino> {
 
 /// Repeats the commits of the log in `dir` on `engine`, which holds `checkpoint` and is not in use.
 /// Adds to `unstaged` the files whose staged bytes those commits have committed or discarded.
-pub(crate) fn redo_log(
+pub fn redo_log(
     dir: &Path,
     checkpoint: u64,
     engine: &dyn Engine,

@@ -10,8 +10,8 @@ use super::EmbeddedEngine;
 use super::errors::io_error;
 use super::lsm_tree::{LOG_KEY, is_block_index_key};
 use super::versioned_rows::Visit;
-use crate::metadata::engine::traits::{Commit, Engine, Reader};
-use crate::metadata::error::{MetadataError, Result};
+use crate::engine::traits::{Commit, Engine, Reader};
+use crate::error::{MetadataError, Result};
 
 /// The size of one transaction of a copy.
 const BATCH_BYTES: usize = 4 << 20;
@@ -25,7 +25,7 @@ enum Part {
 
 impl EmbeddedEngine {
     /// Returns whether a read has met damage in the closed engine in `dir`.
-    pub(crate) fn has_detected_damage(dir: &Path) -> bool {
+    pub fn has_detected_damage(dir: &Path) -> bool {
         dir.join(super::damage_note::FILE).exists()
     }
 
@@ -54,22 +54,22 @@ impl EmbeddedEngine {
     }
 
     /// Reads everything but the block index, and returns whether that succeeds.
-    pub(crate) fn are_rows_intact(&self) -> Result<bool> {
+    pub fn are_rows_intact(&self) -> Result<bool> {
         self.is_part_intact(Part::OtherRows)
     }
 
     /// Reads the block index, and returns whether that succeeds.
-    pub(crate) fn is_block_index_intact(&self) -> Result<bool> {
+    pub fn is_block_index_intact(&self) -> Result<bool> {
         self.is_part_intact(Part::BlockIndex)
     }
 
     /// Deletes the note about earlier damage. Call this once everything has been found intact.
-    pub(crate) fn forget_damage(&self) -> Result<()> {
+    pub fn forget_damage(&self) -> Result<()> {
         self.tree.damage.clear().map_err(io_error)
     }
 
     /// Copies everything but the block index into the new engine `target`.
-    pub(crate) fn copy_rows(&self, target: &Self) -> Result<()> {
+    pub fn copy_rows(&self, target: &Self) -> Result<()> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         let mut outcome = Ok(());

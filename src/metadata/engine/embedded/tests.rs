@@ -7,11 +7,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::free_space::{COMMITS_PER_PROBE, DELETE_RESERVE_BYTES, RESERVE_BYTES};
 use super::*;
-use crate::metadata::error::MetadataError;
-use crate::metadata::{keys, tests};
-use crate::types::{FileKind, Ino};
+use crate::error::MetadataError;
+use crate::{keys, tests};
 
 fn put(engine: &EmbeddedEngine, key: &[u8]) -> Result<Commit, MetadataError> {
     let mut tx = engine.begin()?;

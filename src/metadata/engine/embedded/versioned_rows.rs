@@ -18,8 +18,8 @@ use hashbrown::hash_table::Entry;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::metadata::engine::row_buffer::{BufferedRow, Row, RowBuffer};
-use crate::metadata::error::MetadataError;
+use crate::engine::row_buffer::{BufferedRow, Row, RowBuffer};
+use crate::error::MetadataError;
 
 /// Memory per key in addition to its row: the hash slot and the sorted index entry.
 const KEY_BYTES: usize = 96;

@@ -20,13 +20,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::runtime::{failpoint, replace_file};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::errors::{damaged, io_error, poisoned_error};
-use crate::metadata::engine::row_buffer::{Row, RowBuffer};
-use crate::metadata::error::{MetadataError, Result};
-use crate::runtime::{failpoint, replace_file};
+use crate::engine::row_buffer::{Row, RowBuffer};
+use crate::error::{MetadataError, Result};
 
 /// The version of the record format, which is the first byte of each record.
 const VERSION: u8 = 1;

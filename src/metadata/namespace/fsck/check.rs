@@ -10,30 +10,31 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name};
+
 use super::problem::Problem;
 use super::repair::{Fixes, Repairer};
-use crate::metadata::catalog::coverage::TrustedSince;
-use crate::metadata::catalog::pins::PinOrder;
-use crate::metadata::catalog::stats::{Stats, StatsDelta};
-use crate::metadata::catalog::{backends, pins};
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::namespace::entries::{EMPTY_DIRECTORY_LINKS, order_key};
-use crate::metadata::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
-use crate::metadata::namespace::quota::manage::{self, UsageComparison};
-use crate::metadata::namespace::quota::records::{UsageRecord, orphan_row};
-use crate::metadata::namespace::snapshots::SnapshotTrees;
-use crate::metadata::records::{
+use crate::catalog::coverage::TrustedSince;
+use crate::catalog::pins::PinOrder;
+use crate::catalog::stats::{Stats, StatsDelta};
+use crate::catalog::{backends, pins};
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::namespace::entries::{EMPTY_DIRECTORY_LINKS, order_key};
+use crate::namespace::limits::{FIRST_COOKIE, MAX_DEPTH};
+use crate::namespace::quota::manage::{self, UsageComparison};
+use crate::namespace::quota::records::{UsageRecord, orphan_row};
+use crate::namespace::snapshots::SnapshotTrees;
+use crate::records::{
     ContentRecord, CopyState, DentryRecord, InodeRecord, OrderRecord, QueueRecord, Stored, decode,
     encode,
 };
-use crate::metadata::restore_points::deltas::load_deltas;
-use crate::metadata::restore_points::records::{OWNER, each_inode_version};
-use crate::types::macros::component;
-use crate::types::{BackendId, Cid, FileKind, Ino, Name};
+use crate::restore_points::deltas::load_deltas;
+use crate::restore_points::records::{OWNER, each_inode_version};
 
 /// Inodes and content records held in memory per pass, at about 100 bytes each. A larger volume is
 /// checked in several passes, each covering a share of the inode numbers and CIDs.

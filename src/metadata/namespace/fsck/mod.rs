@@ -2,4 +2,4 @@
 
 pub(crate) mod check;
 pub(crate) mod problem;
-pub(in crate::metadata) mod repair;
+pub(crate) mod repair;

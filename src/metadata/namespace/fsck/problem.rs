@@ -3,7 +3,7 @@
 //! In each variant, `said` is the value that is stored, and `found` is the value that the check
 //! derived from other rows.
 
-use crate::types::{Cid, Ino};
+use cairnfs_base::types::{Cid, Ino};
 
 /// An inconsistency in the metadata.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -127,7 +127,7 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Returns whether [`Namespace::check`](crate::metadata::Namespace::check) can repair this from
+    /// Returns whether [`Namespace::check`](crate::Namespace::check) can repair this from
     /// other rows.
     pub fn is_repairable(&self) -> bool {
         !matches!(self, Self::Directory { .. } | Self::UnknownContent { .. } | Self::Damaged(_))

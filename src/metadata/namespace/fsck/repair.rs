@@ -6,22 +6,21 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::metadata::catalog::backends;
-use crate::metadata::catalog::stats::{Stats, StatsDelta};
-use crate::metadata::database::Database;
-use crate::metadata::engine::scan::Scan;
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::namespace::checks::Checks;
-use crate::metadata::namespace::directory::Tree;
-use crate::metadata::namespace::entries::{Entries, NewNode, add_entry};
-use crate::metadata::namespace::quota::manage::QuotaManager;
-use crate::metadata::records::{
-    ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode,
-};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Name};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Name};
+
+use crate::catalog::backends;
+use crate::catalog::stats::{Stats, StatsDelta};
+use crate::database::Database;
+use crate::engine::scan::Scan;
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::namespace::checks::Checks;
+use crate::namespace::directory::Tree;
+use crate::namespace::entries::{Entries, NewNode, add_entry};
+use crate::namespace::quota::manage::QuotaManager;
+use crate::records::{ContentRecord, DentryRecord, InodeRecord, QueueRecord, decode, encode};
 
 /// Maximum number of rows repaired per transaction.
 const ROWS_PER_TRANSACTION: usize = 512;

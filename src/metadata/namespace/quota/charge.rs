@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::ledger::{Amount, MovedCharge, QuotaChain};
 use super::records::orphan_row;
-use crate::metadata::database::Tx;
-use crate::metadata::error::Result;
-use crate::metadata::keys;
-use crate::metadata::records::InodeRecord;
-use crate::types::{FileKind, Ino};
+use crate::database::Tx;
+use crate::error::Result;
+use crate::keys;
+use crate::records::InodeRecord;
 
 /// Returns `chain`. If there is none, because `directory` has been deleted, the transaction is
 /// marked stale, so that it does not commit.

@@ -11,16 +11,16 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::types::{FileKind, Ino};
 use parking_lot::{Mutex, MutexGuard};
 use quick_cache::sync::Cache;
 
 use super::records::{QuotaLimits, QuotaUsage, UsageRecord, orphan_quotas, orphan_row};
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::namespace::limits::MAX_DEPTH;
-use crate::metadata::records::{InodeRecord, damaged, decode, encode};
-use crate::types::{FileKind, Ino};
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::namespace::limits::MAX_DEPTH;
+use crate::records::{InodeRecord, damaged, decode, encode};
 
 /// Maximum number of quotas per volume. Each uses about 200 bytes of memory.
 pub(super) const MAX_QUOTAS: usize = 16_384;
@@ -33,7 +33,7 @@ pub(crate) type QuotaChain = Arc<[Ino]>;
 
 /// A number of bytes and inodes, or a change in them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Amount {
+pub struct Amount {
     pub bytes: i64,
     pub inodes: i64,
 }
@@ -53,7 +53,7 @@ impl Amount {
 
 /// The limits and the current usage of one directory's quota.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Quota {
+pub struct Quota {
     pub limits: QuotaLimits,
     pub used: Amount,
     /// Uncommitted growth of files, in bytes. Negative if they shrank.
@@ -64,7 +64,7 @@ pub(crate) struct Quota {
 
 impl Quota {
     /// Encodes the usage as a stored [`UsageRecord`].
-    pub fn encode_usage(&self) -> Vec<u8> {
+    pub(crate) fn encode_usage(&self) -> Vec<u8> {
         let bytes = at_least_zero(self.used.bytes);
         let inodes = at_least_zero(self.used.inodes);
         encode(&UsageRecord { bytes, inodes, counted: self.counted })

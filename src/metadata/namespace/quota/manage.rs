@@ -8,16 +8,17 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino, Timestamp};
+
 use super::ledger::{Amount, Getter, MAX_QUOTAS, Quota, QuotaChain, find_quota_chain, getter};
 use super::records::{QuotaLimits, UsageRecord, XATTR, orphan_quotas, orphan_row};
-use crate::metadata::database::{CommitState, Database};
-use crate::metadata::engine::scan::{Scan, continue_if};
-use crate::metadata::engine::traits::Reader;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::records::{InodeRecord, decode};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino, Timestamp};
+use crate::database::{CommitState, Database};
+use crate::engine::scan::{Scan, continue_if};
+use crate::engine::traits::Reader;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::records::{InodeRecord, decode};
 
 /// Maximum number of chains cached during a count. The cache is cleared when full.
 const MAX_CACHED_CHAINS: usize = 1 << 16;
@@ -129,14 +130,14 @@ pub(super) fn usage_key(ino: Ino) -> Vec<u8> {
 
 component! {
     /// Sets, counts and reports directory quotas.
-    pub(crate) struct QuotaManager(db: &Arc<Database>) {
+    pub struct QuotaManager(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }
 }
 
 impl QuotaManager {
     /// Loads the quotas, and recounts them if a crash interrupted a count.
-    pub fn open_quotas(&self) -> Result<()> {
+    pub(crate) fn open_quotas(&self) -> Result<()> {
         let rows = self.db.snapshot()?.below(&[keys::USAGE])?;
         let mut needs_recount = false;
         let mut quotas_by_ino: HashMap<Ino, Quota> = HashMap::new();
@@ -171,7 +172,7 @@ impl QuotaManager {
 
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
-    pub fn recount_quotas(&self) -> Result<()> {
+    pub(crate) fn recount_quotas(&self) -> Result<()> {
         let _change_lock = self.db.quotas().change_lock.lock();
         self.db.engine().admit()?;
         let _commit_lock = self.db.lock();

@@ -13,8 +13,8 @@
 //! the commit converts it to usage. Limits are checked under one lock, both at commit and when
 //! growth is staged, so concurrent writers cannot exceed them.
 
-pub(in crate::metadata) mod charge;
+pub(crate) mod charge;
 pub(crate) mod ledger;
 pub(crate) mod manage;
 pub(crate) mod records;
-pub(in crate::metadata) mod usage;
+pub(crate) mod usage;

@@ -7,11 +7,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use cairnfs_base::types::Ino;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::error::MetadataError;
-use crate::metadata::records::{Stored, decode, encode};
-use crate::types::Ino;
+use crate::error::MetadataError;
+use crate::records::{Stored, decode, encode};
 
 /// The extended attribute that holds a directory's limits. Users cannot list or set it.
 pub(crate) const XATTR: &[u8] = b"system.cairn.quota";

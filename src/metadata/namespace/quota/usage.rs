@@ -9,22 +9,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino};
+
 use super::ledger::{
     Getter, GrowthChange, Quota, detached_directory_error, find_quota_chain, getter,
 };
 use super::manage::count_quotas;
 use super::records::QuotaUsage;
-use crate::metadata::database::Database;
-use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
-use crate::metadata::namespace::directory::Tree;
-use crate::metadata::records::{InodeRecord, decode};
-use crate::types::macros::component;
-use crate::types::{FileKind, Ino};
+use crate::database::Database;
+use crate::error::{MetadataError, Result};
+use crate::keys;
+use crate::namespace::directory::Tree;
+use crate::records::{InodeRecord, decode};
 
 component! {
     /// Reports the usage of quotas, and charges uncommitted writes to them.
-    pub(crate) struct QuotaMeter(db: &Arc<Database>, tree: &Arc<Tree>) {
+    pub struct QuotaMeter(db: &Arc<Database>, tree: &Arc<Tree>) {
         db: Arc<Database> = Arc::clone(db),
         tree: Arc<Tree> = Arc::clone(tree),
     }

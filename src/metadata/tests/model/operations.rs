@@ -2,16 +2,16 @@
 
 use std::mem::discriminant;
 
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 use proptest::prelude::*;
 
 use super::posix::{Charge, Model, ModelResult, Move};
 use super::rows::Rows;
-use crate::metadata::tests::{at, name, node};
-use crate::metadata::{
+use crate::tests::{at, name, node};
+use crate::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, EntryName, MetadataError, Namespace,
     PinState, QuotaLimits, RenameMode, VerifyMethod,
 };
-use crate::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 
 /// One random operation. Its numbers select among the known inodes, names and values.
 #[derive(Debug, Clone)]

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::metadata::{EntryName, MetadataError, Namespace, QuotaLimits, RenameMode};
-use crate::types::{Cid, FileKind, Ino, Name};
+use cairnfs_base::types::{Cid, FileKind, Ino, Name};
+
+use crate::{EntryName, MetadataError, Namespace, QuotaLimits, RenameMode};
 
 #[derive(Debug, Clone)]
 pub(super) struct Node {

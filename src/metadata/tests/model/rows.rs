@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::metadata::{Change, ContentRecord, DentryRecord, InodeRecord, Namespace};
-use crate::types::{Cid, Ino, Name};
+use cairnfs_base::types::{Cid, Ino, Name};
+
+use crate::{Change, ContentRecord, DentryRecord, InodeRecord, Namespace};
 
 /// The rows that checkpoints record.
 #[derive(Default, PartialEq, Debug)]

@@ -1,9 +1,10 @@
 //! Backend health as the registry tracks it.
 
+use cairnfs_backends::MemoryBackend;
+use cairnfs_base::runtime::SystemClock;
+
 use super::*;
-use crate::backends::MemoryBackend;
-use crate::replication::machine::DomainSet;
-use crate::runtime::SystemClock;
+use crate::machine::DomainSet;
 
 fn registry() -> Registry {
     Registry::new("here".into(), Duration::from_mins(15), Arc::new(SystemClock))

@@ -8,15 +8,16 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::BackendId;
+
 use super::{CheckpointKind, Checkpointer, POLL_INTERVAL};
-use crate::replication::backend::registry::WaitProgress;
-use crate::replication::backend::status::BackendState;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::machine::{Candidate, Decision, DomainSet, Requirement, domains_of};
-use crate::replication::policy::{Domain, Level, Policy, WriteResult};
-use crate::replication::send::deadline::{LevelDeadline, UploadState};
-use crate::replication::voting::wait::VoterWait;
-use crate::types::BackendId;
+use crate::backend::registry::WaitProgress;
+use crate::backend::status::BackendState;
+use crate::error::{ReplicationError, Result};
+use crate::machine::{Candidate, Decision, DomainSet, Requirement, domains_of};
+use crate::policy::{Domain, Level, Policy, WriteResult};
+use crate::send::deadline::{LevelDeadline, UploadState};
+use crate::voting::wait::VoterWait;
 
 /// The smallest metadata quorum, if there are that many locations.
 const MIN_QUORUM: usize = 3;

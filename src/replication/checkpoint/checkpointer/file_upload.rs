@@ -6,9 +6,10 @@
 
 use std::path::Path;
 
-use crate::metadata::checkpoint::{FileEntry, Manifest};
-use crate::replication::checkpoint::transfer::{Source, is_missing, upload, upload_missing};
-use crate::replication::error::Result;
+use cairnfs_metadata::checkpoint::{FileEntry, Manifest};
+
+use crate::checkpoint::transfer::{Source, is_missing, upload, upload_missing};
+use crate::error::Result;
 
 /// The files of a checkpoint that one backend lacks.
 pub(super) struct FileUpload<'m> {

@@ -5,14 +5,15 @@
 //! and have lost replicas. Such an image has every replica that is older than its newest
 //! checkpoint, so only the replicas that were recorded later are checked.
 
-use crate::backends::Presence;
-use crate::content::is_self_contained;
-use crate::metadata::{CopyRecord, Namespace};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::Heads;
-use crate::runtime::Shutdown;
-use crate::types::{BackendId, Cid};
+use cairnfs_backends::Presence;
+use cairnfs_base::content::is_self_contained;
+use cairnfs_base::runtime::Shutdown;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{CopyRecord, Namespace};
+
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
+use crate::history::Heads;
 
 /// The number of content records that are read at a time.
 const PAGE: usize = 1000;

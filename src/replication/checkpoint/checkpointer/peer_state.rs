@@ -7,10 +7,11 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::backends::Backend;
-use crate::replication::history::BackendNote;
-use crate::replication::send::deadline::UploadState;
-use crate::runtime::Cancel;
+use cairnfs_backends::Backend;
+use cairnfs_base::runtime::Cancel;
+
+use crate::history::BackendNote;
+use crate::send::deadline::UploadState;
 
 /// The number of consecutive unfinished uploads that still count as progress.
 const MAX_UNFINISHED_UPLOADS: u32 = 3;

@@ -13,25 +13,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::{Backend, Topic};
+use cairnfs_base::runtime::within;
+use cairnfs_base::types::BackendId;
+
 use super::peer_state::{Peer, Reconciliation, ReserveUse};
 use super::{Checkpointer, POLL_INTERVAL};
-use crate::backends::{Backend, Topic};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::Result;
-use crate::replication::history::BackendNote;
-use crate::replication::journal::segments::SegmentId;
-use crate::replication::journal::streams::{Streams, Trim};
-use crate::replication::machine::BackendAccess;
-use crate::replication::send::deadline::{LevelDeadline, UploadState};
-use crate::runtime::within;
-use crate::types::BackendId;
+use crate::checkpoint::transfer::Source;
+use crate::error::Result;
+use crate::history::BackendNote;
+use crate::journal::segments::SegmentId;
+use crate::journal::streams::{Streams, Trim};
+use crate::machine::BackendAccess;
+use crate::send::deadline::{LevelDeadline, UploadState};
 
 /// Maximum time to wait for the backends when releasing claims or storing settings.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The state of the metadata on the backends.
 #[derive(Debug, Default)]
-pub(crate) struct MetadataState {
+pub struct MetadataState {
     /// Backends whose newest checkpoint contains every acknowledged change.
     pub holders: Vec<BackendId>,
     /// Whether syncs or closes were acknowledged whose metadata only the local disk has.
@@ -60,7 +61,7 @@ impl Checkpointer {
         self.state.lock().peers.get(id).map_or(UploadState::Idle, Peer::upload_state)
     }
 
-    pub(crate) fn is_uploading_to(&self, id: &BackendId) -> bool {
+    pub fn is_uploading_to(&self, id: &BackendId) -> bool {
         self.upload_state(id) == UploadState::Advancing
     }
 
@@ -103,7 +104,7 @@ impl Checkpointer {
 
     /// Returns whether the backend's last reconciliation still holds: no other has been requested,
     /// and the backend has stayed open and reachable since.
-    pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
+    pub fn is_reconciled(&self, id: &BackendId) -> bool {
         let peer = self.peer(id);
         let Some(current) = self.registry.get(id) else { return false };
         let Some(Reconciliation { period, request_number }) = peer.reconciled else { return false };
@@ -113,7 +114,7 @@ impl Checkpointer {
     }
 
     /// Waits until a backend is reconciled. Returns false if that fails or stalls.
-    pub(crate) fn await_backend(&self, id: &BackendId) -> bool {
+    pub fn await_backend(&self, id: &BackendId) -> bool {
         let mut deadline = LevelDeadline::new(self.options.level_deadline, &self.clock);
         loop {
             let seen_count = *self.change_count.borrow();
@@ -155,7 +156,7 @@ impl Checkpointer {
     }
 
     /// Returns a receiver that fires when the state of a backend changes.
-    pub(crate) fn subscribe(&self) -> tokio::sync::watch::Receiver<u64> {
+    pub fn subscribe(&self) -> tokio::sync::watch::Receiver<u64> {
         self.change_count.subscribe()
     }
 
@@ -165,7 +166,7 @@ impl Checkpointer {
     }
 
     /// Returns the id of a segment in this session's stream.
-    pub(crate) fn segment_id(&self, number: u64) -> SegmentId {
+    pub fn segment_id(&self, number: u64) -> SegmentId {
         SegmentId { volume: self.options.volume, stream: self.options.writer.stream(), number }
     }
 
@@ -210,7 +211,7 @@ impl Checkpointer {
     }
 
     /// Reconciles every reachable backend again, and waits for that at most `deadline`.
-    pub(crate) fn reconcile_all(&self, deadline: Duration) {
+    pub fn reconcile_all(&self, deadline: Duration) {
         for id in self.backend_ids() {
             self.update_peer(&id, |peer| {
                 peer.reconcile_requests += 1;
@@ -236,7 +237,7 @@ impl Checkpointer {
 
     /// Waits at most `deadline` until each reachable backend is reconciled or has failed. If the
     /// volume is idle, also waits for a check of each claim.
-    pub(crate) fn await_reconciled(&self, deadline: Duration) {
+    pub fn await_reconciled(&self, deadline: Duration) {
         let start = Instant::now();
         let requested = self.request_claim_checks();
         if !self.metadata_state().unchecked.is_empty() {
@@ -257,7 +258,7 @@ impl Checkpointer {
     }
 
     /// Returns whether this session can store a checkpoint on a backend that has none yet.
-    pub(crate) fn lacks_first_checkpoint(&self, id: &BackendId) -> bool {
+    pub fn lacks_first_checkpoint(&self, id: &BackendId) -> bool {
         self.registry.access() == BackendAccess::Write
             && self.registry.get(id).is_some_and(|backend| !backend.capabilities().read_only)
             && self.newest().is_some_and(|(manifest, _)| !manifest.base.files.is_empty())
@@ -265,7 +266,7 @@ impl Checkpointer {
     }
 
     /// Waits at most `deadline` until a new backend has a checkpoint or has failed.
-    pub(crate) fn await_first_checkpoint(&self, id: &BackendId, deadline: Duration) {
+    pub fn await_first_checkpoint(&self, id: &BackendId, deadline: Duration) {
         let start = Instant::now();
         while !self.shutdown.is_triggered() && start.elapsed() < deadline {
             let seen_count = *self.change_count.borrow();
@@ -277,7 +278,7 @@ impl Checkpointer {
     }
 
     /// Returns the state of the metadata on the backends, without contacting them.
-    pub(crate) fn metadata_state(&self) -> MetadataState {
+    pub fn metadata_state(&self) -> MetadataState {
         if self.registry.is_following() {
             // Everything that a follower has came from the backends.
             return MetadataState { holders: self.backend_ids(), ..MetadataState::default() };
@@ -331,20 +332,20 @@ impl Checkpointer {
     }
 
     /// Stops all writes to the backends for the rest of the session.
-    pub(crate) fn fence(&self, reason: String) {
+    pub fn fence(&self, reason: String) {
         if self.registry.fence(reason.clone()) {
             tracing::error!(reason, "this mount is fenced and accepts no more writes");
             self.retire();
         }
     }
 
-    pub(crate) fn is_fenced(&self) -> bool {
+    pub fn is_fenced(&self) -> bool {
         self.registry.is_fenced()
     }
 
     /// Releases this session's claims on the backends, and trims its journal there. A failure only
     /// delays the next owner.
-    pub(crate) fn release(&self) -> std::io::Result<()> {
+    pub fn release(&self) -> std::io::Result<()> {
         let mut held = Vec::new();
         if self.registry.access() == BackendAccess::Write {
             for id in self.backend_ids() {
@@ -371,12 +372,13 @@ impl Checkpointer {
                 );
             }
         };
-        within(RELEASE_DEADLINE, move || crate::runtime::in_parallel(&held, release)).map(drop)
+        within(RELEASE_DEADLINE, move || cairnfs_base::runtime::in_parallel(&held, release))
+            .map(drop)
     }
 
     /// Releases the claim on a disk that is being ejected, so that a recovery from that disk does
     /// not wait for this session.
-    pub(crate) fn release_claim(&self, id: &BackendId, backend: &Arc<dyn Backend>) {
+    pub fn release_claim(&self, id: &BackendId, backend: &Arc<dyn Backend>) {
         let source = Source { backend, bridge: &self.bridge };
         if let Err(error) = self.session.ownership.release(id, &source) {
             tracing::warn!(%error, backend = %id, "cannot release the claim");
@@ -384,7 +386,7 @@ impl Checkpointer {
     }
 
     /// Returns whether a backend has every change to the files, including those not yet synced.
-    pub(crate) fn has_every_change(&self, id: &BackendId) -> Result<bool> {
+    pub fn has_every_change(&self, id: &BackendId) -> Result<bool> {
         // A checkpoint records the last change before it clears the marks of changed rows. The
         // marks are therefore read first, so that a concurrent checkpoint cannot hide a change.
         if self.history().has_marked_changes(&self.namespace, None)? {
@@ -401,19 +403,19 @@ impl Checkpointer {
     }
 
     /// Returns whether a backend had one of the volume's checkpoints when it was last read.
-    pub(crate) fn has_checkpoint_at(&self, id: &BackendId) -> bool {
+    pub fn has_checkpoint_at(&self, id: &BackendId) -> bool {
         self.peer(id).note.head.is_some()
     }
 
     /// Returns whether a crash left files with writes in the journal, and the journal of some
     /// backend could not be read.
-    pub(crate) fn has_unread_journal(&self) -> bool {
+    pub fn has_unread_journal(&self) -> bool {
         self.session.has_unread_journal
     }
 
     /// Stores the current settings on the reachable backends. One that is slow or fails gets them
     /// with the next check of its claim.
-    pub(crate) fn publish_settings(&self) {
+    pub fn publish_settings(&self) {
         if self.registry.access() != BackendAccess::Write {
             return;
         }
@@ -428,7 +430,7 @@ impl Checkpointer {
                 tracing::debug!(%error, backend = %id, "cannot store the settings yet");
             }
         };
-        let publish_all = move || crate::runtime::in_parallel(&backends, publish);
+        let publish_all = move || cairnfs_base::runtime::in_parallel(&backends, publish);
         if let Err(error) = within(RELEASE_DEADLINE, publish_all) {
             tracing::warn!(%error, "cannot store the settings on the backends yet");
         }
@@ -436,7 +438,7 @@ impl Checkpointer {
 
     /// Makes other sessions on this host see this one as ended, and wakes the publishers so that
     /// they exit.
-    pub(crate) fn retire(&self) {
+    pub fn retire(&self) {
         self.session.ownership.retire();
         let _state = self.state.lock();
         self.notify();

@@ -16,28 +16,29 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::wrap::{Reserve, Wrapped};
+use cairnfs_backends::{Backend, BackendSpec, Topic};
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::types::{BackendId, Block, Cid, cid};
+use cairnfs_metadata::EventKind;
+use cairnfs_metadata::checkpoint::Manifest;
+
 use super::file_upload::FileUpload;
 use super::peer_state::{Peer, ReachablePeriod, Reconciliation, ReserveUse};
 use super::{Checkpointer, inherited_copies};
-use crate::backends::wrap::{Reserve, Wrapped};
-use crate::backends::{Backend, BackendSpec, Topic};
-use crate::metadata::EventKind;
-use crate::metadata::checkpoint::Manifest;
-use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
-use crate::replication::checkpoint::transfer::{
+use crate::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
+use crate::checkpoint::transfer::{
     Source, charges_per_write, is_full, is_missing, relist, repair_marker,
     unless_deletion_is_refused, upload, upload_second_copies,
 };
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{
+use crate::error::{ReplicationError, Result};
+use crate::history::{
     BackendNote, Conflict, Head, Heads, Relation, Version, is_second_name, manifest_name,
     manifest_names, manifest_prefix, second_name,
 };
-use crate::replication::journal::segments::{self, Segment};
-use crate::replication::machine::BackendAccess;
-use crate::replication::ownership::{Claim, ClaimState, Claims, claim_prefix};
-use crate::runtime::failpoint;
-use crate::types::{BackendId, Block, Cid, cid};
+use crate::journal::segments::{self, Segment};
+use crate::machine::BackendAccess;
+use crate::ownership::{Claim, ClaimState, Claims, claim_prefix};
 
 /// Number of manifest names kept on a backend.
 const KEPT_NAMES: usize = 8;

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{Backend, BackendError, ErrorKind};
+use cairnfs_base::types::BackendId;
+
 use super::Checkpointer;
-use crate::backends::{Backend, BackendError, ErrorKind};
-use crate::replication::checkpoint::remote_check::{has_files, read_back};
-use crate::replication::checkpoint::transfer::Source;
-use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::Head;
-use crate::replication::send::deadline::LevelDeadline;
-use crate::types::BackendId;
+use crate::checkpoint::remote_check::{has_files, read_back};
+use crate::checkpoint::transfer::Source;
+use crate::error::{ReplicationError, Result};
+use crate::history::Head;
+use crate::send::deadline::LevelDeadline;
 
 /// Maximum repair rounds. Each repairs at least one DAG level, and the largest files have three
 /// levels of nodes.
@@ -54,7 +55,7 @@ impl Checkpointer {
     }
 
     /// Returns whether a backend has the files of `head`, without reading them.
-    pub(crate) fn has_files_of(&self, head: &Head, backend: &Arc<dyn Backend>) -> Result<bool> {
+    pub fn has_files_of(&self, head: &Head, backend: &Arc<dyn Backend>) -> Result<bool> {
         has_files(&Source { backend, bridge: &self.bridge }, &head.manifest, &head.cid)
     }
 

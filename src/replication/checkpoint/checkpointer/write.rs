@@ -13,19 +13,20 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use super::{CheckpointCover, CheckpointKind, Checkpointer, INHERITED, State};
-use crate::metadata::checkpoint::{
+use cairnfs_base::runtime::failpoint;
+use cairnfs_base::telemetry;
+use cairnfs_base::types::{Cid, cid};
+use cairnfs_metadata::checkpoint::{
     BaseEntry, BaseWriter, DeltaWriter, FileEntry, Manifest, MergedDeltas,
 };
-use crate::metadata::{MarkToken, Note};
-use crate::replication::checkpoint::delta_merge::EarlierDeltas;
-use crate::replication::checkpoint::local_manifests::{entry, remove_before, remove_merged};
-use crate::replication::error::Result;
-use crate::replication::history::Version;
-use crate::replication::policy::Policy;
-use crate::runtime::failpoint;
-use crate::telemetry;
-use crate::types::{Cid, cid};
+use cairnfs_metadata::{MarkToken, Note};
+
+use super::{CheckpointCover, CheckpointKind, Checkpointer, INHERITED, State};
+use crate::checkpoint::delta_merge::EarlierDeltas;
+use crate::checkpoint::local_manifests::{entry, remove_before, remove_merged};
+use crate::error::Result;
+use crate::history::Version;
+use crate::policy::Policy;
 
 /// The limit on the deltas of a manifest, which keeps it within one block whatever the settings
 /// are.

@@ -3,18 +3,19 @@
 //! Any node can find a corrupt or missing copy while it reads, but only the leader repairs copies
 //! on the backends. The other nodes queue each finding as a [`Damage`], and send it to the leader.
 
-use crate::replication::error::Result;
-use crate::replication::fetch::replica_locations::ReplicaLocations;
-use crate::replication::replicator::Replicator;
-use crate::replication::scrub::suspects::Damage;
-use crate::types::{Block, Cid};
+use cairnfs_base::types::{Block, Cid};
+
+use crate::error::Result;
+use crate::fetch::replica_locations::ReplicaLocations;
+use crate::replicator::Replicator;
+use crate::scrub::suspects::Damage;
 
 /// The maximum number of findings in one report.
 const MAX_REPORTED: usize = 64;
 
 impl Replicator {
     /// Passes the next queued findings to `report`. They stay queued if it fails.
-    pub(crate) fn report_damage<E>(
+    pub fn report_damage<E>(
         &self,
         report: impl FnOnce(&[Damage]) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -23,7 +24,7 @@ impl Replicator {
 
     /// On the leader, repairs what another node has reported. Each copy is read again before it is
     /// replaced.
-    pub(crate) fn repair_reported(&self, found: &[Damage]) {
+    pub fn repair_reported(&self, found: &[Damage]) {
         for damage in found.iter().take(MAX_REPORTED) {
             if let Err(error) = self.repair_one(damage) {
                 tracing::error!(%error, backend = %damage.backend, "cannot repair a reported block");

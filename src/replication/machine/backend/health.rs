@@ -14,14 +14,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_backends::{BackendError, Condition, ErrorKind};
+use cairnfs_base::types::Timestamp;
+use cairnfs_metadata::BackendRecord;
 use serde::{Deserialize, Serialize};
 
 use super::read_stats::{PenaltyScore, ReadFault, Speed, Trust};
-use crate::backends::{BackendError, Condition, ErrorKind};
-use crate::metadata::BackendRecord;
-use crate::replication::backend::status::BackendState;
-use crate::replication::machine::time::{plus, since};
-use crate::types::Timestamp;
+use crate::backend::status::BackendState;
+use crate::machine::time::{plus, since};
 
 /// Consecutive transient failures after which a backend is marked down.
 const FAILURES_TO_DOWN: u32 = 5;
@@ -165,7 +165,7 @@ impl Health {
         }
     }
 
-    /// Returns the values that the planner sees in [`crate::replication::machine::Locations`].
+    /// Returns the values that the planner sees in [`crate::machine::Locations`].
     /// Callers compare two results to find out whether that snapshot is outdated.
     pub(crate) fn planner_view(&self) -> PlannerView {
         let (latency, time_per_mib) = self.pace();
@@ -239,7 +239,7 @@ impl Health {
     }
 
     /// Returns whether the last error was a missing encryption key.
-    pub(crate) fn lacks_key(&self) -> bool {
+    pub fn lacks_key(&self) -> bool {
         !self.last_error.is_empty() && self.condition == Some(Condition::MissingKey)
     }
 
@@ -394,7 +394,7 @@ impl Health {
     }
 
     /// Invalidates every earlier verification, even if the clock has since been set back.
-    pub(crate) fn distrust(&mut self, now: Timestamp) {
+    pub fn distrust(&mut self, now: Timestamp) {
         self.trusted_since = now.max(plus(self.newest_proof, Duration::from_nanos(1)));
         self.end_return_check();
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::replication::machine::planning::locations::Locations;
+use crate::machine::planning::locations::Locations;
 
 /// The last snapshot of a backend table, kept until the table changes.
 #[derive(Debug, Default)]

@@ -3,14 +3,15 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage, is_public};
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::BackendRecord;
+
 use super::health::Health;
 use super::monthly_usage::MonthlyUsage;
-use crate::backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage, is_public};
-use crate::metadata::BackendRecord;
-use crate::replication::backend::status::{BackendState, BackendStatus};
-use crate::replication::machine::planning::locations::Candidate;
-use crate::replication::machine::time::since;
-use crate::types::{BackendId, Timestamp};
+use crate::backend::status::{BackendState, BackendStatus};
+use crate::machine::planning::locations::Candidate;
+use crate::machine::time::since;
 
 /// Free bytes that a full backend needs before it accepts writes again, so that its state does not
 /// flap with each block.
@@ -100,7 +101,7 @@ impl Member {
         is_in_service && !self.is_restricted && self.share != Share::Pooled
     }
 
-    pub(crate) fn is_absent(&self) -> bool {
+    pub fn is_absent(&self) -> bool {
         self.is_absent
     }
 
@@ -115,7 +116,7 @@ impl Member {
 
     /// Returns how long a removable disk has been unplugged, unless that exceeds its allowed
     /// absence.
-    pub(crate) fn unplugged_for(&self, now: Timestamp) -> Option<Duration> {
+    pub fn unplugged_for(&self, now: Timestamp) -> Option<Duration> {
         let elapsed = since(self.health.away_since?, now);
         (elapsed < self.allowed_absence()?).then_some(elapsed)
     }

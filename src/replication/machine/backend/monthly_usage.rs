@@ -1,9 +1,8 @@
 //! Accounts for a backend's requests and egress in the current month. Performs no I/O.
 
+use cairnfs_backends::{Micros, Price};
+use cairnfs_base::types::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::backends::{Micros, Price};
-use crate::types::Timestamp;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 /// Minimum elapsed time assumed by a forecast, in seconds. The first hours of a month hold too

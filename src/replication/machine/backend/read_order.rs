@@ -13,9 +13,10 @@
 
 use std::time::Duration;
 
+use cairnfs_backends::{Micros, Price};
+use cairnfs_base::types::BackendId;
+
 use super::read_stats::Trust;
-use crate::backends::{Micros, Price};
-use crate::types::BackendId;
 
 /// Known state of a content's replica on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -120,10 +121,10 @@ pub fn order(sources: &mut [Source<'_>], bytes: u64, by_cost: bool) {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_backends::Micros;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::backends::Micros;
 
     const MS: fn(u64) -> Duration = Duration::from_millis;
 

@@ -10,8 +10,9 @@
 
 use std::time::Duration;
 
-use crate::replication::machine::time::since;
-use crate::types::Timestamp;
+use cairnfs_base::types::Timestamp;
+
+use crate::machine::time::since;
 
 /// Blocks up to this size, in bytes, measure the fixed latency.
 const SMALL_BLOCK_BYTES: u64 = 64 << 10;
@@ -227,7 +228,7 @@ impl PenaltyScore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replication::machine::time::plus;
+    use crate::machine::time::plus;
 
     const MS: fn(u64) -> Duration = Duration::from_millis;
 

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::replication::machine::planning::locations::Candidate;
+use crate::machine::planning::locations::Candidate;
 
 /// Corrections to the device failure domains, from what is known about the physical disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct SharedDisks {
+pub struct SharedDisks {
     /// Maps a device's domain to the domain of the first device on the same disk.
     pub merged: BTreeMap<String, String>,
     /// The domains of filesystems in memory, whose backends do not count as durable.

@@ -10,18 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::{BackendError, Micros, PlaceSettings, Usage, kind_of};
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::{BackendRecord, PlacementFacts};
+
 use super::health::{Health, HealthChange, ReturnCheck};
 use super::locations_cache::LocationsCache;
 use super::member::{Facts, Member, Share};
 use super::monthly_usage::MonthlyUsage;
 use super::shared_disks::SharedDisks;
-use crate::backends::{BackendError, Micros, PlaceSettings, Usage, kind_of};
-use crate::metadata::{BackendRecord, PlacementFacts};
-use crate::replication::backend::status::{BackendState, BackendStatus};
-use crate::replication::machine::planning::locations::{Candidate, Locations};
-use crate::replication::machine::planning::migration_set::Moves;
-use crate::replication::machine::time::since;
-use crate::types::{BackendId, Timestamp};
+use crate::backend::status::{BackendState, BackendStatus};
+use crate::machine::planning::locations::{Candidate, Locations};
+use crate::machine::planning::migration_set::Moves;
+use crate::machine::time::since;
 
 /// Minimum gain in free space, in bytes, that triggers a rescan of the queue.
 const MIN_SPACE_GAIN: u64 = 1 << 20;
@@ -30,7 +31,7 @@ const MIN_SPACE_GAIN_DIVISOR: u64 = 20;
 
 /// The access that this session has to its backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BackendAccess {
+pub enum BackendAccess {
     Write,
     /// The session does not own the volume, as in a recovery or a read-only mount.
     Read,
@@ -57,7 +58,7 @@ pub struct BackendTable {
     /// Whether the user has paused all replication.
     paused: bool,
     /// Replicas being migrated.
-    pub(crate) moves: Arc<Moves>,
+    pub moves: Arc<Moves>,
     /// Monthly cost ceiling, in millionths of a currency unit.
     ceiling: Option<Micros>,
     /// Whether the local store is a cache.
@@ -117,7 +118,7 @@ impl BackendTable {
         self.is_local_cache
     }
 
-    pub(crate) fn set_shared_disks(&mut self, shared: SharedDisks) {
+    pub fn set_shared_disks(&mut self, shared: SharedDisks) {
         if shared != self.shared_disks {
             self.shared_disks = shared;
             self.losses += 1;
@@ -133,7 +134,7 @@ impl BackendTable {
         }
     }
 
-    pub(crate) fn set_voters(&mut self, voters: BTreeSet<BackendId>) {
+    pub fn set_voters(&mut self, voters: BTreeSet<BackendId>) {
         if voters != self.voters {
             self.voters = voters;
             self.epoch += 1;
@@ -142,7 +143,7 @@ impl BackendTable {
         }
     }
 
-    pub(crate) fn access(&self) -> BackendAccess {
+    pub fn access(&self) -> BackendAccess {
         self.access
     }
 
@@ -153,7 +154,7 @@ impl BackendTable {
     }
 
     /// Makes all copies on a backend suspect: each counts again once it is verified.
-    pub(crate) fn distrust(&mut self, id: &BackendId, now: Timestamp) {
+    pub fn distrust(&mut self, id: &BackendId, now: Timestamp) {
         if let Some(member) = self.members.get_mut(id) {
             member.health.distrust(now);
             self.losses += 1;
@@ -163,12 +164,12 @@ impl BackendTable {
 
     /// Makes a backend that returns after the grace period be checked as a whole, instead of
     /// replica by replica. Call this before backends are added, and only if the verifier will run.
-    pub(crate) fn enable_return_checks(&mut self) {
+    pub fn enable_return_checks(&mut self) {
         self.initial_return_check = ReturnCheck::NotNeeded;
     }
 
     /// Returns the backends that have returned after the grace period, and are not checked yet.
-    pub(crate) fn returned(&self) -> Vec<BackendId> {
+    pub fn returned(&self) -> Vec<BackendId> {
         let is_pending = |member: &Member| {
             member.health.return_check == ReturnCheck::Pending && !member.is_absent
         };
@@ -184,7 +185,7 @@ impl BackendTable {
     }
 
     /// Invalidates the cached planner snapshot.
-    pub(crate) fn invalidate(&mut self) {
+    pub fn invalidate(&mut self) {
         self.snapshot.clear();
     }
 

@@ -4,10 +4,11 @@
 //! A write waits until enough failure domains hold it. The policy's level says how many are enough.
 //! A write that succeeds with fewer is *degraded*.
 
+use cairnfs_base::types::BackendId;
+
 use super::level::LevelProgress;
 use super::locations::{DomainSet, Locations};
-use crate::replication::policy::{Domain, OnDegraded};
-use crate::types::BackendId;
+use crate::policy::{Domain, OnDegraded};
 
 /// A number of failure domains that must hold a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +105,7 @@ impl Waiter {
     }
 
     /// Returns whether the write may succeed although a requirement is not met.
-    pub(crate) fn accepts_degraded(self) -> bool {
+    pub fn accepts_degraded(self) -> bool {
         self.on_degraded == OnDegraded::Queue && !self.would_be_stranded
     }
 }

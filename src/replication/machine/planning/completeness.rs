@@ -8,11 +8,12 @@
 //! and gives each a share. It starts to mirror when a further backend would otherwise make it pool,
 //! and does so for each policy whose `max` allows it and that does not ask for pooling.
 
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::{ContentRecord, CopyRecord};
+
 use super::locations::{Candidate, DomainSet, Locations, Standing};
-use crate::metadata::{ContentRecord, CopyRecord};
-use crate::replication::backend::status::BackendState;
-use crate::replication::policy::{Policy, Strategy};
-use crate::types::BackendId;
+use crate::backend::status::BackendState;
+use crate::policy::{Policy, Strategy};
 
 /// Returns whether placement may choose a location, now or after an outage.
 fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
@@ -27,7 +28,8 @@ fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
 impl Policy {
     /// Returns whether the policy's weights give a backend no replica.
     #[inline]
-    pub(crate) fn has_zero_weight(&self, id: &BackendId) -> bool {
+    #[doc(hidden)]
+    pub fn has_zero_weight(&self, id: &BackendId) -> bool {
         self.strategy == Strategy::Custom && self.weights.get(id) == Some(&0)
     }
 
@@ -42,12 +44,12 @@ impl Policy {
 
 impl Locations {
     /// Returns whether the owner has asked for pooling, in `policy` or in a backend's URL.
-    pub(crate) fn is_pooling_chosen(&self, policy: &Policy) -> bool {
+    pub fn is_pooling_chosen(&self, policy: &Policy) -> bool {
         self.has_pooled_backend || policy.ranks_backends()
     }
 
     /// Returns how many copies a file has if every location that `policy` allows gets one.
-    pub(crate) fn copies_if_mirrored(&self, policy: &Policy) -> usize {
+    pub fn copies_if_mirrored(&self, policy: &Policy) -> usize {
         self.all.iter().filter(|location| is_eligible(location, policy)).count()
     }
 
@@ -68,7 +70,7 @@ impl Locations {
     }
 
     /// Returns the backends that take copies under `policy`, but only of some files.
-    pub(crate) fn partial_backends(&self, policy: &Policy) -> impl Iterator<Item = &Candidate> {
+    pub fn partial_backends(&self, policy: &Policy) -> impl Iterator<Item = &Candidate> {
         self.all.iter().filter(move |location| {
             let is_backend = !location.id.is_local() && is_eligible(location, policy);
             is_backend && !self.gets_every_file(&location.id, policy)
@@ -76,7 +78,7 @@ impl Locations {
     }
 
     /// Returns whether `policy` places every content on the backend, whatever the content's CID.
-    pub(crate) fn gets_every_file(&self, id: &BackendId, policy: &Policy) -> bool {
+    pub fn gets_every_file(&self, id: &BackendId, policy: &Policy) -> bool {
         let Some(index) = self.number(id) else { return false };
         // Nothing is deleted from a backend that is read-only, and it may be writable again soon.
         let location = Candidate { state: BackendState::Up, ..self.all[index].clone() };

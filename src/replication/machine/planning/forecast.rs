@@ -1,11 +1,12 @@
 //! Predicts a content's final placement by running the planner repeatedly and assuming that every
 //! job succeeds. Performs no I/O.
 
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::{ContentRecord, CopyState, VerifyMethod};
+
 use super::job::{Job, Plan};
 use super::outcome::{Outcome, apply};
 use super::planner::{Content, Moment, Verdict, passed_over, plan};
-use crate::metadata::{ContentRecord, CopyState, VerifyMethod};
-use crate::types::BackendId;
 
 /// One predicted job.
 #[derive(Debug, Clone, PartialEq, Eq)]

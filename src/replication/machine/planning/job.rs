@@ -1,7 +1,7 @@
 //! The jobs that the planner can order, and the plan that it returns for a content.
 
-use crate::types::BackendId;
-use crate::types::macros::named_enum;
+use cairnfs_base::types::BackendId;
+use cairnfs_base::types::macros::named_enum;
 
 named_enum! {
     /// An operation on one replica at one location.

@@ -3,10 +3,11 @@
 //! Replicas are counted by failure domain, so two on storage that fails together count once. The
 //! `TIERED` level counts only those in the policy's first tier.
 
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
+
 use super::locations::{DomainSet, Locations, Standing};
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
-use crate::replication::policy::{Level, Policy};
-use crate::types::{BackendId, Timestamp};
+use crate::policy::{Level, Policy};
 
 /// A content's progress towards its acknowledgement level, counted in failure domains.
 #[derive(Debug, Clone, PartialEq, Eq)]

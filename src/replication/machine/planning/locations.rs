@@ -11,14 +11,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::PlaceSettings;
+use cairnfs_base::types::{BackendId, Timestamp};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, PlacementFacts, Stats};
 use rustc_hash::FxBuildHasher;
 
 use super::migration_set::Moves;
-use crate::backends::PlaceSettings;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, PlacementFacts, Stats};
-use crate::replication::backend::status::BackendState;
-use crate::replication::policy::{Domain, Policy};
-use crate::types::{BackendId, Timestamp};
+use crate::backend::status::BackendState;
+use crate::policy::{Domain, Policy};
 
 /// The planner's view of one location.
 #[expect(clippy::struct_excessive_bools, reason = "each is a separate fact")]
@@ -90,18 +90,18 @@ pub struct Locations {
     /// Whether costs exceed the monthly ceiling, in which case cheaper backends are preferred.
     pub thrifty: bool,
     /// Indices of the backends with `complete=1`, which get a copy of everything.
-    pub(crate) complete: Vec<usize>,
+    pub complete: Vec<usize>,
     /// Whether some backend has `complete=0` or a tier, by which the owner has asked for pooling.
     pub(crate) has_pooled_backend: bool,
     /// Indices of the backends on other hosts whose settings let them take any file.
-    pub(crate) off_machine: Vec<usize>,
+    pub off_machine: Vec<usize>,
     /// The copies that the volume makes beyond a policy's target.
     pub(crate) placement: PlacementFacts,
     /// The voting stores of a cluster, which are its nodes' own disks. They get a copy of
     /// everything, and release no replica.
-    pub(crate) voters: BTreeSet<BackendId>,
+    pub voters: BTreeSet<BackendId>,
     /// Indices of the removable disks that are not plugged in.
-    pub(crate) unplugged: Vec<usize>,
+    pub unplugged: Vec<usize>,
 }
 
 /// The standing of a replica, which decides whether it counts towards its policy.
@@ -197,7 +197,7 @@ impl DomainSet {
 impl Locations {
     /// Returns how many more bytes the backends can take under `policy`, or `None` if too few
     /// accept writes. A backend that reports no limit counts as 1 PiB.
-    pub(crate) fn storable_bytes(&self, policy: &Policy) -> Option<u64> {
+    pub fn storable_bytes(&self, policy: &Policy) -> Option<u64> {
         const UNLIMITED: u64 = 1 << 50;
         let is_writable = |location: &&Candidate| {
             let is_in_use = location.available || location.state == BackendState::Full;
@@ -347,7 +347,7 @@ impl Locations {
 
     /// Counts the failure domains in `held`, plus those of the locations that may hold a replica
     /// under `policy` and for which `include` returns true.
-    pub(crate) fn count_domains(
+    pub fn count_domains(
         &self,
         held: &DomainSet,
         policy: &Policy,

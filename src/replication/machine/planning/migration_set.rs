@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use crate::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid};
 
 /// Maximum number of contents being migrated at once.
 pub const WINDOW: usize = 16_384;
@@ -100,8 +100,9 @@ impl Moves {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     #[test]
     fn active_migrations_are_bounded_and_unique() {

@@ -7,11 +7,12 @@
 //! The stage is not stored. It is derived from the current replicas, so a crash at any step neither
 //! repeats nor loses work.
 
+use cairnfs_base::types::BackendId;
+
 use super::locations::{Candidate, DomainSet, Standing};
 use super::planner::{Content, Moment, is_active, of_tier};
-use crate::replication::backend::status::BackendState;
-use crate::replication::policy::TierRule;
-use crate::types::BackendId;
+use crate::backend::status::BackendState;
+use crate::policy::TierRule;
 
 /// Progress of one content's migration.
 ///
@@ -39,13 +40,12 @@ const BELOW_TARGET: &str = "without both it would have fewer copies than its tar
 const MIRRORED: &str = "every backend gets every file, unless one has complete=0";
 const LAST_OFF_MACHINE: &str = "the source has the only copy off this machine";
 const TIER_TOO_SMALL: &str = "its tier would have too few copies";
-pub(in crate::replication::machine) const TOO_FEW_VERIFIED: &str =
-    "others do not have enough proven copies yet";
+pub(in crate::machine) const TOO_FEW_VERIFIED: &str = "others do not have enough proven copies yet";
 const DESTINATION_DOWN: &str = "the place it goes to is down";
 
 /// Rephrases the reason of a [`Stage`] for display. It takes the reason as text, because a client
 /// gets it as a released JSON key.
-pub(crate) fn plain_reason(reason: &str) -> String {
+pub fn plain_reason(reason: &str) -> String {
     let plain = match reason {
         BACKEND_REMOVED => "the backend was removed from the volume",
         LOCAL_COPY => "the copy in the local store is never moved",

@@ -5,22 +5,23 @@
 //! to take that file. A file needs a copy off this machine if it has a destination. A copy on any
 //! backend of another host meets that need, whether or not it is a destination.
 
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::{ContentRecord, CopyState, Holders};
+
 use super::locations::Locations;
 use super::planner::of_tier;
-use crate::metadata::{ContentRecord, CopyState, Holders};
-use crate::replication::policy::{Domain, Policy, TierRule};
-use crate::types::BackendId;
+use crate::policy::{Domain, Policy, TierRule};
 
 impl Locations {
     /// Returns whether a copy at the location with this `index` would survive this machine.
-    pub(crate) fn is_off_machine(&self, index: usize) -> bool {
+    pub fn is_off_machine(&self, index: usize) -> bool {
         let host = |index| self.domain(index, Domain::Host);
         let local = self.number(&BackendId::local());
         self.all[index].holds_copies() && local.is_some_and(|local| host(local) != host(index))
     }
 
     /// Returns whether `policy` asks for no copy besides the one in the local store.
-    pub(crate) fn keeps_only_local_copy(&self, policy: &Policy) -> bool {
+    pub fn keeps_only_local_copy(&self, policy: &Policy) -> bool {
         policy.target == 1 && policy.tiers.is_empty() && self.local_replica().is_some()
     }
 
@@ -43,17 +44,17 @@ impl Locations {
     }
 
     /// Returns whether the files with `policy` need a copy off this machine.
-    pub(crate) fn has_off_machine_destination(&self, policy: &Policy) -> bool {
+    pub fn has_off_machine_destination(&self, policy: &Policy) -> bool {
         self.off_machine.iter().any(|index| self.is_off_machine_destination(*index, policy))
     }
 
     /// Returns whether files that are older than the rule wait for the owner to start their upload.
-    pub(crate) fn defers_off_machine_copies(&self) -> bool {
+    pub fn defers_off_machine_copies(&self) -> bool {
         self.placement.off_machine_since_s.is_some_and(|since_s| since_s > 0)
     }
 
     /// Returns whether placement keeps a copy of this content off this machine.
-    pub(crate) fn places_off_machine(&self, record: &ContentRecord, policy: &Policy) -> bool {
+    pub fn places_off_machine(&self, record: &ContentRecord, policy: &Policy) -> bool {
         if !self.has_off_machine_destination(policy) {
             return false;
         }
@@ -68,7 +69,7 @@ impl Locations {
 
     /// Returns whether files with these `holders` and this `policy` need a copy off this machine,
     /// and have none that counts.
-    pub(crate) fn lacks_off_machine_copy(&self, holders: &Holders, policy: &Policy) -> bool {
+    pub fn lacks_off_machine_copy(&self, holders: &Holders, policy: &Policy) -> bool {
         let trusted = holders.copies.iter().filter(|copy| copy.trusted);
         let mut indexes = trusted.filter_map(|copy| self.number(&copy.id));
         self.has_off_machine_destination(policy)

@@ -3,12 +3,13 @@
 //! A content's record has one entry for each location that has or had a replica, with the replica's
 //! state and the time of its last check.
 
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
+
 use super::locations::Standing;
 use super::planner::{Content, Moment};
-use crate::backends::Scrub;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
-use crate::replication::policy::Policy;
-use crate::types::{BackendId, Cid};
+use crate::policy::Policy;
 
 /// The result of a job for one content at one location.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,12 +8,13 @@
 
 use std::cmp::Ordering;
 
+use cairnfs_backends::{Micros, Price};
+use cairnfs_base::types::{BackendId, Cid, cid};
+use cairnfs_metadata::PinState;
+
 use super::locations::{Candidate, DomainSet, Locations};
-use crate::backends::{Micros, Price};
-use crate::metadata::PinState;
-use crate::replication::backend::status::BackendState;
-use crate::replication::policy::{Policy, Strategy};
-use crate::types::{BackendId, Cid, cid};
+use crate::backend::status::BackendState;
+use crate::policy::{Policy, Strategy};
 
 /// Size from which `strategy=size` favors free space. Below it, the strategy favors speed.
 const LARGE_CONTENT_BYTES: u64 = 8 << 20;

@@ -17,16 +17,17 @@ use std::fmt::Write as _;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use cairnfs_backends::Scrub;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, PinState};
+
 use super::job::{Job, Plan};
 use super::locations::{Candidate, DomainSet, Locations, Standing};
 use super::migration_stage::Stage;
 use super::placement::{Choice, Wanted, choose, judge};
-use crate::backends::Scrub;
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState};
-use crate::replication::backend::status::BackendState;
-use crate::replication::machine::time::{apart, since};
-use crate::replication::policy::{Level, Policy, TierClock, TierRule};
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::backend::status::BackendState;
+use crate::machine::time::{apart, since};
+use crate::policy::{Level, Policy, TierClock, TierRule};
 
 mod eviction;
 mod extra;
@@ -630,6 +631,6 @@ impl<'w> PlanBuilder<'w> {
 }
 
 /// Returns the start of the reason why a content lacks replicas.
-pub(crate) fn copy_count(have: usize, target: usize) -> String {
+pub fn copy_count(have: usize, target: usize) -> String {
     format!("{have} of {target} copies")
 }

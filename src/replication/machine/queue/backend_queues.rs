@@ -20,17 +20,18 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
+use cairnfs_backends::PlaceSettings;
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+use cairnfs_metadata::Risk;
+
 use super::batching::{AwaitedContents, Batcher, LONG_DELAY, MAX_BATCH_CONTENTS, take_batch};
 use super::blocking::BlockingContents;
 use super::pace::Pace;
 use super::rate_limit::Bucket;
 use super::scans::Scans;
 use super::task::Task;
-use crate::backends::PlaceSettings;
-use crate::metadata::Risk;
-use crate::replication::machine::planning::job::Job;
-use crate::replication::machine::time::since;
-use crate::types::{BackendId, Cid, Timestamp};
+use crate::machine::planning::job::Job;
+use crate::machine::time::since;
 
 /// Maximum submitted roots awaiting planning. A scan finds the rest.
 const MAX_INCOMING: usize = 16_384;
@@ -189,14 +190,14 @@ impl BackendQueues {
     }
 
     /// Ends the long batching delays for a few seconds. Returns whether one holds anything back.
-    pub(crate) fn flush(&mut self, now: Timestamp) -> bool {
+    pub fn flush(&mut self, now: Timestamp) -> bool {
         self.awaited.flushed_at = Some(now);
         self.by_backend
             .values()
             .any(|queue| queue.batcher.max_delay >= LONG_DELAY && !queue.small.is_empty())
     }
 
-    pub(crate) fn blocking(&mut self) -> &mut BlockingContents {
+    pub fn blocking(&mut self) -> &mut BlockingContents {
         &mut self.blocking
     }
 

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use cairnfs_base::types::{Cid, Timestamp};
+
 use super::task::Task;
-use crate::replication::machine::time::{plus, since};
-use crate::types::{Cid, Timestamp};
+use crate::machine::time::{plus, since};
 
 /// Maximum contents tracked as awaited. Further contents get the normal batching delay.
 const MAX_AWAITED: usize = 4096;
@@ -129,9 +130,10 @@ impl AwaitedContents {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::replication::machine::planning::job::Job;
-    use crate::types::cid;
+    use crate::machine::planning::job::Job;
 
     const NOW: Timestamp = Timestamp { seconds: 1_000_000, nanoseconds: 0 };
 

@@ -4,18 +4,18 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
 
 /// The number of callers that wait for each content.
 #[derive(Debug, Default)]
-pub(crate) struct BlockingContents(HashMap<Cid, u32>);
+pub struct BlockingContents(HashMap<Cid, u32>);
 
 impl BlockingContents {
-    pub fn add_caller(&mut self, root: Cid) {
+    pub(crate) fn add_caller(&mut self, root: Cid) {
         *self.0.entry(root).or_default() += 1;
     }
 
-    pub fn remove_caller(&mut self, root: Cid) {
+    pub(crate) fn remove_caller(&mut self, root: Cid) {
         if let Entry::Occupied(mut callers) = self.0.entry(root) {
             debug_assert!(*callers.get() > 0, "a content without callers is still listed");
             *callers.get_mut() -= 1;
@@ -32,9 +32,10 @@ impl BlockingContents {
 
 #[cfg(test)]
 mod tests {
-    use crate::metadata::Risk;
-    use crate::replication::machine::{BackendQueues, EXPRESS_WORKER, Job, Taken, Task};
-    use crate::types::{BackendId, Timestamp, cid};
+    use cairnfs_base::types::{BackendId, Timestamp, cid};
+    use cairnfs_metadata::Risk;
+
+    use crate::machine::{BackendQueues, EXPRESS_WORKER, Job, Taken, Task};
 
     #[test]
     fn express_worker_takes_only_small_awaited_contents_beside_large_uploads() {

@@ -27,7 +27,7 @@ impl Pace {
 
     /// Returns whether a new upload may have to wait for long. This goes by bytes and not by the
     /// estimated time, because throughput is measured only when an upload ends.
-    pub(crate) fn is_backlogged(&self) -> bool {
+    pub fn is_backlogged(&self) -> bool {
         self.backlog_bytes > BACKLOG_BYTES
     }
 

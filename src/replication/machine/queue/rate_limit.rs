@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::replication::machine::time::{plus, since};
-use crate::runtime::TokenBucket;
-use crate::types::Timestamp;
+use cairnfs_base::runtime::TokenBucket;
+use cairnfs_base::types::Timestamp;
+
+use crate::machine::time::{plus, since};
 
 /// The longest time that one refill accounts for, about 12 days.
 const MAX_REFILL_TIME: Duration = Duration::from_secs(1 << 20);

@@ -10,8 +10,9 @@
 
 use std::time::Duration;
 
-use crate::replication::machine::time::{plus, since};
-use crate::types::Timestamp;
+use cairnfs_base::types::Timestamp;
+
+use crate::machine::time::{plus, since};
 
 /// Minimum pause between scans.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,7 +1,8 @@
 //! Defines the unit of work in a per-backend queue.
 
-use crate::replication::machine::planning::job::Job;
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
+
+use crate::machine::planning::job::Job;
 
 /// A job for one content (a file's data). The queue that holds the task determines where it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

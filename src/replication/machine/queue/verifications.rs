@@ -8,8 +8,9 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::BuildHasher;
 use std::time::Duration;
 
-use crate::replication::machine::time::apart;
-use crate::types::{BackendId, Cid, Timestamp};
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
+
+use crate::machine::time::apart;
 
 /// Maximum replicas queued in memory. A search finds the rest.
 pub(crate) const MAX_QUEUED: usize = 16_384;
@@ -106,8 +107,9 @@ impl VerificationQueue {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     #[test]
     fn returned_replica_displaces_the_last_of_a_full_queue() {

@@ -8,9 +8,8 @@
 use std::io;
 use std::ops::Range;
 
+use cairnfs_base::types::Cid;
 use serde::{Deserialize, Serialize};
-
-use crate::types::Cid;
 
 /// The length of the trailer, which has the length of the index as 8 bytes in little-endian order,
 /// followed by one byte with the format's version.
@@ -119,8 +118,9 @@ impl Index {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     #[test]
     fn edit_turns_any_leaf_into_any_other() {

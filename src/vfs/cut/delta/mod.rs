@@ -13,23 +13,24 @@ use std::sync::Arc;
 
 pub(super) use self::write::DeltaWriter;
 
-use crate::metadata::{Catalog, DeltaRows};
-use crate::replication::Replicator;
-use crate::runtime::Clock;
-use crate::store::{BaseReader, LocalStore};
-use crate::types::Cid;
-use crate::types::macros::component;
-use crate::vfs::base::Base;
-use crate::vfs::base::inodes::Inodes;
-use crate::vfs::base::policies::Policies;
-use crate::vfs::error::VfsError;
-use crate::vfs::node::NodeTable;
-use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
-use crate::vfs::read::demand_fetch::DemandFetch;
-use crate::vfs::shared::Shared;
-use crate::vfs::write::WritePath;
-use crate::vfs::write::content_builder::ContentBuilder;
+use cairnfs_base::runtime::Clock;
+use cairnfs_base::types::Cid;
+use cairnfs_base::types::macros::component;
+use cairnfs_metadata::{Catalog, DeltaRows};
+use cairnfs_replication::Replicator;
+use cairnfs_store::{BaseReader, LocalStore};
+
+use crate::base::Base;
+use crate::base::inodes::Inodes;
+use crate::base::policies::Policies;
+use crate::error::VfsError;
+use crate::node::NodeTable;
+use crate::options::VfsOptions;
+use crate::read::content::ContentReader;
+use crate::read::demand_fetch::DemandFetch;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::content_builder::ContentBuilder;
 
 /// Reads leaf `index` of the committed content `root`, which is `size` bytes long. The result is
 /// empty if the leaf lies beyond the end.

@@ -7,19 +7,19 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use cairnfs_base::content::{Changed, Link};
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_metadata::{
+    Availability, ContentCommit, ContentRecord, InodeRecord, Sources, TreeView, VersionDelta,
+};
+use cairnfs_store::{BaseReader, RetainedBlocks};
 use rustix::io::Errno;
 
 use super::format::{Index, LeafEdit, TRAILER_LEN, damaged};
 use super::{Deltas, base_leaf};
-use crate::content::{Changed, Link};
-use crate::metadata::{
-    Availability, ContentCommit, ContentRecord, InodeRecord, Sources, TreeView, VersionDelta,
-};
-use crate::store::{BaseReader, RetainedBlocks};
-use crate::types::{Cid, Ino};
-use crate::vfs::cut::record_below;
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::write::content_builder::{BuiltContent, NewContent, Rebuild};
+use crate::cut::record_below;
+use crate::error::{Result, VfsError};
+use crate::write::content_builder::{BuiltContent, NewContent, Rebuild};
 
 /// Returns true once the caller of a rebuild no longer waits.
 type IsCancelled<'c> = &'c dyn Fn() -> bool;

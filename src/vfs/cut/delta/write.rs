@@ -7,15 +7,16 @@
 //! file's chain of deltas from the previous restore point if it can, and otherwise starts a new
 //! chain on the file's committed content.
 
+use cairnfs_base::content::Changed;
+use cairnfs_metadata::{ContentCommit, InodeRecord, MAX_DELTA_CHAIN, VersionDelta};
+
 use super::format::{Index, LeafEdit};
 use super::{Deltas, base_leaf};
-use crate::content::Changed;
-use crate::metadata::{ContentCommit, InodeRecord, MAX_DELTA_CHAIN, VersionDelta};
-use crate::vfs::cut::seal::SealedEdit;
-use crate::vfs::cut::state::{ChainTip, ChainTips};
-use crate::vfs::error::{Result, VfsError};
-use crate::vfs::journal::patch::is_costly_to_upload;
-use crate::vfs::write::content_builder::Rebuild;
+use crate::cut::seal::SealedEdit;
+use crate::cut::state::{ChainTip, ChainTips};
+use crate::error::{Result, VfsError};
+use crate::journal::patch::is_costly_to_upload;
+use crate::write::content_builder::Rebuild;
 
 /// The number of files that one restore point stores as deltas. Further files are uploaded as
 /// blocks.
@@ -25,7 +26,7 @@ const MAX_FILES: usize = 64;
 const CACHE_DIVISOR: u64 = 4;
 
 /// Stores the deltas of one restore point.
-pub(in crate::vfs::cut) struct DeltaWriter<'v> {
+pub(in crate::cut) struct DeltaWriter<'v> {
     deltas: &'v Deltas,
     /// The newest delta of each file in the previous restore point.
     previous_tips: ChainTips,

@@ -7,21 +7,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairnfs_base::types::cid::of_raw;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{ClientId, InodeFlags, InodeRecord, NewNode, RenameMode};
 use cid::multibase::Base;
 use serde_json::json;
 
 use super::{FromLeader, Message, PROTOCOL_VERSION, ToLeader, decoder_of, encode};
-use crate::metadata::{ClientId, InodeFlags, InodeRecord, NewNode, RenameMode};
-use crate::types::cid::of_raw;
-use crate::types::{FileKind, Ino, Name, Timestamp};
-use crate::vfs::caller::Caller;
-use crate::vfs::forward::call::{
+use crate::caller::Caller;
+use crate::forward::call::{
     Attempt, Call, CallNumber, Continuity, Creation, Data, Edit, Fault, OpenTarget, Query, Reclaim,
     Reply,
 };
-use crate::vfs::forward::lock_table::{Lock, LockMode};
-use crate::vfs::interface::{CacheTimes, Entry, Position, WriteMode};
-use crate::vfs::{DirEntry, HandleId, OpenOptions, SetAttr, StatFs};
+use crate::forward::lock_table::{Lock, LockMode};
+use crate::interface::{CacheTimes, Entry, Position, WriteMode};
+use crate::{DirEntry, HandleId, OpenOptions, SetAttr, StatFs};
 
 /// The present version has all frames of the files from this version on.
 const FIRST_GOLDEN_VERSION: u32 = 2;
@@ -279,7 +279,7 @@ fn frames_match_the_golden_file() {
     frames.add("cancel", ToLeader::Cancel(CALL_ID));
     frames.add("drained", FromLeader::Drained);
 
-    let repository = env!("CARGO_MANIFEST_DIR");
+    let repository = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     for version in FIRST_GOLDEN_VERSION..=PROTOCOL_VERSION {
         let path = format!("{repository}/tests/fixtures/golden/forwarding-{version}.tsv");
         for line in std::fs::read_to_string(path).unwrap().lines() {

@@ -10,19 +10,20 @@
 
 use std::sync::Arc;
 
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::{Checks, ClientId, Receipt, WriteMark};
+
 use super::shared_files::FilePermit;
 use super::term::Term;
 use super::unfinished::Stage;
-use crate::metadata::{Checks, ClientId, Receipt, WriteMark};
-use crate::types::Ino;
-use crate::vfs::error::Result;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::forward::task::resolve;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::Response;
+use crate::error::Result;
+use crate::filesystem::Vfs;
+use crate::forward::task::resolve;
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::Response;
 
 /// A handle that the leader opens for its own use. Dropping it releases the handle.
-pub(in crate::vfs::forward) struct TemporaryHandle {
+pub(in crate::forward) struct TemporaryHandle {
     vfs: Arc<Vfs>,
     pub id: HandleId,
 }
@@ -53,7 +54,7 @@ impl Drop for TemporaryHandle {
 }
 
 /// Makes a file's present data durable, also if it has no name.
-pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Result<()> {
+pub(in crate::forward) async fn make_durable(term: &Term, ino: Ino) -> Result<()> {
     let vfs = term.writable_vfs()?;
     let tenure_before = term.files.tenure(ino);
     let is_nameless = vfs.attributes(ino)?.nlink == 0;
@@ -80,7 +81,7 @@ pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Resu
 
 /// Prepares the removal of an open file's last name. The journal has no patches of nameless files,
 /// so the file is committed now, and is recorded as one that a new leader must keep.
-pub(in crate::vfs::forward) async fn keep_without_name(
+pub(in crate::forward) async fn keep_without_name(
     term: &Term,
     permit: &FilePermit<'_>,
 ) -> Result<()> {
@@ -97,10 +98,7 @@ pub(in crate::vfs::forward) async fn keep_without_name(
 }
 
 /// Makes the writer's changes durable, and notes that it must not replay them.
-pub(in crate::vfs::forward) async fn end_tenure(
-    term: &Term,
-    permit: &FilePermit<'_>,
-) -> Result<()> {
+pub(in crate::forward) async fn end_tenure(term: &Term, permit: &FilePermit<'_>) -> Result<()> {
     if permit.tenure().is_some_and(|tenure| !tenure.is_synced) {
         make_durable(term, permit.ino).await?;
     }
@@ -109,10 +107,7 @@ pub(in crate::vfs::forward) async fn end_tenure(
 
 /// Ends the tenure of the file's writer, and records in its mark that its log must not be replayed.
 /// The changes in that log must be durable already.
-pub(in crate::vfs::forward) fn mark_log_obsolete(
-    term: &Term,
-    permit: &FilePermit<'_>,
-) -> Result<()> {
+pub(in crate::forward) fn mark_log_obsolete(term: &Term, permit: &FilePermit<'_>) -> Result<()> {
     let Some(tenure) = permit.tenure() else { return Ok(()) };
     let rows = term.client_rows()?;
 
@@ -125,10 +120,7 @@ pub(in crate::vfs::forward) fn mark_log_obsolete(
 
 /// Makes the truncations and copies that were applied to a file durable, and then their receipts.
 /// This must precede any other change of the file, which a repetition would otherwise undo.
-pub(in crate::vfs::forward) async fn finish_changes(
-    term: &Term,
-    permit: &FilePermit<'_>,
-) -> Result<()> {
+pub(in crate::forward) async fn finish_changes(term: &Term, permit: &FilePermit<'_>) -> Result<()> {
     if term.unfinished.lock().applied_to(permit.ino).is_empty() {
         return Ok(());
     }
@@ -162,7 +154,7 @@ pub(in crate::vfs::forward) async fn finish_changes(
 
 /// Prepares a file for a change that `client` will log, by ending the tenure of any other writer.
 /// `None` stands for a mount that keeps no log.
-pub(in crate::vfs::forward) async fn prepare_for_writer(
+pub(in crate::forward) async fn prepare_for_writer(
     term: &Term,
     permit: &FilePermit<'_>,
     client: Option<ClientId>,

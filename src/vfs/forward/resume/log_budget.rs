@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use crate::vfs::forward::client::{Client, SyncKind};
-use crate::vfs::forward::task::off_runtime;
+use crate::forward::client::{Client, SyncKind};
+use crate::forward::task::off_runtime;
 
 /// The smallest limit for the logs. A smaller one would cause a sync after every few writes.
 const MIN_BYTES: u64 = 8 << 20;
 
 /// Makes a mount's changes wait while its write logs take too much memory.
-pub(in crate::vfs::forward) struct LogBudget {
+pub(in crate::forward) struct LogBudget {
     client: Arc<Client>,
     limit_bytes: u64,
     /// Held by the one sync that runs for the budget.

@@ -10,17 +10,18 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_base::types::{Ino, Timestamp};
+use cairnfs_metadata::{ClientId, Intent, WriteMark};
+
 use super::roster::Roster;
 use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::Tenure;
 use super::write_log::{Replay, UnansweredChange, WriteLog, WriteLogs};
-use crate::metadata::{ClientId, Intent, WriteMark};
-use crate::types::{Ino, Timestamp};
-use crate::vfs::forward::call::{Attempt, Call, CallNumber, Data, Edit, Fault, Reply};
-use crate::vfs::forward::lock_table::{Lock, LockMode, LockTable};
-use crate::vfs::handle::HandleId;
-use crate::vfs::interface::{Position, WriteMode};
-use crate::vfs::ops::attr::SetAttr;
+use crate::forward::call::{Attempt, Call, CallNumber, Data, Edit, Fault, Reply};
+use crate::forward::lock_table::{Lock, LockMode, LockTable};
+use crate::handle::HandleId;
+use crate::interface::{Position, WriteMode};
+use crate::ops::attr::SetAttr;
 
 const SEEDS: u64 = 5000;
 const STEPS_PER_SEED: usize = 60;

@@ -9,26 +9,26 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::Ino;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rustix::io::Errno;
 
 use super::write_log::{Replay, UnansweredChange, WriteLog};
-use crate::types::Ino;
-use crate::vfs::forward::call::{
+use crate::forward::call::{
     Attempt, Call, CallNumber, Continuity, Fault, Outcome, Reclaim, Reply, Request,
     unexpected_reply,
 };
-use crate::vfs::forward::client::{Client, MAX_ERRNO};
-use crate::vfs::forward::files::OpenFile;
-use crate::vfs::forward::link::Link;
-use crate::vfs::handle::OpenOptions;
+use crate::forward::client::{Client, MAX_ERRNO};
+use crate::forward::files::OpenFile;
+use crate::forward::link::Link;
+use crate::handle::OpenOptions;
 
 /// The number of files that are reclaimed at a time.
 const PARALLEL_FILES: usize = 32;
 
 /// Makes `link` the one that the client's calls go to. If the reconnection fails, the link is
 /// ended.
-pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Link>) {
+pub(in crate::forward) async fn reconnect(client: Arc<Client>, link: Arc<Link>) {
     let calls_paused = client.reconnect_gate.write().await;
     if link.ended().is_cancelled() {
         return;

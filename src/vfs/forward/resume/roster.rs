@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::metadata::ClientId;
-use crate::vfs::forward::call::Continuity;
+use cairnfs_metadata::ClientId;
+
+use crate::forward::call::Continuity;
 
 /// The time for which the grace period waits for a node that has no lease. After a stall of etcd,
 /// every node has lost its lease, and one is elected before the others have their new ones.
@@ -28,14 +29,14 @@ struct ClientState {
 }
 
 /// The client that a session belongs to, and the leader's knowledge of its earlier session.
-pub(in crate::vfs::forward) struct Connected {
+pub(in crate::forward) struct Connected {
     pub client: ClientId,
     pub continuity: Continuity,
 }
 
 /// The clients of one term, and how far each has come with its reclaim.
 #[derive(Default)]
-pub(in crate::vfs::forward) struct Roster {
+pub(in crate::forward) struct Roster {
     clients: BTreeMap<ClientId, ClientState>,
 }
 

@@ -11,13 +11,14 @@
 //! After a failover, a client *replays* the changes that were answered, and *repeats* the one that
 //! was not.
 
+use cairnfs_metadata::{ClientId, WriteMark};
+
 use super::shared_files::Tenure;
-use crate::metadata::{ClientId, WriteMark};
-use crate::vfs::forward::call::{Attempt, CallNumber};
+use crate::forward::call::{Attempt, CallNumber};
 
 /// The leader's knowledge of a file when a change to it arrives.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::vfs::forward) struct FileFacts {
+pub(in crate::forward) struct FileFacts {
     /// The calling client's mark for the file.
     pub mark: WriteMark,
     pub writer: Writer,
@@ -29,7 +30,7 @@ pub(in crate::vfs::forward) struct FileFacts {
 
 /// The client that may have unsynced changes to the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::vfs::forward) enum Writer {
+pub(in crate::forward) enum Writer {
     None,
     Caller,
     Other,
@@ -49,7 +50,7 @@ impl Writer {
 
 /// The leader's decision about a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::vfs::forward) enum Verdict {
+pub(in crate::forward) enum Verdict {
     /// The change is applied as it was sent.
     Apply,
     /// The append may be in the file already, so it is written at the offset that it had.
@@ -64,7 +65,7 @@ pub(in crate::vfs::forward) enum Verdict {
 }
 
 /// Decides what the leader does with the change that has this `number`.
-pub(in crate::vfs::forward) fn decide_change(number: CallNumber, facts: FileFacts) -> Verdict {
+pub(in crate::forward) fn decide_change(number: CallNumber, facts: FileFacts) -> Verdict {
     let FileFacts { mark, writer, size, .. } = facts;
     match number.attempt {
         Attempt::First => Verdict::Apply,
@@ -97,6 +98,6 @@ fn decide_repetition(serial: u64, facts: FileFacts) -> Verdict {
 /// Returns whether the leader must record an intent in the caller's mark before it applies a
 /// change. Where none is needed, the caller's log shows a successor that nobody else can have
 /// changed the file since.
-pub(in crate::vfs::forward) fn needs_intent(appends: bool, has_unsynced_changes: bool) -> bool {
+pub(in crate::forward) fn needs_intent(appends: bool, has_unsynced_changes: bool) -> bool {
     appends || !has_unsynced_changes
 }

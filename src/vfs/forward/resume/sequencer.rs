@@ -26,6 +26,10 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairnfs_base::types::{FileKind, Ino, Name};
+use cairnfs_metadata::{
+    Checks, ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, RenameMode, WriteMark,
+};
 use rustix::io::Errno;
 
 use super::durability::{
@@ -37,21 +41,17 @@ use super::rules::{FileFacts, Verdict, Writer, decide_change, needs_intent};
 use super::shared_files::FilePermit;
 use super::term::Term;
 use super::unfinished::{Change, ClientSlot, Stage};
-use crate::metadata::{
-    Checks, ClientId, ClientRows, InodeRecord, Intent, PendingReceipt, RenameMode, WriteMark,
-};
-use crate::types::{FileKind, Ino, Name};
-use crate::vfs::error::Result;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::forward::call::{
+use crate::error::Result;
+use crate::filesystem::Vfs;
+use crate::forward::call::{
     Attempt, Call, CallNumber, Continuity, Creation, Edit, OpenTarget, Query, Reclaim, Reply,
     Request, io_error,
 };
-use crate::vfs::forward::executor::Executor;
-use crate::vfs::forward::lock_table::{Lock, session_of_client};
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::Position;
-use crate::vfs::ops::attr::SetAttr;
+use crate::forward::executor::Executor;
+use crate::forward::lock_table::{Lock, session_of_client};
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::Position;
+use crate::ops::attr::SetAttr;
 
 /// Identifies a change of a client that can resume.
 #[derive(Clone, Copy)]
@@ -123,7 +123,7 @@ struct ChangePlan {
 const SERIAL_BEFORE_ANY_CHANGE: u64 = 0;
 
 /// Wraps a session's [`Executor`], and adds the permits, marks and receipts that a failover needs.
-pub(in crate::vfs::forward) struct Sequencer {
+pub(in crate::forward) struct Sequencer {
     pub executor: Executor,
     term: Arc<Term>,
     node: String,

@@ -7,16 +7,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::ClientId;
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
-
-use crate::metadata::ClientId;
-use crate::types::Ino;
 
 /// A client's time as the writer of a file. The client stays the writer after a sync, because the
 /// answer to that sync may not have reached it.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::vfs::forward) struct Tenure {
+pub(in crate::forward) struct Tenure {
     pub client: ClientId,
     /// The serial number of the writer's last change that was applied.
     pub serial: u64,
@@ -44,7 +43,7 @@ impl SharedFile {
 
 /// Says which handles of a file are closed after a release. Each variant includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::vfs::forward) enum ClosedHandles {
+pub(in crate::forward) enum ClosedHandles {
     /// The client still has other handles of the file.
     Handle,
     /// It was the client's last handle, but other clients have the file open.
@@ -55,10 +54,10 @@ pub(in crate::vfs::forward) enum ClosedHandles {
 
 /// The leader's table of the files that clients have open, or that a call is using.
 #[derive(Default)]
-pub(in crate::vfs::forward) struct SharedFiles(Mutex<HashMap<Ino, SharedFile>>);
+pub(in crate::forward) struct SharedFiles(Mutex<HashMap<Ino, SharedFile>>);
 
 /// The exclusive right to change a file, to open it or to remove one of its names.
-pub(in crate::vfs::forward) struct FilePermit<'f> {
+pub(in crate::forward) struct FilePermit<'f> {
     files: &'f SharedFiles,
     pub ino: Ino,
     /// `None` only during the wait.

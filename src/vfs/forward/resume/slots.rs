@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::vfs::error::Result;
-use crate::vfs::forward::call::io_error;
+use crate::error::Result;
+use crate::forward::call::io_error;
 
 const MAX_SLOTS: u16 = 256;
 
 /// Hands out the serial numbers and the slots of one client's changes.
-pub(in crate::vfs::forward) struct Slots {
+pub(in crate::forward) struct Slots {
     last_serial: AtomicU64,
     /// The free slots. The one that was used last is at the end, and is used next.
     free: Mutex<Vec<u16>>,
@@ -24,7 +24,7 @@ pub(in crate::vfs::forward) struct Slots {
 }
 
 /// A slot that one call is using. Dropping it frees the slot.
-pub(in crate::vfs::forward) struct Slot<'s> {
+pub(in crate::forward) struct Slot<'s> {
     slots: &'s Slots,
     pub number: u16,
     _permit: SemaphorePermit<'s>,

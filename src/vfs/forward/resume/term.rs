@@ -12,20 +12,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::Cancel;
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::{ClientId, ClientRecord, ClientRows};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::roster::{Connected, Roster};
 use super::shared_files::{ClosedHandles, SharedFiles};
 use super::unfinished::{Change, ClientSlot, Stage, Unfinished};
-use crate::metadata::{ClientId, ClientRecord, ClientRows};
-use crate::runtime::Cancel;
-use crate::types::Ino;
-use crate::vfs::error::Result;
-use crate::vfs::filesystem::Vfs;
-use crate::vfs::forward::lock_table::{LockTable, session_of_client};
-use crate::vfs::forward::task::{off_runtime, resolve};
-use crate::vfs::interface::Response;
+use crate::error::Result;
+use crate::filesystem::Vfs;
+use crate::forward::lock_table::{LockTable, session_of_client};
+use crate::forward::task::{off_runtime, resolve};
+use crate::interface::Response;
 
 /// The time limit for replicating the list of clients. Reads must go on without the backends.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,10 +33,10 @@ const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_CLIENT_ID: u64 = 1 << 63;
 
 /// Returns whether a term, or a node's lease in it, still lasts.
-pub(crate) type Validity = Arc<dyn Fn() -> bool + Send + Sync>;
+pub type Validity = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Describes the term that this node has been elected for.
-pub(crate) struct Leadership {
+pub struct Leadership {
     /// The fencing epoch, which rises with each election.
     pub epoch: u64,
     pub is_valid: Validity,
@@ -48,7 +48,7 @@ pub(crate) struct Leadership {
 }
 
 /// The state that the sessions of one leader share.
-pub(in crate::vfs::forward) struct Term {
+pub(in crate::forward) struct Term {
     pub leadership: Leadership,
     /// The term's own filesystem, which refuses changes once the term has ended.
     vfs: Weak<Vfs>,

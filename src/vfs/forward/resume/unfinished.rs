@@ -11,9 +11,10 @@
 
 use std::collections::HashMap;
 
-use crate::metadata::ClientId;
-use crate::types::Ino;
-use crate::vfs::forward::call::CallNumber;
+use cairnfs_base::types::Ino;
+use cairnfs_metadata::ClientId;
+
+use crate::forward::call::CallNumber;
 
 /// A client's slot, which serves one call at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -39,7 +40,7 @@ pub(super) struct Change {
 
 /// The unfinished change in each slot of a term's clients.
 #[derive(Default)]
-pub(in crate::vfs::forward) struct Unfinished(HashMap<ClientSlot, Change>);
+pub(in crate::forward) struct Unfinished(HashMap<ClientSlot, Change>);
 
 impl Unfinished {
     pub(super) fn insert(&mut self, slot: ClientSlot, change: Change) {

@@ -9,16 +9,16 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cairnfs_base::types::{Ino, Timestamp};
 use parking_lot::Mutex;
 
-use crate::types::{Ino, Timestamp};
-use crate::vfs::forward::call::{Call, Creation, Edit, Outcome, Reply};
-use crate::vfs::handle::HandleId;
-use crate::vfs::ops::attr::SetAttr;
+use crate::forward::call::{Call, Creation, Edit, Outcome, Reply};
+use crate::handle::HandleId;
+use crate::ops::attr::SetAttr;
 
 /// A change that the leader has answered.
 #[derive(Clone)]
-pub(in crate::vfs::forward) struct LoggedChange {
+pub(in crate::forward) struct LoggedChange {
     pub serial: u64,
     /// The change. For a write, its position is the offset at which it was applied.
     pub call: Call,
@@ -27,13 +27,13 @@ pub(in crate::vfs::forward) struct LoggedChange {
 }
 
 /// A change that was sent and has no outcome yet.
-pub(in crate::vfs::forward) struct UnansweredChange {
+pub(in crate::forward) struct UnansweredChange {
     pub serial: u64,
     pub call: Call,
 }
 
 /// A logged change that is to be sent to a new leader.
-pub(in crate::vfs::forward) struct Replay {
+pub(in crate::forward) struct Replay {
     pub change: LoggedChange,
     /// The smallest size that the file can have when the change is replayed. It allows for later
     /// truncations, which the new leader may have already.
@@ -65,7 +65,7 @@ struct State {
 }
 
 /// The log of one file, which its handles on this node share.
-pub(in crate::vfs::forward) struct WriteLog {
+pub(in crate::forward) struct WriteLog {
     pub ino: Ino,
     /// Held by the change that is in flight, so that the log has the leader's order of changes.
     pub change_lock: tokio::sync::Mutex<()>,
@@ -267,7 +267,7 @@ struct SharedLog {
 
 /// The logs of all open files.
 #[derive(Default)]
-pub(in crate::vfs::forward) struct WriteLogs {
+pub(in crate::forward) struct WriteLogs {
     open: Mutex<HashMap<Ino, SharedLog>>,
     total_bytes: Arc<AtomicU64>,
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::types::Ino;
 use futures_util::{FutureExt, stream};
 use rustix::io::Errno;
 
@@ -17,10 +18,9 @@ use super::lock_table::{Lock, LockMode};
 use super::resume::term::Leadership;
 use super::serve::serve;
 use super::session::{Applicant, Session};
-use crate::types::Ino;
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::tests::support::volume::{Storage, TestVolume, wait_until};
+use crate::active::ActiveVfs;
+use crate::handle::{HandleId, OpenOptions};
+use crate::tests::support::volume::{Storage, TestVolume, wait_until};
 
 fn leader() -> (TestVolume, Host) {
     let volume = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);

@@ -4,23 +4,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairnfs_backends::MemoryBackend;
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{ClientId, InodeFlags, NewNode, QuotaLimits, Receipt};
 use futures_util::FutureExt;
 use rustix::io::Errno;
 
-use crate::backends::MemoryBackend;
-use crate::metadata::{ClientId, InodeFlags, NewNode, QuotaLimits, Receipt};
-use crate::types::{FileKind, Ino, Name, Timestamp};
-use crate::vfs::active::ActiveVfs;
-use crate::vfs::caller::Caller;
-use crate::vfs::forward::call::{
+use crate::active::ActiveVfs;
+use crate::caller::Caller;
+use crate::forward::call::{
     Attempt, Call, CallNumber, Creation, Data, Edit, Outcome, Query, Reclaim, Reply, Request,
 };
-use crate::vfs::forward::task::off_runtime;
-use crate::vfs::forward::{Applicant, Host, Leadership, Session};
-use crate::vfs::handle::{HandleId, OpenOptions};
-use crate::vfs::interface::{Position, WriteMode};
-use crate::vfs::ops::attr::SetAttr;
-use crate::vfs::tests::support::volume::{TIMEOUT, TestVolume, directory};
+use crate::forward::task::off_runtime;
+use crate::forward::{Applicant, Host, Leadership, Session};
+use crate::handle::{HandleId, OpenOptions};
+use crate::interface::{Position, WriteMode};
+use crate::ops::attr::SetAttr;
+use crate::tests::support::volume::{TIMEOUT, TestVolume, directory};
 
 /// A leader with two files, which every mount has open under their inode numbers.
 struct Leader {

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairnfs_base::types::{Ino, Name};
+
 use super::model::Model;
-use crate::types::{Ino, Name};
-use crate::vfs::DirEntry;
+use crate::DirEntry;
 
 pub struct Walk {
     pub directory: Ino,

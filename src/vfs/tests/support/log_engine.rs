@@ -4,10 +4,9 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use cairnfs_metadata::{Commit, Engine, MemoryEngine, MetadataError, Reader, Transaction};
+use cairnfs_store::sim::SimDisk;
 use parking_lot::Mutex;
-
-use crate::metadata::{Commit, Engine, MemoryEngine, MetadataError, Reader, Transaction};
-use crate::store::sim::SimDisk;
 
 type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 

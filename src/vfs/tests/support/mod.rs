@@ -3,4 +3,4 @@
 pub(super) mod directory_reader;
 mod log_engine;
 pub(super) mod model;
-pub(in crate::vfs) mod volume;
+pub(crate) mod volume;

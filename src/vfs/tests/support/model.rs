@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
+use cairnfs_metadata::{EntryName, RenameMode};
 use rustix::io::Errno;
-
-use crate::metadata::{EntryName, RenameMode};
-use crate::types::{FileKind, Ino, Name, Timestamp};
 
 #[derive(Debug, Clone)]
 pub struct Node {

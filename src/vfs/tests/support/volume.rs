@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_backends::{Backend, BackendSpec};
+use cairnfs_base::content::Profile;
+use cairnfs_base::runtime::{Bridge, Clock, Shutdown};
+use cairnfs_base::types::{AccessTimes, FileKind, Ino, Name, Timestamp, VolumeId, WriterId};
+use cairnfs_metadata::{BackendRecord, EmbeddedEngine, Engine, Namespace, NewNode};
+use cairnfs_replication::{
+    Checkpointer, CheckpointerOptions, Policy, Registry, Replicator, ReplicatorOptions,
+};
+use cairnfs_store::sim::SimDisk;
+use cairnfs_store::{LocalStore, StoreOptions};
 use tempfile::TempDir;
 
 use super::log_engine::LogEngine;
-use crate::backends::{Backend, BackendSpec};
-use crate::content::Profile;
-use crate::metadata::{BackendRecord, EmbeddedEngine, Engine, Namespace, NewNode};
-use crate::replication::{
-    Checkpointer, CheckpointerOptions, Policy, Registry, Replicator, ReplicatorOptions,
-};
-use crate::runtime::{Bridge, Clock, Shutdown};
-use crate::store::sim::SimDisk;
-use crate::store::{LocalStore, StoreOptions};
-use crate::types::{AccessTimes, FileKind, Ino, Name, Timestamp, VolumeId, WriterId};
-use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
+use crate::{EngineIndex, Vfs, VfsOptions, VfsParts};
 
 /// Polls until background work makes `is_done` true. Panics on timeout.
 #[track_caller]

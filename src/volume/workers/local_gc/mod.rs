@@ -25,23 +25,23 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairnfs_base::content::ContentError;
+use cairnfs_base::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
+use cairnfs_base::telemetry;
+use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_base::types::{BackendId, ByteSize, Cid, Timestamp, counted};
+use cairnfs_metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
+use cairnfs_replication::machine::apart;
+use cairnfs_replication::{
+    Checkpointer, Events, Evictor, Mark, Replicator, Retention, SoleCopies, staged_files,
+};
+use cairnfs_store::{CollectReport, LocalStore, MarkSet, StoreError, StoreUsage};
 use parking_lot::RwLock;
 
 use self::versions::{Attempt, Selection, Selector, Space};
 use super::overdue;
 use crate::config::{ReplicationConfig, RuntimeSettings};
-use crate::content::ContentError;
-use crate::metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
-use crate::replication::machine::apart;
-use crate::replication::{
-    Checkpointer, Events, Evictor, Mark, Replicator, Retention, SoleCopies, staged_files,
-};
-use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker, failpoint};
-use crate::store::{CollectReport, LocalStore, MarkSet, StoreError, StoreUsage};
-use crate::telemetry;
-use crate::types::error::{Error, Result, failed};
-use crate::types::{BackendId, ByteSize, Cid, Timestamp, counted};
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 /// Number of content rows examined per batch.
 const REMOVE_BATCH: usize = 1024;
@@ -85,7 +85,7 @@ fn low_space_bytes(usage: &StoreUsage) -> u64 {
 }
 
 /// The garbage collector of the local store.
-pub(crate) struct Collector {
+pub struct Collector {
     namespace: Arc<Namespace>,
     store: Arc<LocalStore>,
     replicator: Arc<Replicator>,

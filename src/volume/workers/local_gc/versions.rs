@@ -7,9 +7,9 @@
 
 use std::collections::HashSet;
 
-use crate::metadata::{ContentRecord, MetadataError, Namespace, Need};
-use crate::replication::{Retention, SoleCopies};
-use crate::types::Cid;
+use cairnfs_base::types::Cid;
+use cairnfs_metadata::{ContentRecord, MetadataError, Namespace, Need};
+use cairnfs_replication::{Retention, SoleCopies};
 
 /// The space that the local store has for versions.
 #[derive(Debug, Clone, Copy)]

@@ -7,12 +7,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metadata::Namespace;
-use crate::replication::{Registry, ReplicationError, Replicator};
-use crate::runtime::{Next, Schedule, Shutdown, Worker};
-use crate::types::{BackendId, Cid};
-use crate::volume::handle::Volume;
-use crate::volume::workers::attempts::Attempts;
+use cairnfs_base::runtime::{Next, Schedule, Shutdown, Worker};
+use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_metadata::Namespace;
+use cairnfs_replication::{Registry, ReplicationError, Replicator};
+
+use crate::handle::Volume;
+use crate::workers::attempts::Attempts;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the same backends are asked for the lost contents again.

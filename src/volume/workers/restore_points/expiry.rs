@@ -16,7 +16,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use crate::metadata::RestorePoint;
+use cairnfs_metadata::RestorePoint;
 
 const HOUR_S: u64 = 3600;
 /// The number of points that stay of each hour, among those that precede a burst of changes.
@@ -106,8 +106,9 @@ fn thin_hourly(points: &[&RestorePoint]) -> Vec<u64> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Timestamp;
+
     use super::*;
-    use crate::types::Timestamp;
 
     const DAY: u64 = 24 * 60;
 

@@ -11,12 +11,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::metadata::{FileCounts, InodeRecord, MetadataError, Namespace, RestorePoint};
-use crate::vfs::Vfs;
+use cairnfs_metadata::{FileCounts, InodeRecord, MetadataError, Namespace, RestorePoint};
+use cairnfs_vfs::Vfs;
 
 const DAY_S: u64 = 24 * 3600;
 /// Mounted time for which the point before a mass change stays.
-pub(crate) const HOLD_S: u64 = 7 * DAY_S;
+pub const HOLD_S: u64 = 7 * DAY_S;
 /// A mass change loses at least one file in this many, and at least [`MIN_LOST_FILES`] in all.
 const MASS_CHANGE_DIVISOR: u64 = 4;
 const MIN_LOST_FILES: u64 = 20;
@@ -107,7 +107,7 @@ fn mark_judged(namespace: &Namespace, lost: &FileCounts) -> Result<(), MetadataE
 
 /// Keeps the files that are lost so far from being reported as a mass change. Call this after Cairn
 /// itself has replaced files for the user.
-pub(crate) fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> {
+pub fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> {
     let lost = count_lost_files(namespace)?;
     let points = namespace.points.list();
     match find_suspect(&points.all, &lost, points.clock.seconds()) {
@@ -221,8 +221,9 @@ impl LossCounter {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::Timestamp;
+
     use super::*;
-    use crate::types::Timestamp;
 
     const HOUR_S: u64 = 3600;
 

@@ -10,24 +10,24 @@
 //! only removed points needed.
 
 mod expiry;
-pub(crate) mod mass_change;
+pub mod mass_change;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use cairnfs_base::runtime::{Clock, Next, Schedule, Shutdown, Worker};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Cid, Timestamp, grouped, shell_word};
+use cairnfs_metadata::{MetadataError, Namespace, PointKind, Points, RestorePoint};
+use cairnfs_replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
+use cairnfs_store::LocalStore;
+use cairnfs_vfs::{BurstSign, Vfs};
 use parking_lot::RwLock;
 
 use self::mass_change::{LossCounter, Suspect};
 use crate::config::{RestorePointsConfig, RuntimeSettings};
-use crate::metadata::{MetadataError, Namespace, PointKind, Points, RestorePoint};
-use crate::replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
-use crate::runtime::{Clock, Next, Schedule, Shutdown, Worker};
-use crate::store::LocalStore;
-use crate::types::error::{Result, failed};
-use crate::types::{Cid, Timestamp, grouped, shell_word};
-use crate::vfs::{BurstSign, Vfs};
-use crate::volume::handle::Volume;
+use crate::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_mins(1);
@@ -89,7 +89,7 @@ struct WorkerState {
 }
 
 /// Maintains the automatic restore points of a volume.
-pub(crate) struct RestorePointKeeper {
+pub struct RestorePointKeeper {
     namespace: Arc<Namespace>,
     store: Arc<LocalStore>,
     vfs: Weak<Vfs>,

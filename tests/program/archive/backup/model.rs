@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairnfs::runtime::failpoint::NAMES;
+use cairnfs_base::runtime::failpoint::NAMES;
 
 use super::{Site, flip_middle_byte, id, paths};
 use crate::support::{Entry, Random, World, run, seed, snapshot};

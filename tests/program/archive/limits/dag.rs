@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cairnfs::content::car::{encode_header, put_section};
-use cairnfs::types::{Cid, cid};
+use cairnfs_base::content::car::{encode_header, put_section};
+use cairnfs_base::types::{Cid, cid};
 
 pub fn varint(mut value: u64) -> Vec<u8> {
     let mut out = Vec::new();

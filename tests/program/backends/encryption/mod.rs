@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use ::cid::multibase::Base;
-use cairnfs::types::{Cid, cid};
+use cairnfs_base::types::{Cid, cid};
 
 use crate::support::{IDENTITY, Mount, Random, Volume, World};
 

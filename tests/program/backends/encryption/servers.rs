@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use cairnfs::backends::{BackendSpec, conformance, open_in, wrap};
-use cairnfs::runtime::Bridge;
+use cairnfs_backends::{BackendSpec, conformance, open_in, wrap};
+use cairnfs_base::runtime::Bridge;
 
 use super::{POLICY, TEXT, assert_secrets, leaks, lose_disk, secrets, write_secrets};
 use crate::support::{

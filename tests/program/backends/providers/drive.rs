@@ -6,8 +6,8 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use cairnfs::backends::{ErrorKind, Presence, open};
-use cairnfs::runtime::Bridge;
+use cairnfs_backends::{ErrorKind, Presence, open};
+use cairnfs_base::runtime::Bridge;
 use serde_json::{Value, json};
 
 use super::{

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use cairnfs::backends::{ErrorKind, Presence, open, wrap};
-use cairnfs::runtime::Bridge;
+use cairnfs_backends::{ErrorKind, Presence, open, wrap};
+use cairnfs_base::runtime::Bridge;
 use futures_util::future::try_join_all;
 use serde_json::json;
 

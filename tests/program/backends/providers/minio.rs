@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, SystemTime};
 
-use cairnfs::runtime::Bridge;
+use cairnfs_base::runtime::Bridge;
 
 use super::quirks::Quirks;
 use super::{POLICY, await_alarm, created, wait};

@@ -19,9 +19,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use cairnfs::backends::{Backend, BackendSpec, conformance, open};
-use cairnfs::runtime::Bridge;
-use cairnfs::types::Block;
+use cairnfs_backends::{Backend, BackendSpec, conformance, open};
+use cairnfs_base::runtime::Bridge;
+use cairnfs_base::types::Block;
 use serde_json::Value;
 
 use crate::support::{Mount, PATIENCE, Volume, World, all_read, wait_until, write_files};

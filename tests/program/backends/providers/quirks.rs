@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use cairnfs::backends::{Presence, open, wrap};
-use cairnfs::runtime::Bridge;
+use cairnfs_backends::{Presence, open, wrap};
+use cairnfs_base::runtime::Bridge;
 
 use super::{
     Fake, POLICY, assert_conformance, assert_recovery, await_alarm, block, created, fake, python,

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use cairnfs::backends::{ErrorKind, Presence, open};
-use cairnfs::runtime::Bridge;
+use cairnfs_backends::{ErrorKind, Presence, open};
+use cairnfs_base::runtime::Bridge;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{

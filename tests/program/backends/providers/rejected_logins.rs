@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cairnfs::backends::{ErrorKind, open};
+use cairnfs_backends::{ErrorKind, open};
 
 use super::quirks::Quirks;
 use super::rclone::Remote;

@@ -120,7 +120,7 @@ impl<'w> KuboDaemon<'w> {
     }
 
     /// Returns the flatfs file that stores `block`.
-    pub fn file_of(&self, block: &cairnfs::types::Block) -> PathBuf {
+    pub fn file_of(&self, block: &cairnfs_base::types::Block) -> PathBuf {
         let found: Vec<_> = fs::read_dir(self.repo.join("blocks"))
             .unwrap()
             .map(|shard| shard.unwrap().path())

@@ -13,7 +13,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
 use axum::{Json, Router};
-use cairnfs::types::Cid;
+use cairnfs_base::types::Cid;
 use parking_lot::Mutex;
 use reqwest::Url;
 use serde_json::{Value, json};
@@ -217,7 +217,7 @@ impl Account {
 
         let mut root = root["Cid"]["/"].as_str().unwrap().to_owned();
         if behaviour.mangles {
-            root = cairnfs::types::cid::of_raw(&archive).to_string();
+            root = cairnfs_base::types::cid::of_raw(&archive).to_string();
         }
 
         let mut files = self.files.lock();

@@ -6,6 +6,14 @@
 //! Requests may use only the configured backup folders. The volume's owner (see [`is_owner`]) may
 //! also enter another path, which [`admit_folder`] then adds to the configuration.
 
+use cairnfs_archive::backup::create::Options;
+use cairnfs_archive::backup::repository::Encryption;
+use cairnfs_base::types::input::path::parse_path;
+use cairnfs_volume::protocol::operations::backup::{
+    AddBackupFolder, DescribeTarget, ExportBackup, TargetDescription, TargetName, TypedKey,
+};
+use cairnfs_volume::protocol::operations::files::ListFiles;
+use cairnfs_volume::protocol::operations::schedule::ListSchedules;
 use maud::html;
 
 use super::unlock::target_query;
@@ -16,14 +24,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode, usage};
-use crate::archive::backup::create::Options;
-use crate::archive::backup::repository::Encryption;
-use crate::protocol::operations::backup::{
-    AddBackupFolder, DescribeTarget, ExportBackup, TargetDescription, TargetName, TypedKey,
-};
-use crate::protocol::operations::files::ListFiles;
-use crate::protocol::operations::schedule::ListSchedules;
-use crate::types::input::path::parse_path;
 
 const FOLDER: Input = Input::new("folder", "Save to", "").example("/mnt/usb/backups").required();
 const PATH: Input = Input::new("path", "Folder to back up", "Leave empty for all files.");

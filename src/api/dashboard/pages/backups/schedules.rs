@@ -5,6 +5,12 @@
 //! The page lists the backup folders, the schedules and their recent runs. All its forms post to
 //! [`change`], which selects the action by the `do` field.
 
+use cairnfs_archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
+use cairnfs_volume::protocol::operations::backup::TargetName;
+use cairnfs_volume::protocol::operations::schedule::{
+    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, Schedules,
+    SetSchedule,
+};
 use maud::{Markup, html};
 
 use super::create::{Admit, admit_folder, is_owner, parse_recipient};
@@ -20,12 +26,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
-use crate::archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
-use crate::protocol::operations::backup::TargetName;
-use crate::protocol::operations::schedule::{
-    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, Schedules,
-    SetSchedule,
-};
 
 /// Number of runs in the history.
 const SHOWN_RUNS: usize = 50;

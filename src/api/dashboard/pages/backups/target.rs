@@ -4,6 +4,15 @@
 //! The query selects the target and one of three views: the list of backups, a directory in one
 //! backup, or the restore form. An encrypted target shows the unlock form until its key is given.
 
+use cairnfs_archive::backup::browse::ListedBackup;
+use cairnfs_archive::backup::create::Options;
+use cairnfs_archive::backup::repository::Encryption;
+use cairnfs_base::types::{grouped, path_in_url, printable_path};
+use cairnfs_volume::protocol::operations::backup::{
+    BackupChange, BackupDirectory, BrowseBackup, ChangeBackup, DownloadBackup, DrillBackup,
+    ExportBackup, ImportBackup, ListBackups, TargetName, VerifyBackups,
+};
+use cairnfs_volume::protocol::operations::past::SuggestDestination;
 use maud::{Markup, html};
 
 use super::unlock::{Target, folder_links, hidden_target_input, target_query, target_url};
@@ -21,15 +30,6 @@ use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::ProblemCode;
 use crate::api::extract::VolumePath;
-use crate::archive::backup::browse::ListedBackup;
-use crate::archive::backup::create::Options;
-use crate::archive::backup::repository::Encryption;
-use crate::protocol::operations::backup::{
-    BackupChange, BackupDirectory, BrowseBackup, ChangeBackup, DownloadBackup, DrillBackup,
-    ExportBackup, ImportBackup, ListBackups, TargetName, VerifyBackups,
-};
-use crate::protocol::operations::past::SuggestDestination;
-use crate::types::{grouped, path_in_url, printable_path};
 
 /// Number of names per page.
 const PAGE_SIZE: usize = 200;

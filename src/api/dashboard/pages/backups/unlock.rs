@@ -6,6 +6,11 @@
 
 use std::time::Instant;
 
+use cairnfs_archive::backup::repository::Encryption;
+use cairnfs_base::types::path_in_url;
+use cairnfs_volume::protocol::operations::backup::{
+    DescribeTarget, ListBackups, TargetDescription, TargetName, TypedKey,
+};
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
@@ -15,11 +20,6 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
-use crate::archive::backup::repository::Encryption;
-use crate::protocol::operations::backup::{
-    DescribeTarget, ListBackups, TargetDescription, TargetName, TypedKey,
-};
-use crate::types::path_in_url;
 
 const KEY_HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes \
                     after their last use.";

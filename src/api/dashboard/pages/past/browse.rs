@@ -5,6 +5,8 @@
 //! since been changed or deleted.
 
 use axum::response::IntoResponse;
+use cairnfs_base::types::{FileKind, path_in_url, printable_path};
+use cairnfs_volume::protocol::operations::past::{BrowsePast, Effect, PastEntry};
 use maud::{Markup, html};
 
 use super::entries::{entry_name, page_url, restore_link, size_cell, time_picker};
@@ -15,8 +17,6 @@ use crate::api::dashboard::pages::files::{components, listing_url, split_path};
 use crate::api::dashboard::response::FormResult;
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
-use crate::protocol::operations::past::{BrowsePast, Effect, PastEntry};
-use crate::types::{FileKind, path_in_url, printable_path};
 
 /// Number of entries per page.
 const PAGE_SIZE: u16 = 100;

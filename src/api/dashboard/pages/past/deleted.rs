@@ -3,6 +3,8 @@
 //! The list comes from the restore points, which are automatic earlier states of the volume. If
 //! they are turned off, the page also shows the trash.
 
+use cairnfs_base::types::{path_in_url, printable_path};
+use cairnfs_volume::protocol::operations::past::ListDeleted;
 use maud::html;
 
 use super::entries::deleted_table;
@@ -12,8 +14,6 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
-use crate::protocol::operations::past::ListDeleted;
-use crate::types::{path_in_url, printable_path};
 
 /// Number of paths that the page shows at first.
 const INITIAL_LIMIT: u16 = 50;

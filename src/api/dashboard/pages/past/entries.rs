@@ -3,6 +3,12 @@
 //!
 //! A parameter `at` holds the name of a restore point or a snapshot.
 
+use cairnfs_base::types::{FileKind, path_in_url, printable_path};
+use cairnfs_metadata::AUTOMATIC;
+use cairnfs_volume::protocol::operations::past::{
+    DeletedPath, Effect, ListDeleted, ListMoments, PastEntry,
+};
+use cairnfs_volume::protocol::operations::restore_points::Moment;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
@@ -11,10 +17,6 @@ use crate::api::dashboard::components::{
 };
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
-use crate::metadata::AUTOMATIC;
-use crate::protocol::operations::past::{DeletedPath, Effect, ListDeleted, ListMoments, PastEntry};
-use crate::protocol::operations::restore_points::Moment;
-use crate::types::{FileKind, path_in_url, printable_path};
 
 /// The number of restore points and snapshots that the time picker offers on each side of the
 /// selected one. It also offers up to this many that are spread evenly over the whole list.

@@ -4,6 +4,11 @@
 //! replaced before confirming. Restoring a copy to a new path overwrites nothing.
 
 use axum::response::Response;
+use cairnfs_base::types::{grouped, path_in_url, printable_path};
+use cairnfs_volume::protocol::operations::past::{
+    AffectedPaths, Effect, PreviewRestore, SuggestDestination,
+};
+use cairnfs_volume::protocol::operations::restore_points::RestorePath;
 use maud::{Markup, html};
 
 use crate::api::dashboard::action::Action;
@@ -15,11 +20,6 @@ use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::extract::VolumePath;
 use crate::api::jobs::{Job, JobState};
-use crate::protocol::operations::past::{
-    AffectedPaths, Effect, PreviewRestore, SuggestDestination,
-};
-use crate::protocol::operations::restore_points::RestorePath;
-use crate::types::{grouped, path_in_url, printable_path};
 
 pub(crate) const DESTINATION: Input = Input::new(
     "to",

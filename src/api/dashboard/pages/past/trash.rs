@@ -5,6 +5,11 @@
 
 use std::cmp::Reverse;
 
+use cairnfs_base::types::path_in_url;
+use cairnfs_volume::protocol::operations::gc::{
+    ListTrash, RestoreTrash, RestoreTrashPath, TrashEntry,
+};
+use cairnfs_volume::protocol::operations::past::SuggestDestination;
 use maud::{Markup, html};
 
 use super::restore::{DESTINATION, redirect_after_restore};
@@ -17,9 +22,6 @@ use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
-use crate::protocol::operations::gc::{ListTrash, RestoreTrash, RestoreTrashPath, TrashEntry};
-use crate::protocol::operations::past::SuggestDestination;
-use crate::types::path_in_url;
 
 const PAGE_SIZE: usize = 200;
 /// Maximum number of requests for one page. Each examines a bounded number of pins.

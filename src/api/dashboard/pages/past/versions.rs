@@ -3,6 +3,8 @@
 //! A restore point is an earlier state of the volume. The table appears on the page of a file, and
 //! on a page of its own, which also works for a path that no longer exists.
 
+use cairnfs_base::types::path_in_url;
+use cairnfs_volume::protocol::operations::restore_points::{ListVersions, Versions};
 use maud::{Markup, html};
 
 use super::restore;
@@ -14,8 +16,6 @@ use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
 use crate::api::extract::VolumePath;
-use crate::protocol::operations::restore_points::{ListVersions, Versions};
-use crate::types::path_in_url;
 
 const PATH: Input =
     Input::new("path", "File or folder", "It need not exist any more.").example("/thesis");

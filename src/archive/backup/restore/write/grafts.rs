@@ -6,16 +6,16 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
+use cairnfs_base::types::Cid;
 use rusqlite::Connection;
 
 use super::Writer;
-use crate::archive::backup::error::Result;
-use crate::archive::backup::reader::Reader;
-use crate::archive::backup::reader::blocks::OrderedBlocks;
-use crate::archive::backup::restore::graft::{Graft, GraftChange, GraftFailure, Grafter};
-use crate::archive::backup::restore::job::{Step, temporary_path};
-use crate::archive::destination::remove_if_present;
-use crate::types::Cid;
+use crate::backup::error::Result;
+use crate::backup::reader::Reader;
+use crate::backup::reader::blocks::OrderedBlocks;
+use crate::backup::restore::graft::{Graft, GraftChange, GraftFailure, Grafter};
+use crate::backup::restore::job::{Step, temporary_path};
+use crate::destination::remove_if_present;
 
 /// The maximum number of steps in one request to the volume.
 const BATCH_STEPS: usize = 256;

@@ -12,7 +12,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Response};
 use md5::{Digest, Md5};
 
-use crate::backends::kinds::object::error::{Cause, Failure};
+use crate::kinds::object::error::{Cause, Failure};
 
 const CRC32C: &str = "x-amz-checksum-crc32c";
 pub(crate) const CONTENT_MD5: &str = "content-md5";

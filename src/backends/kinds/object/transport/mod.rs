@@ -15,6 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::progress::{self, Transfer};
+use cairnfs_base::runtime::{TransferWindow, buffers};
+use cairnfs_base::types::error::Result;
 use futures_util::stream;
 use http::StatusCode;
 use http::request::Parts;
@@ -25,12 +28,9 @@ use reqwest::{Client, Method, Url};
 use self::checksums::{CONTENT_MD5, Checksums};
 use self::pool::{Connections, Pool};
 use super::error::{ARCHIVED, Cause, Failure};
-use crate::backends::http::client::TransportFailure;
-use crate::backends::notice::{Notices, Topic};
-use crate::backends::pacing::{Priority, admit_download, admit_request};
-use crate::runtime::progress::{self, Transfer};
-use crate::runtime::{TransferWindow, buffers};
-use crate::types::error::Result;
+use crate::http::client::TransportFailure;
+use crate::notice::{Notices, Topic};
+use crate::pacing::{Priority, admit_download, admit_request};
 
 /// The maximum number of attempts per request. If a server fails one attempt in 20, about one
 /// request in three million fails all five.

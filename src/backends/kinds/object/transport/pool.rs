@@ -8,14 +8,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
 
+use cairnfs_base::types::error::Result;
 use http::Uri;
 use parking_lot::Mutex;
 use reqwest::Client;
 
 use super::concurrency::Concurrency;
-use crate::backends::http::client;
-use crate::backends::http::send_queues::SendQueues;
-use crate::types::error::Result;
+use crate::http::client;
+use crate::http::send_queues::SendQueues;
 
 /// A client that is built at its first use, because loading the certificates takes time.
 type LazyClient = LazyLock<Option<Client>, Box<dyn FnOnce() -> Option<Client> + Send>>;

@@ -5,8 +5,8 @@ use data_encoding::BASE64;
 use http::HeaderMap;
 
 use super::header;
-use crate::backends::kinds::object::error::{Cause, Failure, element};
-use crate::backends::notice::{Notices, Topic};
+use crate::kinds::object::error::{Cause, Failure, element};
+use crate::notice::{Notices, Topic};
 
 /// Raises notices about the server `host`, based on the headers of its response to an upload.
 pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices) {

@@ -23,12 +23,12 @@ pub(super) use self::renewal::Renewal;
 pub(super) use self::transport::{Lock, LockingTransport};
 use self::transport::{SCRATCH_FOLDER, request_build_error, with_stall_timeout};
 use super::LOCK_PERIODS;
-use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::kinds::object::error::http_status::{
+use crate::error::{BackendError, ErrorKind, Result};
+use crate::kinds::object::error::http_status::{
     BAD_REQUEST, FORBIDDEN, METHOD_NOT_ALLOWED, NOT_FOUND, NOT_IMPLEMENTED,
 };
-use crate::backends::kinds::object::error::{Failure, explain, failure_of, status_of};
-use crate::backends::kinds::object_lock::{ObjectLock, Renewed, retain_until, unix_time};
+use crate::kinds::object::error::{Failure, explain, failure_of, status_of};
+use crate::kinds::object_lock::{ObjectLock, Renewed, retain_until, unix_time};
 
 /// The object that records the last complete renewal.
 const LAST_RENEWAL: &str = "tmp/lock-renewal";

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::BucketLock;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::object::{Extension, Space};
-use crate::backends::kinds::object_lock::{ObjectLock, Renewed};
-use crate::backends::notice::Topic;
-use crate::backends::pacing::{request_rate, with_request_rate};
+use crate::error::{BackendError, ErrorKind};
+use crate::kinds::object::{Extension, Space};
+use crate::kinds::object_lock::{ObjectLock, Renewed};
+use crate::notice::Topic;
+use crate::pacing::{request_rate, with_request_rate};
 
 /// The interval between checks for a due renewal. A failed renewal is repeated at the next check.
 const CHECK_INTERVAL: Duration = Duration::from_mins(30);

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use cairnfs_base::runtime::progress::unless_stalled;
 use http::header::{CONTENT_LENGTH, HOST};
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use opendal::raw::percent_encode_path;
@@ -16,13 +17,12 @@ use opendal::{
 use reqsign_aws_v4::{Credential, RequestSigner};
 use reqsign_core::{Context, OsEnv, Signer};
 
-use crate::backends::kinds::object::error::element;
-use crate::backends::kinds::object::transport::Transport;
-use crate::backends::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
-use crate::backends::kinds::object_lock::retain_until;
-use crate::backends::kinds::s3::credentials::Credentials;
-use crate::backends::marker::{MARKER, SECOND_MARKER};
-use crate::runtime::progress::unless_stalled;
+use crate::kinds::object::error::element;
+use crate::kinds::object::transport::Transport;
+use crate::kinds::object::transport::checksums::{CONTENT_MD5, set_md5};
+use crate::kinds::object_lock::retain_until;
+use crate::kinds::s3::credentials::Credentials;
+use crate::marker::{MARKER, SECOND_MARKER};
 
 /// How long a request may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_mins(2);
@@ -73,7 +73,7 @@ pub(crate) struct LockingTransport {
 }
 
 impl LockingTransport {
-    pub(in crate::backends::kinds::s3) fn new(
+    pub(in crate::kinds::s3) fn new(
         inner: Transport,
         credentials: Credentials,
         region: &str,

@@ -10,24 +10,22 @@ use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use super::{CachedHead, PackBackend, Refresh, index_error};
-use crate::backends::backend::{
-    Backend, Capabilities, Layout, ListPage, ObjectService, Presence, Usage,
-};
-use crate::backends::check;
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::journal::JournalStore;
-use crate::backends::layout::pack::index::BlockLocation;
-use crate::backends::layout::pack::label::BLOCK_MAX;
-use crate::backends::layout::pack::leaf_packs::LeafPacks;
-use crate::backends::layout::pack::name::{is_encoded, is_second};
-use crate::backends::layout::pack_layout::PackLayout;
-use crate::backends::layout::second_copies::SecondCopies;
-use crate::backends::leaves::Leaves;
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Capabilities, Layout, ListPage, ObjectService, Presence, Usage};
+use crate::check;
+use crate::error::{ErrorKind, Result};
+use crate::journal::JournalStore;
+use crate::layout::pack::index::BlockLocation;
+use crate::layout::pack::label::BLOCK_MAX;
+use crate::layout::pack::leaf_packs::LeafPacks;
+use crate::layout::pack::name::{is_encoded, is_second};
+use crate::layout::pack_layout::PackLayout;
+use crate::layout::second_copies::SecondCopies;
+use crate::leaves::Leaves;
 
 /// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
 const PACKED_CURSOR: char = 'p';

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::content::parse_node;
-use crate::types::{Block, Cid};
+use cairnfs_base::content::parse_node;
+use cairnfs_base::types::{Block, Cid};
 
 /// The blocks of one file in an upload, or of several files if they share a leaf. No link leads
 /// from one group to another, so each group can be stored on its own at any time.
 #[derive(Debug, Clone, Default)]
-pub(in crate::backends::layout::pack) struct FileBlocks {
+pub(in crate::layout::pack) struct FileBlocks {
     /// The CID and the length of each large leaf.
     pub leaves: Vec<(Cid, u64)>,
     /// The nodes and the small leaves, which follow the large ones in a pack.

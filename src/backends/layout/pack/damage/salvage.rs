@@ -6,13 +6,13 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use cairnfs_base::content::car::{V2_DATA_OFFSET, read_index};
+use cairnfs_base::runtime::progress;
 
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::car::{Sections, scan_sections};
-use crate::backends::layout::pack::label::{BLOCKS_MAX, lost};
-use crate::backends::layout::pack::store::PackStore;
-use crate::content::car::{V2_DATA_OFFSET, read_index};
-use crate::runtime::progress;
+use crate::error::{ErrorKind, Result};
+use crate::layout::pack::car::{Sections, scan_sections};
+use crate::layout::pack::label::{BLOCKS_MAX, lost};
+use crate::layout::pack::store::PackStore;
 
 /// A range of this size that cannot be read is not divided further.
 const SECTOR_BYTES: u64 = 4096;
@@ -25,7 +25,7 @@ const INDEX_BYTES_MAX: usize = BLOCKS_MAX * 80;
 
 /// Reads a range that is within a pack, with zeros in place of unreadable sectors. Returns `None`
 /// if the pack does not exist.
-pub(in crate::backends::layout::pack) async fn read_around_damage(
+pub(in crate::layout::pack) async fn read_around_damage(
     store: &dyn PackStore,
     name: &str,
     range: Range<u64>,
@@ -61,7 +61,7 @@ pub(in crate::backends::layout::pack) async fn read_around_damage(
 
 /// Returns the sections that the index at the end of a CAR lists, or `None` if it has no usable
 /// index. Unlike a sequential scan, this continues after a section whose length is damaged.
-pub(in crate::backends::layout::pack) fn sections_from_index(bytes: &[u8]) -> Option<Sections> {
+pub(in crate::layout::pack) fn sections_from_index(bytes: &[u8]) -> Option<Sections> {
     let (offsets, index_start) = find_index(bytes)?;
 
     // Each section ends where the next one starts.

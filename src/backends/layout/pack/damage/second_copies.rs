@@ -7,16 +7,16 @@
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::kind_named;
-use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, Refresh, index_error};
-use crate::backends::layout::pack::head::Positions;
-use crate::backends::layout::pack::index::{BlockLocation, Index};
-use crate::backends::layout::pack::label::NamedPack;
-use crate::backends::layout::pack::name::{as_second, is_second};
-use crate::backends::layout::second_copies::{Copies, ScrubStep, SecondCopies};
-use crate::types::{Block, Cid};
+use crate::error::{ErrorKind, Result};
+use crate::kind_named;
+use crate::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, Refresh, index_error};
+use crate::layout::pack::head::Positions;
+use crate::layout::pack::index::{BlockLocation, Index};
+use crate::layout::pack::label::NamedPack;
+use crate::layout::pack::name::{as_second, is_second};
+use crate::layout::second_copies::{Copies, ScrubStep, SecondCopies};
 
 /// A copy counts as damaged after this many bad reads, since one may fail in transit.
 const READ_ATTEMPTS: usize = 3;
@@ -64,7 +64,7 @@ where
 impl PackBackend {
     /// Returns whether this kind of backend has no fees of its own. A backend that charges for each
     /// write gets no extra copies, and relies on its provider's redundancy.
-    pub(in crate::backends::layout::pack) fn has_free_writes(&self) -> bool {
+    pub(in crate::layout::pack) fn has_free_writes(&self) -> bool {
         kind_named(self.kind).is_none_or(|kind| kind.fees.is_none())
     }
 

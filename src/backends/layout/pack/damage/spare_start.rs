@@ -8,16 +8,16 @@
 
 use bytes::Bytes;
 
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::backend::PackBackend;
-use crate::backends::layout::pack::name::{is_encoded, spare_name};
+use crate::error::{ErrorKind, Result};
+use crate::layout::pack::backend::PackBackend;
+use crate::layout::pack::name::{is_encoded, spare_name};
 
 /// A pack with at most this many blocks gets no spare start, because few files depend on it.
 const FEW_BLOCKS: usize = 20;
 
 impl PackBackend {
     /// Returns the name of the spare start that a pack may have.
-    pub(in crate::backends::layout::pack) fn spare_of(&self, pack: &str) -> Option<String> {
+    pub(in crate::layout::pack) fn spare_of(&self, pack: &str) -> Option<String> {
         // A count of zero means that the number of blocks is unknown: the index could not read the
         // pack, or the pack was retired before it was indexed.
         let has_few_blocks = (1..=FEW_BLOCKS).contains(&self.index.rows(pack));

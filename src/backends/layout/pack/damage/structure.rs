@@ -8,16 +8,17 @@
 
 use std::collections::HashSet;
 
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::backend::PackBackend;
-use crate::backends::layout::pack::format::PackFormat;
-use crate::backends::layout::pack::label::{Label, Row};
-use crate::backends::layout::pack::name::is_encoded;
-use crate::backends::layout::pack::refresh::StoredLabel;
-use crate::backends::layout::second_copies::ScrubStep;
-use crate::content::car::{V2_DATA_OFFSET, read_index, section_len};
-use crate::runtime::progress;
-use crate::types::error::ErrorCode;
+use cairnfs_base::content::car::{V2_DATA_OFFSET, read_index, section_len};
+use cairnfs_base::runtime::progress;
+use cairnfs_base::types::error::ErrorCode;
+
+use crate::error::{ErrorKind, Result};
+use crate::layout::pack::backend::PackBackend;
+use crate::layout::pack::format::PackFormat;
+use crate::layout::pack::label::{Label, Row};
+use crate::layout::pack::name::is_encoded;
+use crate::layout::pack::refresh::StoredLabel;
+use crate::layout::second_copies::ScrubStep;
 
 const PACKS_PER_STEP: usize = 16;
 

@@ -18,13 +18,12 @@ use std::sync::Arc;
 use age::secrecy::ExposeSecret;
 use age_core::format::{FileKey, Stanza};
 use bytes::Bytes;
+use cairnfs_base::runtime::buffers::Buffer;
+use cairnfs_base::types::error::{Result, damaged};
 use ring::{aead, hkdf};
 
-use crate::runtime::buffers::Buffer;
-use crate::types::error::{Result, damaged};
-
-pub(crate) type Recipient = Arc<dyn age::Recipient + Send + Sync>;
-pub(crate) type Identity = Arc<dyn age::Identity + Send + Sync>;
+pub type Recipient = Arc<dyn age::Recipient + Send + Sync>;
+pub type Identity = Arc<dyn age::Identity + Send + Sync>;
 
 /// Plaintext bytes per chunk.
 pub(super) const CHUNK: u64 = 64 << 10;
@@ -137,7 +136,7 @@ impl ChunkCipher {
 }
 
 /// The header and the key of one new file. Writing the file consumes it, so no key is used twice.
-pub(crate) struct NewFile {
+pub struct NewFile {
     /// The file up to its first chunk: the age header and the nonce.
     header: Vec<u8>,
     cipher: ChunkCipher,
@@ -235,7 +234,7 @@ impl NewFile {
 }
 
 /// The payload of an age file whose header has been authenticated.
-pub(crate) struct Payload {
+pub struct Payload {
     cipher: ChunkCipher,
     /// The stored range of the chunks.
     stored: Range<u64>,

@@ -10,7 +10,7 @@ const NONCE_BYTES: usize = 16;
 
 /// Reads an age file up to its first chunk: the header, and the payload's nonce. Returns `None` if
 /// the header does not end.
-pub(crate) fn read_header(input: impl BufRead) -> io::Result<Option<Vec<u8>>> {
+pub fn read_header(input: impl BufRead) -> io::Result<Option<Vec<u8>>> {
     let mut input = input.take(MAX_HEADER_BYTES as u64);
     let mut header = Vec::new();
     loop {
@@ -27,7 +27,7 @@ pub(crate) fn read_header(input: impl BufRead) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Writes an age file. Without [`Self::finish`], the file is truncated.
-pub(crate) struct Writer<W> {
+pub struct Writer<W> {
     out: W,
     cipher: ChunkCipher,
     /// A full chunk waits for the next byte, which shows that it is not the last.
@@ -75,7 +75,7 @@ impl<W: Write> Write for Writer<W> {
 }
 
 /// Reads an age file. It returns only authenticated bytes, and fails if the file is truncated.
-pub(crate) struct Reader<R> {
+pub struct Reader<R> {
     input: R,
     cipher: ChunkCipher,
     chunk: Cursor<Vec<u8>>,

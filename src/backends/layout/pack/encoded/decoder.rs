@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::runtime::buffers;
+use cairnfs_base::types::error::{Result, damaged};
 use quick_cache::sync::Cache;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -20,14 +22,12 @@ use uuid::Uuid;
 use super::age_payload::{CHUNK, Identity, OpenedSuffix, PREFIX_BYTES, Payload, STORED_CHUNK};
 use super::encoding::Encoding;
 use super::frames::{Frame, Table, with_checksum};
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::car;
-use crate::backends::layout::pack::damage::salvage::read_around_damage;
-use crate::backends::layout::pack::label::{DecodedPack, Label, Read, lost};
-use crate::backends::layout::pack::name::{key_of, spare_name};
-use crate::backends::layout::pack::store::PackStore;
-use crate::runtime::buffers;
-use crate::types::error::{Result, damaged};
+use crate::error::{BackendError, ErrorKind};
+use crate::layout::pack::car;
+use crate::layout::pack::damage::salvage::read_around_damage;
+use crate::layout::pack::label::{DecodedPack, Label, Read, lost};
+use crate::layout::pack::name::{key_of, spare_name};
+use crate::layout::pack::store::PackStore;
 
 /// Maximum number of cached frame tables. Each takes a few kilobytes.
 const CACHED_TABLES: usize = 512;
@@ -193,7 +193,7 @@ fn slice_content(content: &Bytes, base: u64, range: &Range<u64>) -> Bytes {
 /// An encoded pack on a store. Methods return `None` if it no longer exists, and `Corrupt` if the
 /// bytes that they need are damaged.
 #[derive(Clone, Copy)]
-pub(in crate::backends::layout::pack) struct EncodedPack<'p> {
+pub(in crate::layout::pack) struct EncodedPack<'p> {
     pub store: &'p dyn PackStore,
     pub encoding: &'p Encoding,
     pub tables: &'p TableCache,
@@ -219,7 +219,7 @@ struct CachedTable {
 }
 
 /// The frame tables that were read recently.
-pub(in crate::backends::layout::pack) struct TableCache {
+pub(in crate::layout::pack) struct TableCache {
     cache: Cache<TableKey, CachedTable>,
 }
 

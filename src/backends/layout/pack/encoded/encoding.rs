@@ -7,18 +7,18 @@ use std::io;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cairnfs_base::runtime::buffers::Buffer;
+use cairnfs_base::types::Timestamp;
+use cairnfs_base::types::error::{Result, damaged};
 use uuid::Uuid;
 
 use super::age_payload::{Identity, NewFile, Recipient};
 use super::frames;
-use crate::backends::backend::Backend;
-use crate::backends::error::BackendError;
-use crate::backends::layout::pack::car;
-use crate::backends::layout::pack::label::{Contents, NamedPack, Sealed};
-use crate::backends::layout::pack::name::{encoded_name, key_of};
-use crate::runtime::buffers::Buffer;
-use crate::types::Timestamp;
-use crate::types::error::{Result, damaged};
+use crate::backend::Backend;
+use crate::error::BackendError;
+use crate::layout::pack::car;
+use crate::layout::pack::label::{Contents, NamedPack, Sealed};
+use crate::layout::pack::name::{encoded_name, key_of};
 
 /// An encrypted pack's length is a multiple of at least this, apart from the age framing.
 const PADDING_STEP: usize = 4 << 10;
@@ -59,7 +59,7 @@ impl Encoding {
     }
 
     /// Encodes and names a CAR pack of distinct blocks.
-    pub(in crate::backends::layout::pack) fn seal(
+    pub(in crate::layout::pack) fn seal(
         &self,
         backend: Uuid,
         created: Timestamp,

@@ -15,15 +15,15 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Buf;
+use cairnfs_base::content::car::{put_section, section_len};
+use cairnfs_base::runtime::buffers::Buffer;
 use xxhash_rust::xxh3::xxh3_64;
 use zstd::bulk::Compressor;
 
-use crate::backends::layout::pack::car::Outline;
-use crate::backends::layout::pack::label::{BLOCKS_MAX, Contents, SizedCid};
-use crate::content::car::{put_section, section_len};
-use crate::runtime::buffers::Buffer;
+use crate::layout::pack::car::Outline;
+use crate::layout::pack::label::{BLOCKS_MAX, Contents, SizedCid};
 
-use crate::types::error::{Result, damaged};
+use cairnfs_base::types::error::{Result, damaged};
 
 const FRAME_MAGIC: u32 = 0xFD2F_B528;
 /// The frame header descriptor of an uncompressed frame (RFC 8878, section 3.1.1).

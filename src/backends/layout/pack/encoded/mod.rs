@@ -4,7 +4,7 @@
 //! The index holds offsets into the CAR, and the `decoder` maps them to stored ranges.
 
 pub(crate) mod age_payload;
-pub(crate) mod age_stream;
+pub mod age_stream;
 pub(super) mod decoder;
 pub(crate) mod encoding;
 pub(crate) mod frames;

@@ -6,16 +6,16 @@
 //! A block is always stored in its new pack before its old copy is deleted, and all progress is on
 //! the backend, so a conversion can be interrupted at any point.
 
+use cairnfs_base::types::{Block, Cid};
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use super::encoding::PackEncryption;
-use crate::backends::backend::Backend;
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::backend::PackBackend;
-use crate::backends::layout::pack::compact::STEP_TIME;
-use crate::backends::layout::pack::name::now;
-use crate::types::{Block, Cid};
+use crate::backend::Backend;
+use crate::error::{ErrorKind, Result};
+use crate::layout::pack::backend::PackBackend;
+use crate::layout::pack::compact::STEP_TIME;
+use crate::layout::pack::name::now;
 
 const LISTING_PAGE: usize = 512;
 const CONCURRENT_READS: usize = 16;
@@ -45,7 +45,7 @@ fn split_into_batches(blocks: &[(Cid, u64)], max_bytes: u64) -> Vec<&[(Cid, u64)
 
 impl PackBackend {
     /// Runs one step of compaction and conversion. Returns whether another would make progress.
-    pub(in crate::backends::layout::pack) async fn compact_encrypted(
+    pub(in crate::layout::pack) async fn compact_encrypted(
         &self,
         encryption: &dyn PackEncryption,
     ) -> Result<bool> {

@@ -12,7 +12,7 @@ use super::{Bitmap, Index};
 
 /// The total size of a pack's blocks and the size of its dead ones, before any compression.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::backends::layout::pack) struct PackBytes {
+pub(in crate::layout::pack) struct PackBytes {
     pub total: u64,
     pub dead: u64,
 }
@@ -24,7 +24,7 @@ struct PartlyDeadPack {
 }
 
 /// The packs that have dead blocks, with the parts of the index that hold their rows.
-pub(in crate::backends::layout::pack) struct DeadBlocks {
+pub(in crate::layout::pack) struct DeadBlocks {
     packs: HashMap<u32, PartlyDeadPack>,
     memtable: Vec<Entry>,
     runs: Vec<Arc<Run>>,
@@ -32,7 +32,7 @@ pub(in crate::backends::layout::pack) struct DeadBlocks {
 
 impl Index {
     /// Takes a snapshot from which the dead bytes can be counted without a lock.
-    pub(in crate::backends::layout::pack) fn dead_blocks(&self) -> DeadBlocks {
+    pub(in crate::layout::pack) fn dead_blocks(&self) -> DeadBlocks {
         let state = self.state.read();
         let mut packs = HashMap::new();
         for (name, dead) in &state.dead {

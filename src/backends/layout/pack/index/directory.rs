@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::runtime::progress::ReportingReader;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -15,8 +16,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 use uuid::Uuid;
 
-use crate::backends::layout::pack::unpacked;
-use crate::runtime::progress::ReportingReader;
+use crate::layout::pack::unpacked;
 
 const MANIFEST: &str = "packs.json";
 const LOCK: &str = "lock";
@@ -96,7 +96,7 @@ impl Directory {
 ///
 /// # Errors
 /// Fails if an index changes meanwhile. Its copy is then empty, and is rebuilt when it is opened.
-pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
+pub fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let source = entry?.path();
         let target = to.join(source.file_name().unwrap_or_default());

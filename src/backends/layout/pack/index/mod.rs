@@ -23,15 +23,16 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 use uuid::Uuid;
 
-pub(crate) use self::directory::copy_indexes;
+pub use self::directory::copy_indexes;
+use cairnfs_base::runtime::progress::reporting;
+use cairnfs_base::types::Cid;
+
 use self::directory::{Directory, Manifest};
 use self::object::{KeyedRow, PackRows};
 use self::runs::{Entry, Key, MergedRows, Run};
 use self::table::{IndexedPack, PackTable};
 use super::head::Positions;
 use super::label::Label;
-use crate::runtime::progress::reporting;
-use crate::types::Cid;
 
 /// Format version of the index directory.
 const FORMAT: u32 = 1;
@@ -520,9 +521,10 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
 mod tests {
     use std::fs::File;
 
+    use cairnfs_base::types::{Block, Timestamp};
+
     use super::*;
-    use crate::backends::layout::pack::format::PackFormat;
-    use crate::types::{Block, Timestamp};
+    use crate::layout::pack::format::PackFormat;
 
     fn block(n: u32) -> Block {
         Block::raw(n.to_le_bytes().repeat(1 + n as usize % 50).into())
@@ -530,7 +532,7 @@ mod tests {
 
     fn pack(index: &Index, name: &str, numbers: impl Iterator<Item = u32>) {
         let blocks: Vec<Block> = numbers.map(block).collect();
-        let contents = crate::backends::layout::pack::label::Contents::of(&blocks);
+        let contents = crate::layout::pack::label::Contents::of(&blocks);
         let sealed = PackFormat::Car.seal(Uuid::nil(), Timestamp::default(), &contents).unwrap();
         index.add(name, sealed.bytes.len() as u64, &sealed.label).unwrap();
     }

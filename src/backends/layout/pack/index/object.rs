@@ -9,11 +9,12 @@
 //!
 //! Numbers are little-endian. An object is one block, whose CID is recorded in the head.
 
+use cairnfs_base::types::Block;
+use cairnfs_base::types::error::{Result, damaged};
+
 use super::runs::Key;
-use crate::backends::layout::pack::label::BLOCKS_MAX;
-use crate::backends::layout::pack::name::is_pack;
-use crate::types::Block;
-use crate::types::error::{Result, damaged};
+use crate::layout::pack::label::BLOCKS_MAX;
+use crate::layout::pack::name::is_pack;
 
 const TITLE: &[u8] = b"cairn index 1\n";
 const ROW_BYTES: usize = Key::LEN + 2 * size_of::<u32>();
@@ -125,8 +126,9 @@ pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
 
 #[cfg(test)]
 mod tests {
+    use cairnfs_base::types::cid;
+
     use super::*;
-    use crate::types::cid;
 
     fn pack(number: u32, rows: u32) -> PackRows {
         let row = |n: u32| {

@@ -12,11 +12,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Buf;
+use cairnfs_base::runtime::progress::reporting;
+use cairnfs_base::types::hash::OTHER_256_BIT_CODES;
+use cairnfs_base::types::{Cid, cid};
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::runtime::progress::reporting;
-use crate::types::hash::OTHER_256_BIT_CODES;
-use crate::types::{Cid, cid};
 
 const PAGE_BYTES: usize = 4096;
 const CHECKSUM_BYTES: usize = size_of::<u64>();

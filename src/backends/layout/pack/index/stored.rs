@@ -9,17 +9,17 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cairnfs_base::runtime::progress;
 use futures_util::{StreamExt, stream};
 
 use super::export::{Membership, PackCount};
 use super::object::{self, PackRows};
-use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::backend::{PackBackend, index_error};
-use crate::backends::layout::pack::format::PackFormat;
-use crate::backends::layout::pack::head::{Head, IndexObject};
-use crate::backends::layout::pack::label::{DecodedPack, NamedPack};
-use crate::backends::layout::pack::name::{index_name, now};
-use crate::runtime::progress;
+use crate::error::{ErrorKind, Result};
+use crate::layout::pack::backend::{PackBackend, index_error};
+use crate::layout::pack::format::PackFormat;
+use crate::layout::pack::head::{Head, IndexObject};
+use crate::layout::pack::label::{DecodedPack, NamedPack};
+use crate::layout::pack::name::{index_name, now};
 
 /// The stored index is extended once this many packs are missing from it.
 const MIN_NEW_PACKS: u64 = 256;
@@ -121,7 +121,7 @@ impl PackBackend {
     }
 
     /// Indexes those of the `unknown` packs that the stored index has. They must be sorted by name.
-    pub(in crate::backends::layout::pack) async fn load_stored_index(
+    pub(in crate::layout::pack) async fn load_stored_index(
         &self,
         head: &Head,
         unknown: &[(Arc<str>, u64)],
@@ -157,12 +157,12 @@ impl PackBackend {
     }
 
     /// Returns whether [`Self::store_index`] has work to do.
-    pub(in crate::backends::layout::pack) fn is_stored_index_due(&self, head: &Head) -> bool {
+    pub(in crate::layout::pack) fn is_stored_index_due(&self, head: &Head) -> bool {
         !Plan::new(head, &self.index.membership(), self.encoding.outdated()).is_empty()
     }
 
     /// Takes one step towards a stored index that has every pack. Returns false if none was needed.
-    pub(in crate::backends::layout::pack) async fn store_index(&self) -> Result<bool> {
+    pub(in crate::layout::pack) async fn store_index(&self) -> Result<bool> {
         let current = self.refresh_head().await?;
         let membership = self.index.membership();
         // Another machine may have written an object for packs that were indexed from their labels.

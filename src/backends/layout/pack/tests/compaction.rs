@@ -1,7 +1,7 @@
 //! Compaction frees dead blocks, merges small packs, and keeps every live block.
 
 use super::*;
-use crate::backends::layout::pack::head::{Head, Positions};
+use crate::layout::pack::head::{Head, Positions};
 
 #[tokio::test]
 async fn compaction_ends_while_small_packs_keep_arriving() {
@@ -78,7 +78,7 @@ async fn concurrent_delete_repack_and_put_match_model() {
 }
 
 async fn check_against_model(form: PackFormat) {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let fixture = Fixture::of(form);

@@ -1,10 +1,11 @@
 //! Damage to one object stays local.
 
+use cairnfs_base::types::Block;
+
 use super::{FORMS, Fixture, block};
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::layout::pack::name::{is_pack, is_second};
-use crate::backends::layout::second_copies::SecondCopies;
-use crate::types::Block;
+use crate::backend::{Backend, Presence};
+use crate::layout::pack::name::{is_pack, is_second};
+use crate::layout::second_copies::SecondCopies;
 
 fn packs(fixture: &Fixture) -> Vec<String> {
     fixture.objects.lock().by_name.keys().filter(|name| is_pack(name)).cloned().collect()

@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Timestamp, cid};
 use uuid::Uuid;
 
-use crate::backends::layout::pack::format::PackFormat;
-use crate::backends::layout::pack::head::{Head, Positions, dead_name, decode_dead, encode_dead};
-use crate::backends::layout::pack::label::{Contents, Read};
-use crate::backends::layout::pack::name::{is_pack, pack_name};
-use crate::types::{Block, Timestamp, cid};
+use crate::layout::pack::format::PackFormat;
+use crate::layout::pack::head::{Head, Positions, dead_name, decode_dead, encode_dead};
+use crate::layout::pack::label::{Contents, Read};
+use crate::layout::pack::name::{is_pack, pack_name};
 
 /// Returns the contents of a golden file. With `CAIRN_WRITE_GOLDEN` set, a missing file is created;
 /// existing files are never replaced.
 fn read_golden(name: &str, encoded: &[u8]) -> Vec<u8> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden").join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/golden").join(name);
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
         std::fs::write(&path, encoded).unwrap();
     }

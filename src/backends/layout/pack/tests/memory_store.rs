@@ -10,10 +10,10 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::backends::MemoryBackend;
-use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::layout::pack::store::PackReader;
-use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
+use crate::MemoryBackend;
+use crate::error::{BackendError, ErrorKind};
+use crate::layout::pack::store::PackReader;
+use crate::layout::pack::{HeadState, PackStore, Tag, is_pack};
 
 /// Objects by name.
 #[derive(Clone, Default, PartialEq)]

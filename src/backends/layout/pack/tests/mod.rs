@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid, cid};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -26,11 +27,10 @@ use super::head::LISTS_MAX;
 use super::limits::Limits;
 use super::name::is_pack;
 use super::store::PackStore;
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::error::ErrorKind;
-use crate::backends::layout::pack_layout::PackLayout;
-use crate::backends::{MemoryBackend, conformance};
-use crate::types::{Block, Cid, cid};
+use crate::backend::{Backend, Presence};
+use crate::error::ErrorKind;
+use crate::layout::pack_layout::PackLayout;
+use crate::{MemoryBackend, conformance};
 
 /// Limits that pack blocks of up to 1 KiB into packs of 16 KiB.
 const SMALL: Limits =

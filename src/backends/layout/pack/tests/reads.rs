@@ -1,7 +1,7 @@
 //! Sequential and adjacent reads share requests, and an isolated read fetches only its block.
 
 use super::*;
-use crate::backends::layout::pack::coalesce::ReadCoalescer;
+use crate::layout::pack::coalesce::ReadCoalescer;
 
 #[tokio::test(start_paused = true)]
 async fn adjacent_leaves_share_requests() {

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
+use cairnfs_base::types::Block;
+
 use super::{Fixture, block};
-use crate::backends::backend::{Backend, Presence};
-use crate::backends::layout::pack::name::is_pack;
-use crate::backends::layout::pack_layout::PackLayout;
-use crate::types::Block;
+use crate::backend::{Backend, Presence};
+use crate::layout::pack::name::is_pack;
+use crate::layout::pack_layout::PackLayout;
 
 const PACKS: u64 = 50;
 const MS_PER_DAY: u64 = 86_400_000;

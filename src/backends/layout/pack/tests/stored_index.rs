@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use cairnfs_base::types::{Block, Cid};
 
 use super::{FORMS, Fixture, block, presence_flags};
-use crate::backends::backend::Backend;
-use crate::backends::layout::pack::backend::PackBackend;
-use crate::backends::layout::pack::name::{is_index, is_pack};
-use crate::backends::layout::pack_layout::PackLayout;
-use crate::types::{Block, Cid};
+use crate::backend::Backend;
+use crate::layout::pack::backend::PackBackend;
+use crate::layout::pack::name::{is_index, is_pack};
+use crate::layout::pack_layout::PackLayout;
 
 fn blocks(numbers: std::ops::Range<u64>) -> Vec<Block> {
     numbers.map(|n| block(n, 20)).collect()

@@ -1,9 +1,10 @@
 //! Tests where the root of a file of several leaves is stored.
 
+use cairnfs_base::content::{Profile, import_file};
+
 use super::*;
-use crate::backends::error::Result;
-use crate::backends::leaves::{Leaves, Source};
-use crate::content::{Profile, import_file};
+use crate::error::Result;
+use crate::leaves::{Leaves, Source};
 
 const MIB: usize = 1 << 20;
 

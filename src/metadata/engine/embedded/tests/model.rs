@@ -39,12 +39,12 @@ fn assert_same(reader: &dyn Reader, model: &Model, random: &mut fastrand::Rng) {
 
 #[test]
 fn snapshots_are_stable_across_flushes_and_reopens() {
-    let seed = crate::runtime::test_seed();
+    let seed = cairnfs_base::runtime::test_seed();
     println!("seed {seed}");
     let random = &mut fastrand::Rng::with_seed(seed);
     let dir = tempfile::tempdir().unwrap();
     let mut model = Model::new();
-    for session in 0..crate::runtime::test_size(3, 6) {
+    for session in 0..cairnfs_base::runtime::test_size(3, 6) {
         let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
         let mut snapshots = Vec::new();
         for step in 0..random.u32(100..700) {

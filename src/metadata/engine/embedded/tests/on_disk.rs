@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use super::*;
-use crate::metadata::tests::copy_folder;
+use crate::tests::copy_folder;
 
 const GOLDEN: &[u8] = include_bytes!("../../../../../tests/fixtures/golden/metadata-1.log");
 

@@ -6,9 +6,9 @@
 use std::path::Path;
 
 use super::{Replayed, VERSION, Wal, checksum, path_of};
-use crate::metadata::engine::embedded::errors::io_error;
-use crate::metadata::engine::row_buffer::rows_in;
-use crate::metadata::error::MetadataError;
+use crate::engine::embedded::errors::io_error;
+use crate::engine::row_buffer::rows_in;
+use crate::error::MetadataError;
 
 /// The number of kinds of step. The low bits of a step's first byte select its kind, and kind 1
 /// appends garbage.

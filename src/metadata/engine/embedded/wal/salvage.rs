@@ -3,14 +3,15 @@
 
 use std::path::Path;
 
+use cairnfs_base::runtime::if_exists;
+
 use super::{ANY_DURABLE_POSITION, list_file_starts, parse_record, path_of};
-use crate::metadata::engine::embedded::errors::io_error;
-use crate::metadata::error::Result;
-use crate::runtime::if_exists;
+use crate::engine::embedded::errors::io_error;
+use crate::error::Result;
 
 /// Visits each intact commit of the log in `dir`. `visit` receives the number of gaps in the log
 /// before the commit, and the commit's encoded rows.
-pub(in crate::metadata::engine::embedded) fn for_each_intact_commit(
+pub(in crate::engine::embedded) fn for_each_intact_commit(
     dir: &Path,
     visit: &mut dyn FnMut(usize, &[u8]) -> Result<()>,
 ) -> Result<()> {

@@ -1,7 +1,8 @@
 //! Tests of the backend table: snapshots, usage and cost accounting.
 
+use cairnfs_backends::ErrorKind;
+
 use super::*;
-use crate::backends::ErrorKind;
 
 #[test]
 fn monthly_usage_survives_restart_until_month_end() {

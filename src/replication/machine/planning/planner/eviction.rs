@@ -3,9 +3,10 @@
 //! The cache may hold the only intact data, so eviction needs replicas in enough failure domains
 //! that are readable and recently verified. A content that does not meet this is called *dirty*.
 
+use cairnfs_base::types::BackendId;
+
 use super::{ClassifiedCopies, Content, Dirty, KeptCopy, Moment};
-use crate::replication::machine::planning::locations::{DomainSet, Locations};
-use crate::types::BackendId;
+use crate::machine::planning::locations::{DomainSet, Locations};
 
 impl Content<'_> {
     /// Returns whether this content may be evicted from the local cache, given that the locations

@@ -4,9 +4,9 @@
 //! must hold every file, the copy off this machine, and backends that share the local store's disk.
 
 use super::PlanBuilder;
-use crate::replication::backend::status::BackendState;
-use crate::replication::machine::planning::job::Job;
-use crate::replication::machine::planning::placement::best_first;
+use crate::backend::status::BackendState;
+use crate::machine::planning::job::Job;
+use crate::machine::planning::placement::best_first;
 
 impl PlanBuilder<'_> {
     /// Copies to every backend that must hold all files, unless the policy excludes it. Nothing is

@@ -7,12 +7,13 @@
 //! A verification is *fresh* if it hashed every byte within [`Moment::proof_age`]. Locations are
 //! referred to by their index in the snapshot.
 
+use cairnfs_base::types::BackendId;
+
 use super::{ClassifiedCopies, Content, KeptCopy, Moment, Verdict, is_active, of_tier, plan};
-use crate::replication::backend::status::BackendState;
-use crate::replication::machine::planning::job::{Job, Plan};
-use crate::replication::machine::planning::locations::{Candidate, DomainSet};
-use crate::replication::machine::planning::placement::{Rank, Ranking};
-use crate::types::BackendId;
+use crate::backend::status::BackendState;
+use crate::machine::planning::job::{Job, Plan};
+use crate::machine::planning::locations::{Candidate, DomainSet};
+use crate::machine::planning::placement::{Rank, Ranking};
 
 /// A replica that could be released, with the criteria by which it is sorted.
 struct RankedCopy<'l> {

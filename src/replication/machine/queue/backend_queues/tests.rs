@@ -1,8 +1,9 @@
 //! Tests of the order and the bounds of the backend queues.
 
+use cairnfs_base::types::cid;
+
 use super::*;
-use crate::replication::machine::time::{plus, since};
-use crate::types::cid;
+use crate::machine::time::{plus, since};
 
 const NOW: Timestamp = Timestamp { seconds: 1_000_000, nanoseconds: 0 };
 
