@@ -56,8 +56,8 @@ fn rerun_when_code_changes() -> io::Result<()> {
         println!("cargo::rerun-if-changed={source}");
     }
 
-    // A release build of uncommitted code must name its commit once it has one.
-    if env::var("PROFILE").is_ok_and(|profile| profile == "release") {
+    // A user's build of uncommitted code must name its commit once it has one.
+    if env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_none() {
         let mut status = vec!["--no-optional-locks", "status", "--porcelain", "-uno", "--"];
         status.extend(sources.iter().map(String::as_str));
         if git(&status).is_some_and(|changes| !changes.is_empty()) {
