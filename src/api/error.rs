@@ -7,7 +7,7 @@
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use cairnfs_base::types::error::{Error, ErrorCode, Failure, PathError};
+use cairnfs_base::types::error::{Error, ErrorCode, PathError};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -157,12 +157,6 @@ fn general_failure(failure: Error) -> Problem {
     }
 }
 
-impl From<Failure> for Problem {
-    fn from(failure: Failure) -> Self {
-        Error::from(failure).into()
-    }
-}
-
 impl From<Error> for Problem {
     fn from(failure: Error) -> Self {
         let code = match failure.code {
@@ -216,7 +210,6 @@ mod tests {
     #[test]
     fn hint_does_not_turn_a_client_error_into_a_server_error() {
         let error = PathError::ReadOnly.at("heal on a follower").with_hint("run it elsewhere");
-        assert_eq!(Problem::from(Failure::from(error.clone())).status, 409);
         let problem = Problem::from(error);
         assert_eq!((problem.status, problem.hint.as_str()), (409, "run it elsewhere"));
     }

@@ -47,7 +47,7 @@ pub(super) fn write_all(
     loop {
         match chunks.blocking_recv() {
             Some(BodyEvent::Data(data)) => upload.write(&data)?,
-            Some(BodyEvent::End) => return Ok(upload.finish()?),
+            Some(BodyEvent::End) => return upload.finish(),
             None => return Err(truncated_body()),
         }
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use cairnfs_admin::files::access::authorize_traversal;
 use cairnfs_admin::files::upload::{ArchiveUpload, FileUpload, remove};
 use cairnfs_admin::{as_user, remote};
-use cairnfs_base::types::error::{Failure, PathError, Result, busy, failed};
+use cairnfs_base::types::error::{PathError, Result, busy, failed};
 use cairnfs_base::types::{Ino, printable_path};
 use cairnfs_metadata::EventKind;
 use cairnfs_replication::voting::await_backlog;
@@ -304,28 +304,23 @@ impl Handler for DaemonState {
         }
     }
 
-    fn upload(
-        &self,
-        path: &[u8],
-        expected: Expected,
-        access: &Access,
-    ) -> Result<Box<dyn Upload>, Failure> {
+    fn upload(&self, path: &[u8], expected: Expected, access: &Access) -> Result<Box<dyn Upload>> {
         let path = path.to_vec();
         let access = access.clone();
-        Ok(self.route_upload(UploadTarget { path, expected, access, is_archive: false })?)
+        self.route_upload(UploadTarget { path, expected, access, is_archive: false })
     }
 
-    fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
+    fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>> {
         let target = UploadTarget {
             path: path.to_vec(),
             expected: Expected::Nothing,
             access: Access::All,
             is_archive: true,
         };
-        Ok(self.route_upload(target)?)
+        self.route_upload(target)
     }
 
-    fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<(), Failure> {
+    fn remove(&self, path: &[u8], expected: &Expected, access: &Access) -> Result<()> {
         let expected = expected.clone();
         let access = access.clone();
         let target = UploadTarget { path: path.to_vec(), expected, access, is_archive: false };
@@ -335,7 +330,7 @@ impl Handler for DaemonState {
                 self.await_forwarded_change();
                 Ok(())
             }
-            None => Ok(self.remove_here(&target)?),
+            None => self.remove_here(&target),
         }
     }
 

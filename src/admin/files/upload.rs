@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
-use cairnfs_base::types::error::{ErrorCode, Failure, Result, busy, failed, not_found, usage};
+use cairnfs_base::types::error::{ErrorCode, Result, busy, failed, not_found, usage};
 use cairnfs_base::types::{FileKind, Name};
 use cairnfs_vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use cairnfs_volume::Volume;
@@ -228,11 +228,11 @@ impl ArchiveUpload {
 }
 
 impl Upload for ArchiveUpload {
-    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
-        Ok(self.file.write_all(data).map_err(failed)?)
+    fn write(&mut self, data: &[u8]) -> Result<()> {
+        self.file.write_all(data).map_err(failed)
     }
 
-    fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
+    fn finish(mut self: Box<Self>) -> Result<Written> {
         self.file.rewind().map_err(failed)?;
         let Self { volume, path, file } = *self;
         import(&volume, &path, file, Unpacking::Files, &mut |_| {}).map_err(|failure| {
@@ -243,12 +243,12 @@ impl Upload for ArchiveUpload {
             }
         })?;
         let is_new = true;
-        Ok(sync_and_describe(&volume, &path, is_new)?)
+        sync_and_describe(&volume, &path, is_new)
     }
 }
 
 impl Upload for FileUpload {
-    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+    fn write(&mut self, data: &[u8]) -> Result<()> {
         let handle = self.handle()?;
         self.volume
             .vfs
@@ -258,9 +258,9 @@ impl Upload for FileUpload {
         Ok(())
     }
 
-    fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
+    fn finish(mut self: Box<Self>) -> Result<Written> {
         let is_new = self.close_and_rename()?;
-        Ok(sync_and_describe(&self.volume, &self.path, is_new)?)
+        sync_and_describe(&self.volume, &self.path, is_new)
     }
 }
 

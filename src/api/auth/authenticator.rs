@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cairnfs_backends::node::auth::credentials::token_digest;
 use cairnfs_base::runtime::Clock;
-use cairnfs_base::types::error::{Failure, Result, failed};
+use cairnfs_base::types::error::{Result, failed};
 use cairnfs_base::types::{Secret, Timestamp, hex};
 use cairnfs_volume::protocol::auth::Role;
 use cairnfs_volume::settings::tokens::{Token, TokenFile};
@@ -99,8 +99,8 @@ impl Auth {
     ///
     /// # Errors
     /// Fails if the token file cannot be read.
-    pub fn tokens(&self) -> Result<Vec<Token>, Failure> {
-        Ok(self.tokens.all()?)
+    pub fn tokens(&self) -> Result<Vec<Token>> {
+        self.tokens.all()
     }
 
     /// Revokes a token and the sessions that were started with it.
@@ -108,8 +108,8 @@ impl Auth {
     /// # Errors
     /// Returns `NotFound` for an unknown name. Also fails if the token file cannot be read or
     /// written.
-    pub fn revoke(&self, name: &str) -> Result<(), Failure> {
-        Ok(self.tokens.remove(name)?)
+    pub fn revoke(&self, name: &str) -> Result<()> {
+        self.tokens.remove(name)
     }
 
     /// Returns the caller for the token with this digest, unless the token is unknown or expired.
@@ -126,15 +126,15 @@ impl Auth {
     ///
     /// # Errors
     /// Fails if the token file cannot be read.
-    pub fn of_token(&self, token: &str) -> Result<Option<Caller>, Failure> {
-        Ok(self.caller_for_digest(&token_digest(token))?)
+    pub fn of_token(&self, token: &str) -> Result<Option<Caller>> {
+        self.caller_for_digest(&token_digest(token))
     }
 
     /// Issues a single-use sign-in code for the volume's owner, valid for [`SIGN_IN`].
     ///
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
-    pub fn offer(&self) -> Result<Secret, Failure> {
+    pub fn offer(&self) -> Result<Secret> {
         let secret = generate_secret("once")?;
         let name = "the owner (cairn open)".to_owned();
         let owner = Caller { name, role: Role::Admin, user: None };
@@ -168,7 +168,7 @@ impl Auth {
     ///
     /// # Errors
     /// Fails if the token file cannot be read.
-    pub fn sign_in(&self, secret: &str) -> Result<Option<Secret>, Failure> {
+    pub fn sign_in(&self, secret: &str) -> Result<Option<Secret>> {
         let sha256 = token_digest(secret);
         let code_owner = self.sign_ins.lock().take(&sha256, self.clock.now());
         if let Some(caller) = code_owner {
@@ -183,11 +183,11 @@ impl Auth {
     ///
     /// # Errors
     /// Fails if the token file cannot be read.
-    pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
+    pub fn of_session(&self, session: &str) -> Result<Option<Caller>> {
         let entry = self.sessions.lock().find(&token_digest(session), self.clock.now());
         let Some(SessionOwner { caller, token }) = entry else { return Ok(None) };
         match token {
-            Some(token) => Ok(self.caller_for_digest(&token)?),
+            Some(token) => self.caller_for_digest(&token),
             None => Ok(Some(caller)),
         }
     }

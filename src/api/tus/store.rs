@@ -415,7 +415,7 @@ impl ActiveUpload<'_> {
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
             match self.data.read(&mut buffer).map_err(storage_error)? {
-                0 => return Ok(upload.finish()?),
+                0 => return upload.finish(),
                 len => upload.write(&buffer[..len])?,
             }
         }

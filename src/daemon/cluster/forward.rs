@@ -19,7 +19,7 @@ use super::node::Node;
 use super::peer::client::{Peer, PeerError};
 use super::peer::messages::{PeerRequest, Reply, Uploaded};
 pub(crate) use super::peer::messages::{Position, UploadTarget};
-use cairnfs_base::types::error::{Error, Failure, Result, busy, failed};
+use cairnfs_base::types::error::{Error, Result, busy, failed};
 use cairnfs_replication::Follower;
 use cairnfs_volume::Volume;
 use cairnfs_volume::protocol::handler::{Upload, Written};
@@ -259,11 +259,11 @@ impl ForwardedUpload {
 }
 
 impl Upload for ForwardedUpload {
-    fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
-        Ok(self.send(Chunk::Data(Bytes::copy_from_slice(data)))?)
+    fn write(&mut self, data: &[u8]) -> Result<()> {
+        self.send(Chunk::Data(Bytes::copy_from_slice(data)))
     }
 
-    fn finish(mut self: Box<Self>) -> Result<Written, Failure> {
+    fn finish(mut self: Box<Self>) -> Result<Written> {
         self.send(Chunk::End)?;
         let Uploaded { info, tag, is_new } = self.await_reply()?;
         (self.on_success)();

@@ -4,7 +4,7 @@
 //! An upload is too large for one message, so the handler returns an [`Upload`] that receives the
 //! data piece by piece.
 
-use cairnfs_base::types::error::{Error, Failure, Result, usage};
+use cairnfs_base::types::error::{Error, Result, usage};
 use cairnfs_base::types::printable_path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -43,13 +43,13 @@ pub trait Upload: Send {
     ///
     /// # Errors
     /// Fails if the disk is full or a quota is exceeded.
-    fn write(&mut self, data: &[u8]) -> Result<(), Failure>;
+    fn write(&mut self, data: &[u8]) -> Result<()>;
 
     /// Completes the upload and makes it visible at its path.
     ///
     /// # Errors
     /// `Busy` or `Changed` if the path changed during the upload. Also fails if the commit fails.
-    fn finish(self: Box<Self>) -> Result<Written, Failure>;
+    fn finish(self: Box<Self>) -> Result<Written>;
 }
 
 /// The result of a completed upload.
@@ -108,20 +108,15 @@ pub trait Handler: Send + Sync + 'static {
     /// # Errors
     /// `Denied` without permission; `Busy` if the target cannot be replaced; `Changed` if it does
     /// not match `expected`; `NotFound` if the parent directory is missing.
-    fn upload(
-        &self,
-        path: &[u8],
-        expected: Expected,
-        _: &Access,
-    ) -> Result<Box<dyn Upload>, Failure> {
-        Err(changes_unsupported(path, &expected).into())
+    fn upload(&self, path: &[u8], expected: Expected, _: &Access) -> Result<Box<dyn Upload>> {
+        Err(changes_unsupported(path, &expected))
     }
 
     /// Starts the upload of a CAR archive, to be imported at a path that does not exist.
     ///
     /// # Errors
     /// `Usage` if the path exists; `NotFound` if the parent directory is missing.
-    fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>, Failure> {
+    fn unpack(&self, path: &[u8]) -> Result<Box<dyn Upload>> {
         self.upload(path, Expected::Nothing, &Access::All)
     }
 
@@ -129,8 +124,8 @@ pub trait Handler: Send + Sync + 'static {
     ///
     /// # Errors
     /// The errors of [`Handler::upload`], and `Busy` if the directory is not empty.
-    fn remove(&self, path: &[u8], expected: &Expected, _: &Access) -> Result<(), Failure> {
-        Err(changes_unsupported(path, expected).into())
+    fn remove(&self, path: &[u8], expected: &Expected, _: &Access) -> Result<()> {
+        Err(changes_unsupported(path, expected))
     }
 
     /// Records an audit entry for a change requested over HTTP: the caller, the request and its

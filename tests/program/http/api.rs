@@ -51,7 +51,7 @@ fn is_route_of(template: &str, path: &str) -> bool {
 /// Returns `schema` and all schemas that it refers to or is composed of.
 fn parts_of<'d>(document: &'d Value, schema: &'d Value) -> Vec<&'d Value> {
     if let Some(reference) = schema["$ref"].as_str() {
-        return parts_of(document, document.pointer(&reference[1..]).expect(reference));
+        return parts_of(document, document.pointer(&reference[1..]).unwrap());
     }
 
     let mut parts = vec![schema];

@@ -1,8 +1,8 @@
-//! [`Failure`]: an error as the public API and the control socket carry it.
+//! [`Failure`]: an error as the public API returns it.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Error, ErrorCode, PathError};
+use super::{Error, ErrorCode};
 
 /// An error with a category and a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -27,14 +27,9 @@ impl From<Error> for Failure {
     }
 }
 
-/// An error travels between the nodes of a cluster as a code and a message, with no field for a
-/// [`PathError`], so the condition is recognised by the end of the message.
 impl From<Failure> for Error {
     fn from(Failure { code, message }: Failure) -> Self {
-        let error = Self::new(code, message);
-        let ends_message =
-            |condition: &PathError| error.message.ends_with(&format!(": {}", condition.as_str()));
-        Self { condition: PathError::ALL.into_iter().find(ends_message), ..error }
+        Self::new(code, message)
     }
 }
 

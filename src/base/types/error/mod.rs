@@ -5,6 +5,7 @@
 //! apart defines its own enum, which becomes the source.
 
 mod failure;
+mod wire;
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::failure::Failure;
+use self::wire::WireError;
 use super::macros::named_enum;
 
 /// Precedes the hint in an error's text.
@@ -77,7 +79,7 @@ impl PathError {
 
 /// An error with a kind, a message, and optionally a hint and a source.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
-#[serde(from = "Failure", into = "Failure")]
+#[serde(from = "WireError", into = "WireError")]
 pub struct Error {
     pub code: ErrorCode,
     /// Set if the error is one of the filesystem conditions in [`PathError`].
@@ -181,6 +183,8 @@ constructors!(failed: Failed, usage: Usage, not_found: NotFound, busy: Busy, dam
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -214,13 +218,22 @@ mod tests {
     }
 
     #[test]
-    fn wire_form_is_the_released_one_and_keeps_the_parts() {
+    fn wire_form_keeps_the_parts() {
         let error = PathError::QuotaExceeded.at("/a").with_hint("raise it");
         let wire = serde_json::to_value(&error).unwrap();
         let message = "/a: quota exceeded\nhint: raise it";
-        assert_eq!(wire, serde_json::json!({ "code": "failed", "message": message }));
+        let expected =
+            json!({ "code": "failed", "message": message, "condition": "quota exceeded" });
+        assert_eq!(wire, expected);
         let received: Error = serde_json::from_value(wire).unwrap();
         assert_eq!(received.condition, Some(PathError::QuotaExceeded));
         assert_eq!(received, error);
+    }
+
+    #[test]
+    fn condition_is_not_read_from_the_message() {
+        let wire = json!({ "code": "failed", "message": "cannot open /a: quota exceeded" });
+        let received: Error = serde_json::from_value(wire).unwrap();
+        assert_eq!(received.condition, None);
     }
 }
