@@ -56,7 +56,7 @@ const UNSAFE: &[&str] = &[
     // Calls close_range(2), which neither rustix nor nix wraps.
     "src/base/runtime/os/own_mount.rs",
     // Calls sync_file_range(2), which neither rustix nor nix wraps.
-    "src/base/runtime/writeback.rs",
+    "src/base/runtime/os/writeback.rs",
     // Calls the vector kernels after it has detected their instructions.
     "src/base/types/sha256/kernels.rs",
 ];

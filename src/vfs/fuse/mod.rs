@@ -13,7 +13,6 @@ mod filesystem;
 mod ioctl;
 mod listing;
 mod locks;
-mod owner_map;
 mod owners;
 mod pages;
 mod passthrough;
@@ -27,7 +26,7 @@ mod session;
 mod stuck;
 mod thread_pool;
 
-pub use self::owner_map::{FileOwner, OwnerMap};
+pub use self::owners::map::{FileOwner, OwnerMap};
 pub use self::rehearsal::rehearse_mount;
 pub use self::restrictions::{restrictions_of, with_restrictions};
 pub use self::root_mount::remount;

@@ -1,8 +1,10 @@
 //! Applies the volume's [`OwnerMap`] to the ids in requests and replies.
 
+pub(super) mod map;
+
 use fuser::{Owner, ReplyCreate};
 
-use super::owner_map::OwnerMap;
+use self::map::OwnerMap;
 use super::reply::send_created;
 use crate::interface::{Entry, OpenedEntry};
 

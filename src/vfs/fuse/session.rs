@@ -20,8 +20,8 @@ use rustix::mount::UnmountFlags;
 
 use super::busy_poll::BusyPoll;
 use super::filesystem::CairnFs;
-use super::owner_map::OwnerMap;
 use super::owners::Owners;
+use super::owners::map::OwnerMap;
 use super::pages::{FILE_START, StalePages, TO_FILE_END};
 use super::passthrough::Passthrough;
 use super::readdirplus::ReaddirplusHeuristic;

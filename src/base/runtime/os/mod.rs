@@ -20,3 +20,4 @@ pub mod own_mount;
 pub(super) mod program;
 pub(super) mod space_reserve;
 pub(super) mod user;
+pub(super) mod writeback;
