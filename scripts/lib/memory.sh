@@ -1,17 +1,10 @@
 # shellcheck shell=bash
-# Warns before a build that the machine's memory cannot hold.
+# Fits a build into the machine's memory.
 
-# The peak of scripts/quickstart and scripts/package, which is that of one compiler process.
-# shellcheck disable=SC2034
-PACKAGE_BUILD_MIB=5450
-# shellcheck disable=SC2034
-[ "${CAIRN_PROFILE:-}" != dist ] || PACKAGE_BUILD_MIB=8400
-# The peak of scripts/test, which compiles the library and its unit tests at the same time.
-# shellcheck disable=SC2034
-TEST_BUILD_MIB=11000
-# The peak of the larger of those two.
-# shellcheck disable=SC2034
-SERIAL_TEST_BUILD_MIB=6000
+# What one compiler process may need, for the largest crate.
+JOB_MIB=2000
+# The peak of link-time optimisation, which is one process.
+[ "${CAIRN_PROFILE:-}" != dist ] || JOB_MIB=8400
 
 # Prints the free memory and swap in MiB, or the limit of this process's cgroups if that is lower.
 usable_memory_mib() {
@@ -35,11 +28,19 @@ usable_memory_mib() {
     echo "$usable"
 }
 
-# warn_if_memory_is_short MIB [HINT]
-warn_if_memory_is_short() {
-    local usable
+# Runs no more compilers at once than the memory holds, and warns if it does not hold one.
+fit_build_to_memory() {
+    local usable jobs
     usable=$(usable_memory_mib)
-    [ "$usable" -lt "$1" ] || return 0
-    echo "warning: a full build needs about $1 MiB of memory, but only $usable MiB are available, so the compiler may be killed" >&2
-    echo "hint: close other programs, add swap, or ${2:-run scripts/package on a larger machine and install its result}" >&2
+    jobs=$((usable / JOB_MIB))
+
+    if [ "$jobs" = 0 ]; then
+        echo "warning: a full build needs about $JOB_MIB MiB of memory, but only $usable MiB are available, so the compiler may be killed" >&2
+        echo 'hint: close other programs, add swap, or run scripts/package on a larger machine and install its result' >&2
+        jobs=1
+    fi
+
+    if [ "$jobs" -lt "$(nproc)" ]; then
+        export CARGO_BUILD_JOBS=${CARGO_BUILD_JOBS:-$jobs}
+    fi
 }

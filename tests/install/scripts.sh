@@ -69,12 +69,22 @@ ends_with 'mount tests NOT run: /dev/fuse is missing'
 umount /dev/fuse
 
 echo 'a build on a small machine begins with a warning'
-printf 'MemAvailable: 2097152 kB\nSwapFree: 1048576 kB\n' >"$scratch/meminfo"
+printf 'MemAvailable: 1048576 kB\nSwapFree: 524288 kB\n' >"$scratch/meminfo"
 mount --bind "$scratch/meminfo" /proc/meminfo
 stub cargo 'exit 1'
 for script in test quickstart package; do
     exits_with 1 "scripts/$script"
-    grep -q 'only 3072 MiB' "$log"
+    grep -q 'only 1536 MiB' "$log"
+done
+
+echo 'no more compilers run than the memory holds'
+printf 'MemAvailable: 3145728 kB\nSwapFree: 0 kB\n' >"$scratch/meminfo"
+stub nproc 'echo 8'
+# shellcheck disable=SC2016
+stub cargo 'echo "jobs: $CARGO_BUILD_JOBS"; exit 1'
+for script in test quickstart package; do
+    exits_with 1 "scripts/$script"
+    grep -qx 'jobs: 1' "$log"
 done
 umount /proc/meminfo
 
