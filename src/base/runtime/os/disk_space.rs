@@ -1,5 +1,7 @@
 //! Disk space as seen by an unprivileged user.
 
+pub(crate) mod reserve;
+
 use std::os::fd::AsFd;
 use std::path::Path;
 

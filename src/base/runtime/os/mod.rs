@@ -18,6 +18,5 @@ pub(super) mod mounts;
 pub(super) mod open_files;
 pub mod own_mount;
 pub(super) mod program;
-pub(super) mod space_reserve;
 pub(super) mod user;
 pub(super) mod writeback;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use rustix::fs::FallocateFlags;
 
-use super::disk_space::DiskSpace;
+use super::DiskSpace;
 
 /// A file at `path` that reserves `bytes` of disk space.
 pub struct SpaceReserve {
