@@ -80,6 +80,8 @@ impl UnsavedChanges {
 struct WorkerState {
     mountpoint: Option<PathBuf>,
     last_sweep: Option<Instant>,
+    /// When a poll failed, until the retry is due.
+    failed_at: Option<Instant>,
     unsaved: UnsavedChanges,
     losses: LossCounter,
     /// Uploads the versions of files that held points need.
@@ -138,22 +140,27 @@ impl RestorePointKeeper {
 
         let activity = self.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
-        let mut state = WorkerState {
+        let mut state = self.initial_state(mountpoint);
+
+        Worker::new("cairn-points").every(schedule, move || {
+            if let Err(error) = self.poll(&mut state) {
+                tracing::warn!(%error, "cannot maintain the restore points; retrying");
+                state.failed_at.get_or_insert_with(Instant::now);
+            }
+            Next::Continue
+        })
+    }
+
+    fn initial_state(&self, mountpoint: Option<PathBuf>) -> WorkerState {
+        WorkerState {
             mountpoint,
             last_sweep: None,
+            failed_at: None,
             unsaved: UnsavedChanges::default(),
             losses: LossCounter::default(),
             held_copies: HeldCopies::new(&self.replicator),
             listed: self.namespace.points.list(),
-        };
-
-        Worker::new("cairn-points").every(schedule, move || match self.poll(&mut state) {
-            Ok(()) => Next::Continue,
-            Err(error) => {
-                tracing::warn!(%error, "cannot maintain the restore points; retrying");
-                Next::Backoff(RETRY_DELAY)
-            }
-        })
+        }
     }
 
     /// Creates, advances and removes the points that are due, and sweeps at intervals.
@@ -163,7 +170,14 @@ impl RestorePointKeeper {
             return Ok(());
         }
 
+        // A point that a request has begun blocks eviction and garbage collection, so it is
+        // finished even while the other work waits for its retry.
         let finished = vfs.finish_restore_point().map_err(failed);
+        state.failed_at.take_if(|time| time.elapsed() >= RETRY_DELAY);
+        if state.failed_at.is_some() {
+            return finished;
+        }
+
         let created = finished.and_then(|()| self.create_if_due(&vfs, &mut state.unsaved));
 
         // Removal frees space, so it runs even if the creation has failed.
@@ -379,5 +393,34 @@ impl RestorePointKeeper {
             vfs.finish_restore_point().map_err(failed)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairnfs_base::types::{Ino, Name};
+
+    use super::*;
+    use crate::{CreateOptions, VolumeMode};
+
+    #[test]
+    fn begun_point_is_finished_while_a_retry_is_awaited() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("volume");
+        Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
+        let volume = Volume::open(&dir, &VolumeMode::default()).unwrap();
+        let keeper = RestorePointKeeper::new(&volume);
+        let mut state = keeper.initial_state(None);
+        state.failed_at = Some(Instant::now());
+
+        volume.vfs.bursts().enable(Some(Duration::ZERO));
+        volume.write_file("file", b"data").unwrap();
+        volume.vfs.unlink(Ino::ROOT, &Name::new("file").unwrap()).unwrap();
+        assert!(volume.store.begin_collection().is_none(), "the removal has begun a point");
+
+        keeper.poll(&mut state).unwrap();
+        assert!(volume.store.begin_collection().is_some(), "the point still blocks eviction");
+        assert!(state.last_sweep.is_none(), "the other work has not waited");
+        volume.close().unwrap();
     }
 }
