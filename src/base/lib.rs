@@ -1,4 +1,4 @@
-//! What all layers of Cairn share. This crate knows nothing of volumes or backends.
+//! What all layers of Cairn share. It names volumes and backends, but never opens one.
 //!
 //! - [`types`] has the values that all layers pass around, such as [`Cid`](types::Cid) and
 //!   [`Block`](types::Block), and the general [`Error`](types::error::Error).

@@ -1,6 +1,6 @@
 //! The volume's metadata: inodes, directory entries, xattrs, content records with their replicas,
-//! the replication queue, and their Parquet checkpoints. File data, replica placement and caller
-//! permissions are handled by other layers.
+//! the replication queue, and their Parquet checkpoints. Other layers handle file data and place
+//! the replicas.
 //!
 //! - [`Engine`] is an ordered key-value store with snapshots and atomic, optimistic transactions.
 //!   [`EmbeddedEngine`] implements it on disk, and [`Database`] runs the transactions.

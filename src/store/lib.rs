@@ -10,9 +10,7 @@
 //!
 //! - [`LocalStore`] is the entry point. It locates blocks through a [`BlockIndex`] that the volume
 //!   supplies.
-//! - [`Staging`] holds the uncommitted data of one file, and [`Aside`] is a discarded staging file
-//!   that awaits removal.
-//! - [`Kept`] says whether a block that was fetched from a backend has been stored.
+//! - [`Staging`] holds the uncommitted data of one file.
 //! - [`Hold`] and [`CommitGuard`] protect blocks from garbage collection.
 //!
 //! # Invariants

@@ -33,6 +33,7 @@
 //! | `store.reserve` | disk space that is freed for deletions on a full disk |
 //! | `checkpoints/` | metadata checkpoints (Parquet) |
 //! | `events/` | event log (Parquet) |
+//! | `history.parquet` | history of the metrics |
 //! | `places/` | cached pack indexes of the backends |
 //! | `collect/` | state of garbage collection on the backends |
 //! | `spool/` | temporary files of imports and exports |
@@ -41,8 +42,11 @@
 //! | `follow/` | a follower's journal records |
 //! | `cluster/` | a cluster node's certificate and key, and the settings that it has received |
 //! | `schedules.json` | history of the scheduled runs |
+//! | `backup-log/` | the last backup and drill of each target, and its known damage |
+//! | `backup-cache/` | indexes of encrypted backup targets that this machine cannot read back |
 //! | `tokens.json` | digests of the API tokens |
 //! | `disabled.json` | schedules, hooks and tokens that a recovery has not enabled |
+//! | `folder.json` | the adopted folder, if any |
 //! | `adopting`, `left` | markers of `cairn adopt` and `cairn leave`, with the folder's path |
 //! | `move.db` | the files that either of them still has to move |
 //! | `hidden.json` | count of the files that the mount hides |
