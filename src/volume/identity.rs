@@ -114,17 +114,19 @@ impl Identity {
             );
             return Err(Error::new(ErrorCode::Failed, text).into());
         }
-        if header.format < OLDEST_FORMAT {
+
+        let identity: Self = serde_json::from_slice(&bytes).map_err(damaged)?;
+        if identity.format < OLDEST_FORMAT {
             let text = format!(
                 "{} has format {}, which predates the first release; open it once with cairn \
                  0.3.0, which upgrades it",
                 volume.display(),
-                header.format
+                identity.format
             );
             return Err(Error::new(ErrorCode::Failed, text).into());
         }
 
-        Ok(serde_json::from_slice(&bytes).map_err(damaged)?)
+        Ok(identity)
     }
 
     /// Upgrades the folder to the newest format. Call this with the volume lock held, before
