@@ -77,7 +77,7 @@ def extract(options: argparse.Namespace, work: Path) -> Table:
             write_small_files(tree, options.archive_files, 4096)
         with mounted(options, work, tree) as mount:
             root = run(options.cairn, "cid", mount).split()[0]
-            run(options.cairn, "export", mount, "-o", archive, "--car-version", "1")
+            run(options.cairn, "export", mount, "-o", archive, "--plain")
 
         steps: dict[str, list[Command]] = {
             "cairn": [[options.cairn, "car", "extract", archive, "--to", out]],
