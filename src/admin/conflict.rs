@@ -34,7 +34,7 @@ use cairnfs_volume::startup::{Intent, StartOptions};
 use cairnfs_volume::{Volume, record_event};
 
 use crate::operation::{Context, Operation, Registered, register};
-use crate::restore_points::other_tree::adopt_state;
+use crate::restore::other_tree::adopt_state;
 
 /// Holds the scratch volumes through which the other sides are mounted.
 const CHECKOUTS_FOLDER: &str = "browse";

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::operation::{Context, Registered};
 use super::{
     backend, backup, cache, checkpoint, conflict, files, fsck, gc, inventory, pin, policy, quota,
-    restore_points, schedule, settings, snapshot, sql, status, trash,
+    restore, schedule, settings, snapshot, sql, status, timeline, trash,
 };
 
 /// The table of each group of operations.
@@ -49,12 +49,9 @@ const GROUPS: &[&[Registered]] = &[
     policy::explain::OPERATIONS,
     policy::rules::OPERATIONS,
     quota::OPERATIONS,
-    restore_points::browse::OPERATIONS,
-    restore_points::deleted::OPERATIONS,
-    restore_points::diff::OPERATIONS,
-    restore_points::preview::OPERATIONS,
-    restore_points::restore::OPERATIONS,
-    restore_points::versions::OPERATIONS,
+    restore::OPERATIONS,
+    restore::export::OPERATIONS,
+    restore::preview::OPERATIONS,
     schedule::manage::OPERATIONS,
     settings::OPERATIONS,
     snapshot::OPERATIONS,
@@ -63,6 +60,11 @@ const GROUPS: &[&[Registered]] = &[
     status::history::OPERATIONS,
     status::report::OPERATIONS,
     status::stats::OPERATIONS,
+    timeline::browse::OPERATIONS,
+    timeline::deleted::OPERATIONS,
+    timeline::diff::OPERATIONS,
+    timeline::find::OPERATIONS,
+    timeline::versions::OPERATIONS,
     trash::list::OPERATIONS,
     trash::restore::OPERATIONS,
 ];

@@ -14,26 +14,23 @@ use std::ops::ControlFlow;
 use cairnfs_base::types::error::{Result, busy, damaged, failed, not_found, usage};
 use cairnfs_base::types::input::time::rfc3339_rounded_up;
 use cairnfs_base::types::{Ino, Name, Suggestion, printable};
-use cairnfs_metadata::{
-    EventKind, MetadataError, Restoration, RestorePoint, SnapshotNote, TreeCounts,
-};
+use cairnfs_metadata::{EventKind, MetadataError, RestorePoint, SnapshotNote, TreeCounts};
 use cairnfs_vfs::VfsError;
 use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
-use cairnfs_volume::protocol::operations::restore_points::{RestorePath, RestoredPath};
+use cairnfs_volume::protocol::operations::restore_points::RestoredPath;
 use cairnfs_volume::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
     RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
 };
-use cairnfs_volume::spool::Spool;
 use cairnfs_volume::workers::restore_points::RestorePointKeeper;
 use cairnfs_volume::{Volume, record_event};
 use rustix::io::Errno;
 
-use super::backup::transfer::{Created, create_atomically};
 use super::files::tree::each_file;
-use super::restore_points::restore::{report_lost_files, require_readable};
-use super::restore_points::sources::VolumeSources;
+use super::restore::earlier::Earlier;
+use super::restore::{Destination, restore};
+use super::timeline::open::Timeline;
 use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
@@ -299,42 +296,23 @@ impl Operation for RemoveSnapshot {
 
 impl Operation for RestoreSnapshot {
     fn run(self, context: Context<'_>) -> Result<RestoredTree> {
-        if find_point(context.volume, &self.name).is_some() {
-            let Self { name, path, to } = self;
-            let restored =
-                RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
-            return require_all_files(restored);
-        }
-
-        let Context { volume, mountpoint, progress, .. } = context;
+        let volume = context.volume;
         let text = self.name.as_str();
-        let root_ino = find_manual(volume, text)?.root;
+        if find_point(volume, text).is_none() {
+            find_manual(volume, text)?;
+        }
         let (names, display_path) = split_path(&self.path)?;
-        let source = names.iter().try_fold(root_ino, |parent, name| {
-            volume.namespace.lookup(parent, name).map(|dentry| dentry.ino)
-        });
-        let source = source
-            .map_err(|error| vfs_failure(error.into(), &format!("{display_path} in `{text}`")))?;
+        let (to, _) = split_path(&self.to)?;
 
-        let view = volume.namespace.views.now().map_err(failed)?;
-        let sources = VolumeSources::probing(volume);
-        let inode = view.inode(source).map_err(failed)?;
-        require_readable(volume, sources.clone(), source, &inode, &names)?;
-
-        let mut restoration = Restoration::limited_to(sources);
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let Created { output: counts, display_path: path } =
-            create_atomically(volume, mountpoint, &self.to, spool, |making, parent, name| {
-                let mut on_page = progress_reporter(volume, progress);
-                let copied =
-                    making.copy_from(&view, source, parent, name, &mut restoration, &mut on_page);
-                copied.map_err(|error| vfs_failure(error, "restore"))
-            })?;
-
-        let TreeCounts { files, directories, bytes } = counts;
-        let mut restored =
-            RestoredPath { path, files, directories, bytes, ..RestoredPath::default() };
-        report_lost_files(&view, source, &names, &restoration, &mut restored)?;
+        let restored = Timeline::without_backups(volume, |timeline| {
+            let missing = || {
+                vfs_failure(MetadataError::NotFound.into(), &format!("{display_path} in `{text}`"))
+            };
+            let state = timeline.in_volume.iter().find(|state| state.has_own_name(text));
+            let open = timeline.open(state.ok_or_else(missing)?)?;
+            let earlier = Earlier::find(open, &names)?.ok_or_else(missing)?;
+            restore(context, &earlier, &Destination::new_path(&to))
+        })?;
         require_all_files(restored)
     }
 }

@@ -3,6 +3,7 @@
 use cairnfs_base::content::ContentError;
 use cairnfs_base::content::car::CarError;
 use cairnfs_base::types::Cid;
+use cairnfs_base::types::error::{Error, ErrorCode};
 use cairnfs_metadata::MetadataError;
 
 use super::report::Report;
@@ -43,6 +44,12 @@ impl From<CarError> for ArchiveError {
 }
 
 impl ArchiveError {
+    /// Converts the error for the user, whose exit code says whether the archive is damaged.
+    pub fn into_user_error(self) -> Error {
+        let code = if self.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
+        Error::from_source(code, self)
+    }
+
     /// Returns whether the error means that the archive is damaged.
     #[must_use]
     pub fn is_damage(&self) -> bool {

@@ -4,7 +4,8 @@
 //! - [`Archive`] is a validated archive. Its [`ImportPlan`] describes what to create, and
 //!   [`Archive::load`] supplies the blocks.
 //! - [`backup`] writes, reads and restores incremental backups.
-//! - [`extract`] and a backup's restore write to a plain directory, both through `destination`.
+//! - [`copy`] copies the tree of an archive, a backup or a volume. [`extract`] and a backup's
+//!   restore use it.
 //!
 //! # Invariants
 //!
@@ -17,7 +18,7 @@
 
 pub mod backup;
 mod block_index;
-mod destination;
+pub mod copy;
 mod error;
 mod export;
 pub mod extract;
@@ -35,11 +36,9 @@ mod preamble;
 mod report;
 mod scan;
 mod tree;
-mod tree_path;
 
 #[cfg(any(test, fuzzing))]
 pub use self::backup::repository::fuzz::fuzz_backup_part;
-pub use self::destination::create_empty;
 pub use self::error::{ArchiveError, io_error};
 pub use self::export::export_measured;
 pub use self::export::{ExportReport, Soon, export, export_telling};

@@ -74,6 +74,7 @@ struct Attributes {
     /// Access, modification, change and birth times, in that order.
     times: [Timestamp; 4],
     size: u64,
+    is_hard_linked: bool,
     /// The CID of the inode's content, in binary form.
     content: Option<Vec<u8>>,
 }
@@ -87,7 +88,8 @@ impl Attributes {
         }
         let InodeRecord { kind, mode, uid, gid, rdev, size, .. } = *row;
         let content = row.content.map(|id| id.to_bytes());
-        Ok(Self { kind, mode: mode & 0o7777, uid, gid, rdev, times, size, content })
+        let is_hard_linked = kind != FileKind::Directory && row.nlink > 1;
+        Ok(Self { kind, mode: mode & 0o7777, uid, gid, rdev, times, size, is_hard_linked, content })
     }
 }
 
@@ -301,6 +303,7 @@ impl Lookup<'_> {
         node.mtime = Some(mtime);
         node.ctime = Some(ctime);
         node.btime = Some(btime);
+        node.is_hard_linked = row.is_hard_linked;
 
         let xattrs = self.xattrs.query_map([sql_key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let mut bytes = 0;

@@ -45,6 +45,8 @@ pub struct ImportNode {
     pub target: Vec<u8>,
     /// Extended attributes.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// Whether the node may have further names.
+    pub is_hard_linked: bool,
     /// Content of a regular file, or `None` if it is empty.
     pub content: Option<ImportContent>,
 }
@@ -63,6 +65,7 @@ impl ImportNode {
             btime: None,
             target: Vec::new(),
             xattrs: Vec::new(),
+            is_hard_linked: false,
             content: None,
         }
     }

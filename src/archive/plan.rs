@@ -65,7 +65,7 @@ impl Archive {
                     (parent_and_name, plan.nodes.len() - 1)
                 }
                 Step::Link { parent, name, node, .. } => (Some((parent, name)), node as usize),
-                Step::Filled { node, .. } | Step::Origin { node, .. } => (None, node as usize),
+                Step::Filled { node, .. } => (None, node as usize),
                 Step::Lost { reason, .. } => return Err(ArchiveError::Unusable(reason)),
             };
 

@@ -2,8 +2,7 @@
 //! grow with their number.
 //!
 //! [`Tree::walk`] turns the `UnixFS` nodes, and the metadata tables if the archive has them, into a
-//! series of [`Step`]s. An import executes these in a volume, and an extraction in a plain
-//! directory.
+//! series of [`Step`]s, which [`crate::copy::car`] passes on to the sink of an import or extraction.
 //!
 //! The *top* is the root of the resulting tree. An archive can have several roots. With a node's
 //! origin and a directory's block file, the volume can serve the same CIDs again. When salvaging a
@@ -28,7 +27,7 @@ use super::metadata_db::{CreatedNode, Lookup, MetadataDb};
 use super::node::{ImportContent, ImportNode};
 use super::origin::{self, DirectoryOrigin, FinishedDirectory};
 use super::scan::preambles::LeadingMetadata;
-use super::tree_path::TreePath;
+use crate::copy::path::TreePath;
 
 /// Longest target of a symbolic link (Linux `PATH_MAX`, its NUL not counted).
 const MAX_TARGET_BYTES: usize = 4095;
@@ -52,8 +51,14 @@ const PERMISSION_BITS: u32 = 0o7777;
 /// One step in creating a tree. Nodes are identified by the ids that the visitor returned.
 pub enum Step {
     /// Creates a node, with its parent directory and name unless it is the root. `dag` is the root
-    /// of a DAG without files, if the node is the CAR file of one.
-    Make { place: Option<(u64, Name)>, path: TreePath, node: ImportNode, dag: Option<Cid> },
+    /// of a DAG without files, if the node is the CAR file of one. A directory has no `origin` yet.
+    Make {
+        place: Option<(u64, Name)>,
+        path: TreePath,
+        node: ImportNode,
+        dag: Option<Cid>,
+        origin: Option<Origin>,
+    },
     /// Adds a hard link to the existing `node`, which was created from `original`.
     Link {
         parent: u64,
@@ -65,10 +70,15 @@ pub enum Step {
     },
     /// Reports an entry that is left out because the archive is damaged.
     Lost { path: TreePath, reason: String },
-    /// A directory has all of its entries, so its times can be set.
-    Filled { node: u64, atime: Option<Timestamp>, mtime: Option<Timestamp> },
-    /// Records a node's original CID, and for a directory the block file of its own nodes.
-    Origin { node: u64, origin: Origin, blocks: Option<ImportContent> },
+    /// A directory has all of its entries, so its times can be set. If it keeps its CID, `origin`
+    /// has that, and the block file of its own nodes.
+    Filled {
+        node: u64,
+        path: TreePath,
+        atime: Option<Timestamp>,
+        mtime: Option<Timestamp>,
+        origin: Option<(Origin, Option<ImportContent>)>,
+    },
 }
 
 impl Step {
@@ -322,7 +332,8 @@ impl Walk<'_, '_, '_> {
 
         let place = Some((parent, name));
         let node = private_directory();
-        let directory = self.emit(Step::Make { place, path: path.clone(), node, dag: None })?;
+        let directory =
+            self.emit(Step::Make { place, path: path.clone(), node, dag: None, origin: None })?;
         self.create_roots(directory, &path, orphans)
     }
 
@@ -335,7 +346,13 @@ impl Walk<'_, '_, '_> {
         }
 
         let path = TreePath::default();
-        let top = self.emit(Step::Make { place: None, path: path.clone(), node, dag: None })?;
+        let top = self.emit(Step::Make {
+            place: None,
+            path: path.clone(),
+            node,
+            dag: None,
+            origin: None,
+        })?;
         self.create_roots(top, &path, roots)?;
         Ok(top)
     }
@@ -369,8 +386,13 @@ impl Walk<'_, '_, '_> {
             // The root is lost, but the orphans still need a directory to go into.
             Err(error) if !self.archive.orphans().is_empty() && self.can_skip(&error) => {
                 let node = private_directory();
-                let top =
-                    self.emit(Step::Make { place: None, path: path.clone(), node, dag: None })?;
+                let top = self.emit(Step::Make {
+                    place: None,
+                    path: path.clone(),
+                    node,
+                    dag: None,
+                    origin: None,
+                })?;
                 return self.skip(path, error).map(|()| Some(top));
             }
             decoded => decoded?,
@@ -412,13 +434,9 @@ impl Walk<'_, '_, '_> {
         let atime = node.atime;
         let mtime = node.mtime;
         let dag = self.car_root(&node, cid);
-        let node =
-            self.emit(Step::Make { place: parent_and_name, path: path.clone(), node, dag })?;
-        if let Some(origin) = origin
-            && self.sink.is_some()
-        {
-            self.emit(Step::Origin { node, origin, blocks: None })?;
-        }
+        let origin = origin.filter(|_| self.sink.is_some());
+        let make = Step::Make { place: parent_and_name, path: path.clone(), node, dag, origin };
+        let node = self.emit(make)?;
 
         if let Some(metadata_rows) = &mut self.metadata_rows
             && let Some(ino) = ino
@@ -486,12 +504,16 @@ impl Walk<'_, '_, '_> {
 
         self.create_special_files(dir, is_damaged)?;
         let keeps_its_cid = !is_damaged && !listing.is_incomplete;
+        let mut kept_origin = None;
         if keeps_its_cid && let Some(sink) = &mut self.sink {
             let FinishedDirectory { origin, blocks } =
                 listing.origin.finish(archive, &dir.cid, sink)?;
-            self.emit(Step::Origin { node: dir.node, origin, blocks })?;
+            kept_origin = Some((origin, blocks));
         }
-        self.emit(Step::Filled { node: dir.node, atime: dir.atime, mtime: dir.mtime }).map(drop)
+
+        let PendingDirectory { node, atime, mtime, .. } = *dir;
+        let path = dir.path.clone();
+        self.emit(Step::Filled { node, path, atime, mtime, origin: kept_origin }).map(drop)
     }
 
     /// Returns the name of an entry. Fails if it is invalid, or if its hash is among the
@@ -613,7 +635,8 @@ impl Walk<'_, '_, '_> {
                 }
                 (None, Some(node)) => {
                     let place = Some((parent, name));
-                    let node = (self.visit)(Step::Make { place, path, node, dag: None })?;
+                    let node =
+                        (self.visit)(Step::Make { place, path, node, dag: None, origin: None })?;
                     metadata_rows.set_created_node(ino, &CreatedNode { node, cid: None })?;
                 }
                 _ if is_damaged => {

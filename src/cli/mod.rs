@@ -28,14 +28,14 @@ mod publish;
 mod query;
 mod queue;
 mod quota;
-mod restore_outside;
-mod restore_points;
+mod restore;
 mod schedule;
 mod serve;
 mod snapshot;
 mod status;
 mod sync;
 mod table;
+mod timeline;
 mod verbs;
 mod volume;
 

@@ -237,11 +237,13 @@ pub(super) enum Verb {
         verb: ScheduleVerb,
     },
     /// List the earlier versions of a file or directory.
-    Versions(super::restore_points::Versions),
+    Versions(super::timeline::Versions),
+    /// Search the names of all files, including deleted ones and those in backups.
+    Find(super::timeline::Find),
     /// List the files that changed between two times.
-    Diff(super::restore_points::Diff),
+    Diff(super::timeline::Diff),
     /// Bring back a file or directory as it was at an earlier time.
-    Restore(super::restore_points::Restore),
+    Restore(super::restore::Restore),
     /// Export a file or directory to a CAR archive.
     Export(super::car::export::ExportArguments),
     /// Import CAR archives atomically to a new path.
@@ -458,9 +460,10 @@ fn dispatch(
         Verb::Quota { verb } => super::quota::quota(verb, output),
         Verb::Backup { verb } => super::backup::command::backup(verb, output),
         Verb::Schedule { verb } => super::schedule::schedule(verb, output),
-        Verb::Versions(request) => super::restore_points::versions(request, output),
-        Verb::Diff(request) => super::restore_points::diff(request, output),
-        Verb::Restore(request) => super::restore_points::restore(request, output),
+        Verb::Versions(request) => super::timeline::versions(request, output),
+        Verb::Find(request) => super::timeline::find(request, output),
+        Verb::Diff(request) => super::timeline::diff(request, output),
+        Verb::Restore(request) => super::restore::restore(request, output),
         Verb::Export(arguments) => super::car::export::export(arguments, output),
         Verb::Import(arguments) => super::car::import::import(arguments, output),
         Verb::Publish(request) => super::publish::publish(&request, output),

@@ -104,6 +104,7 @@ pub(crate) const CACHE: &[u8] = b"Fcache";
 pub(crate) const CHECKPOINT: &[u8] = b"Fcheckpoint";
 pub(crate) const UNCHANGED_SINCE: &[u8] = b"Funchanged";
 pub(crate) const MOUNTED_SECONDS: &[u8] = b"Fmounted";
+pub(crate) const SEQUENCE: &[u8] = b"Fsequence";
 pub(crate) const POLICIES: &[u8] = b"Fpolicies";
 pub(crate) const COVERED: &[u8] = b"Fcovered";
 

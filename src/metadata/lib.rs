@@ -78,7 +78,6 @@ pub use self::journal::chain::Chain;
 pub use self::journal::chains::{Chains, StagedChain};
 pub use self::journal::tracker::JournalCover;
 pub use self::namespace::checks::Checks;
-pub use self::namespace::compare::{Compared, Comparison, Pair, TreeNode};
 pub use self::namespace::directory::DirectoryPage;
 pub use self::namespace::directory::Tree;
 pub use self::namespace::entries::Entries;
@@ -113,8 +112,10 @@ pub use self::records::{
 pub use self::restore_points::browse::Views;
 pub use self::restore_points::browsing::RESTORE_POINTS_FOLDER;
 pub use self::restore_points::census::FileCounts;
+pub use self::restore_points::changes::Changes;
 pub use self::restore_points::deltas::{DeltaRows, MAX_DELTA_CHAIN, VersionDelta};
 pub use self::restore_points::manage::RestorePoints;
 pub use self::restore_points::needed::Need;
 pub use self::restore_points::records::{AUTOMATIC, PointKind, Points, RestorePoint, WholeMark};
+pub use self::restore_points::sequence::Sequences;
 pub use self::restore_points::sources::{Availability, Sources};

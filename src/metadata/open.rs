@@ -47,6 +47,7 @@ use super::restore_points::census::PointCensus;
 use super::restore_points::deltas::DeltaRows;
 use super::restore_points::manage::RestorePoints;
 use super::restore_points::needed::NeededContents;
+use super::restore_points::sequence::Sequences;
 use super::restore_points::sweep::Versions;
 use super::restore_points::whole::WholeRows;
 
@@ -78,6 +79,7 @@ pub struct Namespace {
     pub quota: Arc<QuotaManager>,
     pub quota_meter: Arc<QuotaMeter>,
     pub points: Arc<RestorePoints>,
+    pub sequences: Arc<Sequences>,
     pub deltas: Arc<DeltaRows>,
     pub versions: Arc<Versions>,
     pub whole: Arc<WholeRows>,
@@ -171,6 +173,7 @@ impl Namespace {
             fallbacks: Fallbacks::new(&db),
             clients: ClientRows::new(&db),
             facts: VolumeFacts::new(&db),
+            sequences: Sequences::new(&db),
             events,
             versions,
             deltas,

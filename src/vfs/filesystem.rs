@@ -223,6 +223,17 @@ impl Vfs {
         self.syncs.sync_with(ino, &before_metadata, progress)
     }
 
+    /// Returns the files that are open for writing, here or on a node that forwards its writes.
+    pub fn files_open_for_writing(&self) -> Vec<Ino> {
+        self.shared.handles.written_inodes()
+    }
+
+    /// Returns the files that may have data which the metadata does not show yet.
+    pub fn files_with_uncommitted_data(&self) -> Vec<Ino> {
+        let nodes = self.shared.nodes.all();
+        nodes.iter().filter(|node| node.may_be_dirty()).map(|node| node.ino).collect()
+    }
+
     /// Returns the number of open file handles.
     pub fn open_handles(&self) -> u64 {
         self.shared.handles.count()

@@ -154,6 +154,12 @@ impl HandleTable {
         self.open.read().len() as u64
     }
 
+    /// Returns the inode of each handle that is open for writing.
+    pub(crate) fn written_inodes(&self) -> Vec<Ino> {
+        let open = self.open.read();
+        open.values().filter(|handle| handle.options.write).map(|handle| handle.node.ino).collect()
+    }
+
     /// Returns whether any inode that `matches` has an open handle.
     pub(crate) fn is_any_open(&self, matches: impl Fn(&Ino) -> bool) -> bool {
         self.open.read().values().any(|handle| matches(&handle.node.ino))

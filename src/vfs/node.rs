@@ -100,7 +100,7 @@ impl Node {
     }
 
     /// Returns whether the file is dirty. One that is locked for writing counts as dirty.
-    fn may_be_dirty(&self) -> bool {
+    pub(crate) fn may_be_dirty(&self) -> bool {
         self.state.try_read().is_none_or(|state| state.is_dirty())
     }
 

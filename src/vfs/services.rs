@@ -7,11 +7,12 @@ use std::collections::HashSet;
 use std::io;
 
 use cairnfs_base::content::Link;
+use cairnfs_base::runtime::SavedAttributes;
 use cairnfs_base::runtime::Shutdown;
 use cairnfs_base::types::{Cid, Ino, Name, Timestamp, WideCid};
 use cairnfs_metadata::{
     Chain, Checks, EntryName, InodeFlags, InodeRecord, PointKind, RenameMode, RestorePoint,
-    Sources, TreeNode, TreeView,
+    Sources, TreeView,
 };
 use cairnfs_replication::{Policy, SavedPatches, TreeReader, WriteResult};
 
@@ -46,14 +47,14 @@ impl Vfs {
     /// Removes the permissions of a directory that its earlier state `old` does not grant, so that
     /// nobody gains access during a restore. Returns whether the mode has changed.
     #[doc(hidden)]
-    pub fn restrict_directory_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
+    pub fn restrict_directory_to(&self, ino: Ino, old: &SavedAttributes) -> Result<bool> {
         self.attributes.restrict_to(ino, old)
     }
 
-    /// Gives a directory the attributes of `old`, except for its flags.
+    /// Gives a directory the attributes `old`, which lack its flags, and the policy `rule`.
     #[doc(hidden)]
-    pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
-        self.attributes.restore_attributes(ino, old)
+    pub fn restore_attributes(&self, ino: Ino, old: &SavedAttributes, rule: &str) -> Result<()> {
+        self.attributes.restore_attributes(ino, old, rule)
     }
 
     /// Removes a file or an empty directory without a request from the kernel.
@@ -226,6 +227,18 @@ impl Vfs {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<()> {
         self.deltas.rebuild_for_restore(view, top, sources, is_cancelled)
+    }
+
+    /// Like [`Self::rebuild_deltas_for_restore`], but changes no metadata. The blocks can be read
+    /// for as long as the caller has a hold on the store.
+    pub fn rebuild_deltas_for_reading(
+        &self,
+        view: &TreeView<'_>,
+        top: Ino,
+        sources: &dyn Sources,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<()> {
+        self.deltas.rebuild_readable(view, top, sources, is_cancelled).map(drop)
     }
 }
 

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use cairnfs_archive::copy::directory::sparse::SparseWriter;
 use cairnfs_base::runtime::{Writeback, in_parallel};
 use cairnfs_base::types::Ino;
 use cairnfs_vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
@@ -15,8 +16,6 @@ use rustix::io::Errno;
 
 /// The unit of a copy, which is also the smallest hole that a volume records.
 const CHUNK_BYTES: u64 = 1 << 20;
-const PAGE_BYTES: usize = 4096;
-static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 /// The result of a search for data that finds none. It lies beyond the end of every file.
 const NO_MORE_DATA: u64 = u64::MAX;
 
@@ -52,20 +51,6 @@ fn read_plain<'b>(file: &File, offset: u64, buffer: &'b mut [u8]) -> io::Result<
         }
     }
     Ok(&buffer[..len])
-}
-
-/// Writes `data` at `offset`, but skips each page of zeros, which leaves a hole.
-fn write_sparse(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
-    // The index in `data` after the last page of zeros. Nothing from there on is written yet.
-    let mut run_start = 0;
-    for (index, page) in data.chunks(PAGE_BYTES).enumerate() {
-        if *page == ZEROS[..page.len()] {
-            let page_start = index * PAGE_BYTES;
-            file.write_all_at(&data[run_start..page_start], offset + run_start as u64)?;
-            run_start = page_start + page.len();
-        }
-    }
-    file.write_all_at(&data[run_start..], offset + run_start as u64)
 }
 
 /// Calls `visit` with the offset of each chunk that `next` finds below `size`. Like
@@ -162,11 +147,10 @@ impl<'v> VolumeFile<'v> {
     /// holes that are smaller than a chunk.
     pub fn copy_to(&self, plain: &File, on_copied: &mut dyn FnMut(u64)) -> io::Result<()> {
         let mut buffer = self.buffer();
-        let mut writeback = Writeback::default();
+        let mut writer = SparseWriter::default();
         let copy = |offset| {
             let data = self.read(offset, &mut buffer)?;
-            write_sparse(plain, offset, data)?;
-            writeback.wrote(plain, offset, data.len());
+            writer.write(plain, offset, data)?;
             on_copied(data.len() as u64);
             Ok(true)
         };

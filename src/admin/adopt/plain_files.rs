@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use cairnfs_archive::create_empty;
+use cairnfs_archive::copy::directory::create_empty;
 use cairnfs_base::runtime::Directory;
 use cairnfs_base::types::{FileKind, Ino};
 use cairnfs_vfs::Vfs;

@@ -7,10 +7,10 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::browse::catalog::Catalog;
 use cairnfs_archive::backup::create::plaintext::PlannedTarget;
-use cairnfs_archive::backup::create::{Created, Source, create};
+use cairnfs_archive::backup::create::{Created, Frozen, Source, check_excludes, create};
 use cairnfs_archive::backup::error::BackupError;
-use cairnfs_archive::backup::patterns::Patterns;
 use cairnfs_archive::backup::repository::{Access, Repository};
 use cairnfs_archive::io_error;
 use cairnfs_backends::EncryptionChoice;
@@ -30,8 +30,8 @@ use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CreateBackup>()];
 
-/// The folder in the volume directory that caches the indexes of encrypted targets whose private
-/// key is not on this machine, and which therefore cannot be read back.
+/// The folder in the volume directory that has the catalog of each target. It also caches the
+/// indexes of encrypted targets whose private key is not on this machine.
 const CACHE_FOLDER: &str = "backup-cache";
 
 impl Operation for CreateBackup {
@@ -70,7 +70,9 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let backend = request.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
     job.refuse_own_directory(&request.target)?;
     // Reject an invalid pattern before the target is created.
-    Patterns::parse(request.options.exclude.iter().map(String::as_str))?;
+    let view = volume.namespace.views.now().map_err(failed)?;
+    check_excludes(&view, top, &request.options.exclude)?;
+    drop(view);
 
     // A directory without backups is either a new target, or one whose disk is not mounted.
     let log = BackupLog::of(&volume.dir);
@@ -82,15 +84,18 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     test_lock(&request.target)?;
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
     log.note_target(&request.target);
-    let cache = index_cache_path(volume, &request.target)?;
+    let cache = cache_path(volume, &request.target)?;
+    let catalog = open_catalog(volume, &request.target)?;
 
     // Hold off garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
     // A cut is a consistent view of the tree that includes the writes to files that are still open.
     let freeze = || {
+        let sequence = volume.namespace.sequences.issue(volume.clock.now())?;
         let cut = volume.vfs.cut_to_save(top);
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
-        Ok((cut.view, cut.time))
+        let first_new_inode = volume.namespace.db.numbers_from();
+        Ok(Frozen { view: cut.view, time: cut.time, sequence, first_new_inode })
     };
 
     let replicator = &volume.replicator;
@@ -109,6 +114,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         top,
         backend,
         cache: &cache,
+        catalog: &catalog,
         freeze: &freeze,
         load: &mut |id| replicator.fetch(id).map_err(|error| io_error(&error)),
         prefetch: &prefetch,
@@ -118,6 +124,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         job.run("the backup", |progress| create(&target, source, &request.options, progress))?;
     // A run that finds no change writes nothing, so that an unused disk can sleep.
     if !created.unchanged {
+        log.remember_target(&request.target);
         log.note_backup(&BackupRecord {
             time: rfc3339(volume.clock.now()),
             id: created.id.clone(),
@@ -136,10 +143,15 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
 }
 
 /// Returns the path of a target's index cache, and creates the folder that holds it.
-fn index_cache_path(volume: &Volume, target: &Location) -> Result<PathBuf> {
+fn cache_path(volume: &Volume, target: &Location) -> Result<PathBuf> {
     let caches = volume.dir.join(CACHE_FOLDER);
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&caches).map_err(failed)?;
     Ok(caches.join(hex(&cid::sha256(target.to_string().as_bytes())[..16])))
+}
+
+/// Opens the volume's record of the backups in `target`.
+pub(crate) fn open_catalog(volume: &Volume, target: &Location) -> Result<Catalog> {
+    Ok(Catalog::open(&cache_path(volume, target)?.with_extension("catalog"))?)
 }
 
 /// Renews the Object Lock of a target after a backup. Returns the time until which it is locked

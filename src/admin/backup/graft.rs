@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 
 use cairnfs_archive::backup::error::{BackupError, catch_damage};
-use cairnfs_archive::backup::restore::graft::{Graft, GraftChange, GraftFailure};
+use cairnfs_archive::copy::directory::graft::{Graft, GraftChange, GraftFailure};
 use cairnfs_archive::{Allowance, Interruptible};
 use cairnfs_base::content::ContentError;
 use cairnfs_base::types::error::{Result, failed, usage};

@@ -1,6 +1,6 @@
 //! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
-//! drill (a trial restore), the disk of each directory target, the damage that was found in a
-//! target, and the targets whose object locks the volume renews.
+//! drill (a trial restore), the targets that have its backups, the disk of each directory target,
+//! the damage that was found in a target, and the targets whose object locks the volume renews.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 const LAST_BACKUP_FILE: &str = "backup.json";
 const LAST_DRILL_FILE: &str = "drill.json";
+const USED_TARGET_PREFIX: &str = "used-";
 
 /// The folder of a volume's backup log, which has one small file for each record.
 pub struct BackupLog {
@@ -26,6 +27,12 @@ pub struct BackupLog {
 /// Returns the name of the record that holds the mountpoint of a directory target's disk.
 fn target_record_name(target: &Path) -> String {
     format!("target-{}", hex(&cid::sha256(target.as_os_str().as_bytes())[..16]))
+}
+
+/// Returns the name of the record that `target` has backups of the volume.
+fn used_target_name(target: &Location) -> String {
+    let digest = cid::sha256(target.to_string().as_bytes());
+    format!("{USED_TARGET_PREFIX}{}.json", hex(&digest[..16]))
 }
 
 impl BackupLog {
@@ -101,6 +108,24 @@ impl BackupLog {
 
     pub fn note_drill(&self, record: &BackupRecord) {
         self.write_record(LAST_DRILL_FILE, record);
+    }
+
+    /// Records that `target` has a backup of the volume.
+    pub(crate) fn remember_target(&self, target: &Location) {
+        let name = used_target_name(target);
+        if self.read_record(&name).as_ref() != Some(target) {
+            self.write_record(&name, target);
+        }
+    }
+
+    /// Forgets a target that is gone for good. Returns whether it was known.
+    pub fn forget_target(&self, target: &Location) -> Result<bool> {
+        Ok(if_exists(self.remove(&used_target_name(target))).map_err(failed)?.is_some())
+    }
+
+    /// Returns the targets to which the volume has made backups.
+    pub(crate) fn used_targets(&self) -> Vec<Location> {
+        self.records(USED_TARGET_PREFIX).into_iter().map(|(_, target)| target).collect()
     }
 
     /// Remembers where the disk of a directory target is mounted.

@@ -15,7 +15,7 @@ pub mod locks;
 pub mod log;
 pub(crate) mod publication;
 pub(crate) mod remote;
+pub(crate) mod sink;
 pub mod target;
 pub(crate) mod transfer;
-pub(crate) mod tree_copy;
 mod unreadable;

@@ -6,13 +6,15 @@
 
 use std::io::Write;
 
-use cairnfs_archive::backup::browse::download::Download;
+use cairnfs_archive::backup::browse::tree::{BackupTree, TargetReader};
 use cairnfs_archive::backup::browse::{Browser, ListedBackups};
 use cairnfs_archive::backup::check::{Verified, verify};
 use cairnfs_archive::backup::create::Created;
 use cairnfs_archive::backup::prune::{Pruned, Pruning, prune};
 use cairnfs_archive::backup::repository::Repository;
-use cairnfs_archive::backup::restore::{Restored, drill};
+use cairnfs_archive::backup::restore::drill;
+use cairnfs_archive::copy::directory::Restored;
+use cairnfs_archive::copy::tar::Download;
 use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::input::time::rfc3339;
 use cairnfs_base::types::{FileKind, printable_path};
@@ -120,19 +122,20 @@ fn download(
     mut out: impl Write,
 ) -> Result<()> {
     let manifest = target.select(request.at.as_deref())?;
-    let mut browser = Browser::open(target)?;
-    let top = browser.find(&manifest, &request.path)?;
-    if !request.as_tar && top.kind != FileKind::File {
+    let reader = TargetReader::open(target)?;
+    let tree = BackupTree::new(&reader, &manifest)?;
+    let source = tree.subtree(&request.path)?;
+    if !request.as_tar && source.top.kind != FileKind::File {
         return Err(usage(format!("/{} is not a regular file", printable_path(&request.path))));
     }
 
     let name = request.path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
     job.run("the download", |progress| {
-        let download = Download::new(&mut browser, &mut out, progress)?;
+        let download = Download::new(&reader, &mut out, progress)?;
         if request.as_tar {
-            download.tar(name.unwrap_or(manifest.id.as_bytes()), top)
+            download.tar(name.unwrap_or(manifest.id.as_bytes()), &source)
         } else {
-            download.file(&top)
+            download.file(&source.top)
         }
     })
 }

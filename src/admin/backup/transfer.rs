@@ -16,7 +16,7 @@ use cairnfs_archive::pieces::write::{check_piece_size, write_pieces};
 use cairnfs_archive::{self as archive, ArchiveError, ExportReport, MetadataEncoder, Preamble};
 use cairnfs_base::content::{DirectoryEntry, Link, Profile, build_directory};
 use cairnfs_base::runtime::{Streamed, failpoint};
-use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::error::{Error, Result, damaged, failed, not_found, usage};
 use cairnfs_base::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid, printable_path};
 use cairnfs_metadata::{Change, DIRECTORY_PROFILE, DentryRecord, MetadataError, TreeView};
 use cairnfs_vfs::{Cut, HIDDEN, Making};
@@ -48,7 +48,7 @@ const PINS_PER_DIRECTORY: usize = 10_000;
 
 /// Returns the path in `/proc` of a client's file descriptor, which disappears when the client
 /// exits. It may be opened because the control socket admits only the daemon's own user.
-pub(super) fn client_path(pid: i32, fd: i32) -> PathBuf {
+pub(crate) fn client_path(pid: i32, fd: i32) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/fd/{fd}"))
 }
 
@@ -61,11 +61,6 @@ pub(crate) fn client_output(pid: i32, fd: i32) -> Result<File> {
 /// Takes a cut of the tree at `ino`. All blocks of the cut stay readable while it exists.
 pub(super) fn take_cut<'v>(volume: &'v Volume, ino: Ino, display_path: &str) -> Result<Cut<'v>> {
     volume.vfs.cut_to_save(ino).map_err(|error| vfs_failure(error, display_path))
-}
-
-pub(super) fn archive_error(error: ArchiveError) -> Error {
-    let code = if error.is_damage() { ErrorCode::Damaged } else { ErrorCode::Failed };
-    Error::from_source(code, error)
 }
 
 /// The DAGs that go into an archive.
@@ -92,7 +87,7 @@ impl Contents {
             contents.roots.push(metadata.root.into());
         } else {
             let preamble = Preamble { tree: root.narrow(), metadata: metadata.root };
-            let block = preamble.encode().map_err(archive_error)?;
+            let block = preamble.encode().map_err(ArchiveError::into_user_error)?;
             contents.preamble = Some(block.cid);
             blocks.push(block);
         }
@@ -288,7 +283,7 @@ impl Operation for ExportPieces {
             &mut report_progress,
         );
 
-        let pieces = result.map_err(archive_error)?.pieces;
+        let pieces = result.map_err(ArchiveError::into_user_error)?.pieces;
         Ok(ExportedPieces {
             path,
             cid: root.to_string(),
@@ -365,7 +360,7 @@ pub(super) fn write_archive(
     )
     .map_err(|error| match error {
         ArchiveError::Io(error) if failed_block.is_none() => cannot_write(error),
-        other => archive_error(other),
+        other => other.into_user_error(),
     })?;
     out.flush().map_err(cannot_write)?;
 
@@ -411,8 +406,8 @@ fn encode_metadata(
     unreadable: &HashSet<Ino>,
 ) -> Result<Metadata> {
     let spool = Spool::new(&volume.dir).map_err(failed)?;
-    let mut encoder = MetadataEncoder::new(spool.path()).map_err(archive_error)?;
-    let mut push = |row| encoder.push(&row).map_err(archive_error);
+    let mut encoder = MetadataEncoder::new(spool.path()).map_err(ArchiveError::into_user_error)?;
+    let mut push = |row| encoder.push(&row).map_err(ArchiveError::into_user_error);
     let mut rules = 0;
     let mut visited = HashSet::new();
     let mut stack = vec![top];
@@ -450,7 +445,7 @@ fn encode_metadata(
         push(Change::Inode(ino, Some(inode)))?;
     }
 
-    let (root, blocks) = encoder.finish().map_err(archive_error)?;
+    let (root, blocks) = encoder.finish().map_err(ArchiveError::into_user_error)?;
     Ok(Metadata { root, blocks, rules })
 }
 

@@ -22,7 +22,7 @@ use self::holdings::Holdings;
 use super::backup::interruption::Interruption;
 use super::backup::transfer::client_output;
 use super::operation::{Context, Operation, Registered, register};
-use super::restore_points::select::State;
+use super::timeline::select::select_in_volume;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<WriteInventory>()];
 
@@ -203,7 +203,8 @@ impl Lister<'_> {
 impl Operation for WriteInventory {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<SavedTable> {
         let (names, display_path) = split_path(&self.path)?;
-        let state = self.at.as_deref().map(|at| State::select(volume, at)).transpose()?;
+        let state =
+            self.at.as_deref().map(|at| select_in_volume(volume, &names, Some(at))).transpose()?;
         let state = state.filter(|state| !state.is_current());
         let interruption = Interruption::of_client(volume, client);
 
@@ -225,7 +226,7 @@ impl Operation for WriteInventory {
         };
 
         let rows = if let Some(state) = &state {
-            let (view, top) = state.open(volume, &names)?;
+            let (view, top) = state.view_of(volume, &names)?;
             let catalog = volume.namespace.views.now().map_err(failed)?;
             let Some(top) = top else {
                 let at = printable(&state.name);

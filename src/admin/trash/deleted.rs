@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use cairnfs_base::types::{Cid, FileKind, Ino, Name, printable_path};
-use cairnfs_metadata::checkpoint::{Rows, Table, read_delta, read_table};
+use cairnfs_metadata::checkpoint::{Rows, Table, read_delta_of, read_table};
 use cairnfs_metadata::{Change, InodeRecord, MetadataError, Namespace, TreeView};
 use cairnfs_volume::Volume;
 
@@ -151,7 +151,7 @@ fn search_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
     let mut remaining_roots = roots.clone();
     let mut inodes = Vec::new();
     let mut times = HashMap::new();
-    let mut rows = rows_of(&checkpoints, Table::Inodes);
+    let mut rows = rows_with(&checkpoints, Table::Inodes, vec![Table::Inodes, Table::Contents]);
     while !remaining_roots.is_empty()
         && let Some(row) = rows.next()
     {
@@ -269,6 +269,57 @@ pub(super) fn deleted_along(
     Ok(deleted)
 }
 
+/// Returns each content that the checkpoints know of the files whose last path `is_wanted`, at most
+/// `limit`. `has_wanted_name` is a quicker test of the last name.
+pub(super) fn former_files(
+    volume: &Volume,
+    has_wanted_name: &dyn Fn(&Name) -> bool,
+    is_wanted: &dyn Fn(&[Name]) -> bool,
+    limit: usize,
+) -> Vec<(Ino, DeletedFile)> {
+    let checkpoints = checkpoints_newest_first(&volume.dir.join("checkpoints"));
+
+    // Rows come newest first, so each inode gets its last name.
+    let mut visited = HashSet::new();
+    let mut entries = HashMap::new();
+    let mut named_files = Vec::new();
+    for row in rows_of(&checkpoints, Table::Dentries) {
+        let Change::Dentry(parent, name, Some(entry)) = row else { continue };
+        if !visited.insert(entry.ino) {
+            continue;
+        }
+
+        if entry.kind == FileKind::File && named_files.len() < limit && has_wanted_name(&name) {
+            named_files.push(entry.ino);
+        } else if entry.kind != FileKind::Directory || entries.len() >= MAX_DIRECTORIES + limit {
+            continue;
+        }
+        entries.insert(entry.ino, FormerEntry { parent, name });
+    }
+
+    let mut paths = HashMap::new();
+    for ino in named_files {
+        let PartialPath { names, is_rooted } = path_of(&entries, ino);
+        if is_rooted && is_wanted(&names) {
+            paths.insert(ino, names);
+        }
+    }
+
+    let mut seen = HashSet::new();
+    let mut files = Vec::new();
+    let searched = if paths.is_empty() { &[] } else { checkpoints.as_slice() };
+    for row in rows_of(searched, Table::Inodes) {
+        if let Change::Inode(ino, Some(inode)) = row
+            && let Some(names) = paths.get(&ino)
+            && files.len() < limit
+            && seen.insert((names, inode.content))
+        {
+            files.push((ino, DeletedFile { names: names.clone(), is_rooted: true, inode }));
+        }
+    }
+    files
+}
+
 /// Returns the inodes at or below `top` in the restore point `point` that have been deleted since,
 /// with their whole paths. Stops after more than `limit` paths.
 pub(super) fn deleted_since(
@@ -326,14 +377,24 @@ fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
     files.into_iter().rev().take(MAX_CHECKPOINT_FILES).map(|(_, path)| path).collect()
 }
 
-/// Returns the rows of `checkpoints` that may belong to `table`. The checkpointer deletes old files
-/// at any time, so an unreadable one is skipped.
+/// Returns the rows of `checkpoints` that belong to `table`.
 fn rows_of(checkpoints: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
+    rows_with(checkpoints, table, vec![table])
+}
+
+/// Returns the rows of `table` in the bases, and those of `delta_tables` in the deltas. The
+/// checkpointer deletes old files at any time, so an unreadable one is skipped.
+fn rows_with(
+    checkpoints: &[PathBuf],
+    table: Table,
+    delta_tables: Vec<Table>,
+) -> impl Iterator<Item = Change> {
     let open = move |path: &PathBuf| {
         let rows = if path.is_dir() {
             read_table(path, table)
         } else {
-            read_delta(path).map(|rows| Box::new(rows.into_iter().map(Ok)) as Rows)
+            read_delta_of(path, &delta_tables)
+                .map(|rows| Box::new(rows.into_iter().map(Ok)) as Rows)
         };
         rows.inspect_err(|error| tracing::debug!(%error, "cannot search a checkpoint for paths"))
             .ok()

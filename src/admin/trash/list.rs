@@ -15,8 +15,6 @@ use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
 
-/// Maximum number of metadata rows scanned for one page of the trash.
-const MAX_SCANNED_ROWS: usize = 10_000;
 /// Number of rows read at once.
 const ROWS_PER_READ: usize = 1000;
 
@@ -29,16 +27,9 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Reads up to `limit` trashed contents that follow the CID `after`. Stops early once it has
-    /// examined `max_rows` records, so a batch can be empty although more follow.
-    pub fn read(
-        volume: &Volume,
-        mut after: Option<Cid>,
-        limit: usize,
-        max_rows: usize,
-    ) -> Result<Self> {
+    /// Reads up to `limit` trashed contents that follow the CID `after`.
+    pub fn read(volume: &Volume, mut after: Option<Cid>, limit: usize) -> Result<Self> {
         let mut contents = Vec::new();
-        let mut scanned_rows = 0;
         let has_more = loop {
             let page =
                 volume.namespace.contents_page(after.as_ref(), ROWS_PER_READ).map_err(failed)?;
@@ -46,7 +37,6 @@ impl Batch {
                 break false;
             }
 
-            scanned_rows += page.len();
             for (cid, record) in page {
                 after = Some(cid);
                 if is_in_trash(&record) {
@@ -58,7 +48,7 @@ impl Batch {
                 }
             }
 
-            if contents.len() >= limit || scanned_rows >= max_rows {
+            if contents.len() >= limit {
                 break true;
             }
         };
@@ -88,8 +78,7 @@ fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> Tra
 impl Operation for ListTrash {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<TrashPage> {
         let after = self.after.as_deref().map(parse_cid).transpose()?;
-        let Batch { contents, deleted, next } =
-            Batch::read(volume, after, self.limit, MAX_SCANNED_ROWS)?;
+        let Batch { contents, deleted, next } = Batch::read(volume, after, self.limit)?;
         let contents = contents.iter().map(|(cid, record)| trash_entry(cid, record, &deleted));
         Ok(TrashPage { contents: contents.collect(), next: next.map(|cid| cid.to_string()) })
     }

@@ -3,3 +3,4 @@
 mod deleted;
 pub(crate) mod list;
 pub(crate) mod restore;
+pub(crate) mod tree;

@@ -9,7 +9,7 @@
 use cairnfs_archive::backup::check::Verified;
 use cairnfs_archive::backup::create::Created;
 use cairnfs_archive::backup::manifest::Problems;
-use cairnfs_archive::backup::restore::Restored;
+use cairnfs_archive::copy::directory::Restored;
 use cairnfs_base::types::{grouped, path_in_url};
 use cairnfs_replication::{BackendState, CheckpointStatus};
 use cairnfs_volume::protocol::operations::backend::heal::{HealReport, LossReport};

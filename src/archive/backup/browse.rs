@@ -1,18 +1,17 @@
 //! Reads the names and blocks of a backup without restoring it to a directory.
 //!
-//! A [`Browser`] finds entries by path, lists directories and loads blocks. A [`Walk`] visits a
-//! whole subtree through it. The other types are the forms in which the CLI and the API show
+//! A [`Browser`] finds entries by path and lists directories, and a [`Walk`] visits a whole
+//! subtree through it. [`tree`] makes a backup the source of a copy or a comparison. The other types are the forms in which the CLI and the API show
 //! backups and their files.
 
-pub mod download;
+pub mod catalog;
+pub mod tree;
 
-use bytes::Bytes;
 use cairnfs_base::types::input::time::rfc3339;
-use cairnfs_base::types::{Cid, FileKind, Name, path_in_url, printable_path};
+use cairnfs_base::types::{FileKind, Name, path_in_url, printable_path};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Progress;
 use super::error::{BackupError, Result, catch_damage};
 use super::heads::Head;
 use super::index::{Index, RebuiltIndexes};
@@ -252,26 +251,5 @@ impl<'t> Browser<'t> {
             }
         }
         Ok(page)
-    }
-
-    /// Announces that the files at or below `top` are going to be loaded, in the order of a
-    /// [`Walk`]. Parts are read whole, so a block may be read before it is needed. An announced
-    /// block is then kept for its later [`Self::load`].
-    pub fn expect_files(&mut self, top: &Entry, progress: Progress<'_>) -> Result<()> {
-        let mut walk = Walk::new(b"", top.clone());
-        let mut files = 0;
-        while let Some(visit) = walk.step(self)? {
-            if let Visit::Entry(_, entry) = visit {
-                files += 1;
-                progress("files listed", files, None)?;
-                self.blocks.expect(&mut self.reader, &entry)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns a verified block. Fails with `Damaged` if no part has it intact.
-    pub fn load(&mut self, id: &Cid) -> Result<Bytes> {
-        self.blocks.load(&mut self.reader, id)
     }
 }

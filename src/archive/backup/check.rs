@@ -19,8 +19,9 @@ use super::heads::{Head, HeadRepair};
 use super::index::{HEADS, Index, Part, PartKind, RebuiltIndexes};
 use super::lock::Lock;
 use super::manifest::{Entry, Manifest, Problems, join};
-use super::reader::{Listing, Piece, Reader, missing};
+use super::reader::{Listing, Reader, missing};
 use super::repository::{OldConfig, Repository};
+use crate::copy::source::Piece;
 
 /// The state of one backup.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

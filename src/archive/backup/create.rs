@@ -7,6 +7,7 @@
 //! those files and stores the leaves that the target lacks. The head is written last, so an
 //! interrupted backup is never listed.
 
+mod exclusions;
 mod leaves;
 pub mod plaintext;
 
@@ -16,8 +17,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use cairnfs_base::content::{
-    DirectoryEntry, Link, Load, Node, Profile, build_directory, escape_name, import_file,
-    inline_block, leaf, parse_node, symlink,
+    DirectoryEntry, Link, Load, Profile, build_directory, escape_name, import_file, leaf, symlink,
 };
 use cairnfs_base::runtime::failpoint;
 use cairnfs_base::types::{
@@ -28,16 +28,19 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use tempfile::SpooledTempFile;
 
+use self::exclusions::Exclusions;
+pub use self::exclusions::check_excludes;
 use self::leaves::store_leaves;
 use super::Progress;
+use super::browse::catalog::Catalog;
 use super::codec::Compression;
 use super::error::{BackupError, Message, Result};
 use super::heads::{DirectoryLinks, HeadRepair};
 use super::index::{Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
-use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
+use super::manifest::{Entry, Excludes, FORMAT, Manifest, PERMISSION_BITS, Problems, join};
 use super::part_writer::{DEFAULT_PART_BYTES, PartWriter, Written};
-use super::patterns::{CACHE_SIGNATURE, CACHE_TAG, Patterns};
+use super::patterns::CACHE_TAG;
 use super::repository::{OldConfig, Repository, stem};
 
 /// The smallest allowed [`Options::split`]. A part must hold a block of the maximum size.
@@ -49,8 +52,6 @@ const LISTING_IN_MEMORY: usize = 64 << 10;
 /// The longest name that Linux filesystems take.
 const MAX_NAME_BYTES: usize = 255;
 
-/// The bits of a mode without the file type.
-const PERMISSION_BITS: u32 = 0o7777;
 /// The number of hexadecimal digits that a backup's ID takes from the volume's ID and from a nonce.
 const ID_VOLUME_DIGITS: usize = 8;
 const ID_NONCE_DIGITS: usize = 6;
@@ -88,12 +89,24 @@ pub struct Source<'s> {
     pub backend: Option<BackendId>,
     /// A directory for the indexes of a target that cannot be decrypted here.
     pub cache: &'s Path,
-    /// Freezes the metadata at one moment. Returns a view of it, and the time of that moment.
-    pub freeze: &'s dyn Fn() -> Result<(TreeView<'s>, Timestamp)>,
+    /// The volume's record of the target, which learns about the new backup.
+    pub catalog: &'s Catalog,
+    /// Freezes the metadata at one moment.
+    pub freeze: &'s dyn Fn() -> Result<Frozen<'s>>,
     /// Returns a verified block.
     pub load: &'s mut Load<'s>,
     /// Starts fetching a block of the given length, which will be loaded soon.
     pub prefetch: &'s dyn Fn(&Cid, u64),
+}
+
+/// The metadata of a volume at one moment.
+pub struct Frozen<'f> {
+    pub view: TreeView<'f>,
+    pub time: Timestamp,
+    /// The moment's place among the volume's saved states.
+    pub sequence: i64,
+    /// No inode of the view has this number or a higher one.
+    pub first_new_inode: Ino,
 }
 
 /// The result of a backup.
@@ -218,40 +231,6 @@ impl BlockSink<'_> {
     }
 }
 
-/// Decides which entries are left out of the backup.
-struct Exclusions {
-    patterns: Patterns,
-    /// Whether the contents of cache directories are left out.
-    excludes_caches: bool,
-}
-
-impl Exclusions {
-    /// Returns whether `directory` is a cache to exclude, of which only the `CACHEDIR.TAG` is
-    /// backed up. A directory whose tag is unreadable does not count as a cache.
-    fn is_cache(&self, view: &TreeView<'_>, directory: Ino, load: &mut Load<'_>) -> Result<bool> {
-        if !self.excludes_caches {
-            return Ok(false);
-        }
-
-        let Ok(name) = Name::new(CACHE_TAG) else { return Ok(false) };
-        let Some(ino) = view.resolve(directory, &[name])? else { return Ok(false) };
-        let tag = view.inode(ino)?;
-        if tag.kind != FileKind::File {
-            return Ok(false);
-        }
-        let Some(root) = tag.content else { return Ok(false) };
-
-        let loaded = match inline_block(&root) {
-            Some(data) => Ok(data),
-            None => load(&root),
-        };
-        match loaded.and_then(|data| parse_node(&root, &data)) {
-            Ok(Node::Raw(data) | Node::File { data, .. }) => Ok(data.starts_with(CACHE_SIGNATURE)),
-            _ => Ok(false),
-        }
-    }
-}
-
 /// A directory whose children are being visited. It collects its node and its listing.
 struct OpenDirectory {
     ino: Ino,
@@ -307,14 +286,14 @@ impl OpenDirectory {
     }
 
     /// Stores the directory's node and listing.
-    fn finish(self, profile: &Profile, blocks: &mut BlockSink<'_>) -> Result<StoredDirectory> {
+    fn finish(self, source: &Source<'_>, blocks: &mut BlockSink<'_>) -> Result<StoredDirectory> {
         let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
         let is_small = listing.stream_position()? <= LISTING_IN_MEMORY as u64;
         listing.rewind()?;
 
         let mut sink = |cid, data| Ok(blocks.store_tree_block(Block { cid, data })?);
-        let node = build_directory(profile, self.links, &mut sink)?;
-        let listing = if is_small {
+        let node = build_directory(&source.profile, self.links, &mut sink)?;
+        let link = if is_small {
             // A small listing is one leaf. `import_file` would give the same CID, but would
             // allocate a buffer of the full leaf size for every directory.
             let mut text = Vec::new();
@@ -326,12 +305,15 @@ impl OpenDirectory {
             import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?
         };
 
+        listing.rewind()?;
+        source.catalog.add_listing(&link.cid, listing);
+
         let entry = Entry {
             cid: Some(cid::text(&node.cid)),
-            listing: Some(cid::text(&listing.cid)),
+            listing: Some(cid::text(&link.cid)),
             ..self.entry
         };
-        Ok(StoredDirectory { entry, links: DirectoryLinks { node, listing } })
+        Ok(StoredDirectory { entry, links: DirectoryLinks { node, listing: link } })
     }
 }
 
@@ -359,6 +341,7 @@ fn listing_entry(
         gid: inode.gid,
         atime: inode.atime,
         mtime: inode.mtime,
+        inode: Some(ino.in_tree_of(Ino::ROOT).0),
         size: 0,
         rdev: inode.rdev,
         cid: None,
@@ -458,7 +441,7 @@ impl<W: Write> TreeWriter<'_, '_, '_, W> {
         if let Some(file) = directory.entry.data() {
             PendingFile::write(self.pending, &directory.path, &file.node_cid()?, file.size)?;
         }
-        directory.finish(&self.source.profile, self.blocks)
+        directory.finish(self.source, self.blocks)
     }
 
     /// Adds a child to `parent`, unless it is excluded. A subdirectory is opened and returned
@@ -548,9 +531,13 @@ fn store_tree(
     pending: &mut impl Write,
     progress: Progress<'_>,
 ) -> Result<StoredTree> {
-    let patterns = Patterns::parse(options.exclude.iter().map(String::as_str))?;
-    let exclusions = Exclusions { patterns, excludes_caches: options.exclude_caches };
-    let (view, created) = (source.freeze)()?;
+    let Frozen { view, time: created, sequence, first_new_inode } = (source.freeze)()?;
+    let exclusions = Exclusions::new(&view, source.top, &options.exclude, options.exclude_caches)?;
+    let excludes = Excludes {
+        patterns: exclusions.lines.clone(),
+        caches: options.exclude_caches,
+        metadata: options.without_metadata,
+    };
 
     let summary = TreeSummary::default();
     let mut writer = TreeWriter { source, options, view, exclusions, blocks, pending, summary };
@@ -570,6 +557,9 @@ fn store_tree(
         unreadable_files: 0,
         one_moment: true,
         schedule: options.schedule.clone(),
+        sequence: Some(sequence),
+        first_new_inode: Some(first_new_inode.0),
+        excludes: Some(excludes),
         root,
     };
     Ok(StoredTree { manifest, links, summary })
@@ -586,6 +576,13 @@ fn new_id(volume: VolumeId, created: Timestamp) -> String {
 fn id_prefix(volume: VolumeId) -> String {
     let volume = volume.to_string();
     format!("{}-", &volume[volume.len().saturating_sub(ID_VOLUME_DIGITS)..])
+}
+
+/// Returns whether `text` starts as the ID of a backup does.
+pub fn is_backup_id(text: &str) -> bool {
+    text.split_once('-').is_some_and(|(volume, _)| {
+        volume.len() == ID_VOLUME_DIGITS && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
 }
 
 /// Returns whether the backup `id` was made of `volume`, even if its manifest is unreadable.
@@ -636,13 +633,17 @@ pub fn create(
         prepared.map_err(BackupError::at(cache))?;
     }
 
+    let is_first_backup = index.parts.is_empty();
     let max_part_bytes = options.split.unwrap_or(DEFAULT_PART_BYTES);
     let new_writer =
         |kind| PartWriter::new(target, kind, options.compression, max_part_bytes, cache);
     let mut blocks = BlockSink {
         index,
         ignores_target_blocks: options.full,
-        tree_writers: [new_writer(PartKind::Tree), new_writer(PartKind::Tree).for_second_copies()],
+        tree_writers: [
+            new_writer(PartKind::Tree).with_catalog(source.catalog),
+            new_writer(PartKind::Tree).for_second_copies(),
+        ],
     };
 
     let mut pending = BufWriter::new(tempfile::spooled_tempfile(BATCH_BYTES));
@@ -651,7 +652,7 @@ pub fn create(
     let mut pending = pending.into_inner().map_err(std::io::IntoInnerError::into_error)?;
     pending.rewind()?;
 
-    let mut data_writer = new_writer(PartKind::Data);
+    let mut data_writer = new_writer(PartKind::Data).with_catalog(source.catalog);
     let unreadable =
         store_leaves(&mut source, &mut blocks, &mut pending, &mut data_writer, &summary, progress)?;
 
@@ -675,6 +676,10 @@ pub fn create(
         failpoint::reach("backup.head.pending");
         lock.confirm()?;
         head_bytes = target.put_head(&manifest, links, options.compression)?;
+        source.catalog.add_manifest(&manifest);
+        if is_first_backup {
+            source.catalog.complete_manifests(&[]);
+        }
     }
 
     Ok(Created {

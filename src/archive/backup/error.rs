@@ -1,4 +1,4 @@
-//! The error of a backup operation.
+//! The error of a backup operation, or of a copy of a tree.
 //!
 //! Most errors end the operation. *Damage*, which is stored data that is missing or does not
 //! decode, usually affects only some files, and [`catch_damage`] lets an operation continue past
@@ -86,6 +86,9 @@ pub enum BackupError {
     /// The operation stopped for another reason.
     #[error("{0}")]
     Failed(String),
+    /// An error of a higher layer, which passes through a copy unchanged.
+    #[error(transparent)]
+    Passed(#[from] Error),
     #[error(transparent)]
     Backend(#[from] BackendError),
     #[error(transparent)]
@@ -141,6 +144,10 @@ impl BackupError {
 
 impl From<BackupError> for Error {
     fn from(source: BackupError) -> Self {
+        if let BackupError::Passed(error) = source {
+            return error;
+        }
+
         let Message { problem, hint } = source.message();
         let error = Self::new(source.code(), problem).caused_by(source);
         match hint {

@@ -72,7 +72,7 @@ pub(super) enum HeadRepair<'h> {
 
 /// Returns the last instant that `time` stands for. A time in whole seconds, as `ls` prints it,
 /// includes all of that second.
-fn last_instant(time: Timestamp) -> Timestamp {
+pub fn last_instant(time: Timestamp) -> Timestamp {
     const LAST_NANOSECOND: u32 = 999_999_999;
     if time.nanoseconds == 0 { Timestamp { nanoseconds: LAST_NANOSECOND, ..time } } else { time }
 }
@@ -160,7 +160,7 @@ impl Repository {
         if manifest.id == stem(object) { Ok(manifest) } else { Err(invalid()) }
     }
 
-    /// Returns all backups, oldest first. Those with an unreadable head come before the rest.
+    /// Returns all backups in the order of their creation. Those with an unreadable head come before the rest.
     pub fn heads(&self) -> Result<Vec<Head>> {
         let holds = self.store.list(HOLDS)?;
         let mut heads = Vec::new();
@@ -169,10 +169,26 @@ impl Repository {
             let manifest = catch_damage(self.read_head(&object))?;
             heads.push(Head { held: holds.contains(&id), id, manifest, object });
         }
-        heads.sort_by_key(|head| {
-            head.manifest.as_ref().ok().map(|manifest| manifest.created.as_nanos())
-        });
+        heads.sort_by_key(|head| head.manifest.as_ref().ok().map(Manifest::place_in_order));
         Ok(heads)
+    }
+
+    /// Returns the IDs of all backups, for which no key is needed.
+    pub fn backup_ids(&self) -> Result<Vec<String>> {
+        Ok(self.head_objects()?.iter().map(|object| stem(object).to_owned()).collect())
+    }
+
+    /// Reads the manifests of the backups with these IDs. An inner error describes a damaged one.
+    pub fn manifests_of(&self, ids: &[String]) -> Result<Vec<Result<Manifest, String>>> {
+        let mut manifests = Vec::new();
+        for object in self.head_objects()? {
+            let id = stem(&object);
+            if ids.iter().any(|wanted| wanted == id) {
+                let manifest = catch_damage(self.read_head(&object))?;
+                manifests.push(manifest.map_err(|reason| format!("{}: {reason}", printable(id))));
+            }
+        }
+        Ok(manifests)
     }
 
     /// Returns whether an intact head belongs to the volume with the ID `volume`.
@@ -235,8 +251,9 @@ impl Repository {
     /// Fails if the readings of `time` select different backups.
     fn refuse_ambiguous(&self, time: &ZonelessTime) -> Result<()> {
         let manifests = self.manifests()?;
-        let count_until =
-            |time| manifests.partition_point(|manifest| manifest.created <= last_instant(time));
+        let count_until = |time| {
+            manifests.iter().filter(|manifest| manifest.created <= last_instant(time)).count()
+        };
         time.resolve("backups", count_until)
             .map(drop)
             .map_err(|error| BackupError::Usage(error.into()))
@@ -286,9 +303,12 @@ impl Repository {
             return Err(BackupError::Usage(Message::with_hint(problem, CHOOSE_ONE)));
         }
 
-        let latest_nanos = time.map_or(i64::MAX, |time| last_instant(time).as_nanos());
-        let newest =
-            manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= latest_nanos);
+        // A time is matched against the recorded times, but "newest" goes by the order alone.
+        let newest = match time.map(last_instant) {
+            None => manifests.into_iter().next_back(),
+            Some(time) => (manifests.into_iter().filter(|manifest| manifest.created <= time))
+                .max_by_key(|manifest| manifest.created),
+        };
         newest.ok_or_else(|| {
             let when = if time.is_some() { " from that time or earlier" } else { "" };
             BackupError::NotFound(format!("{} has no backup{when}", self.location).into())

@@ -38,13 +38,26 @@ const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// The zstd level of the copies of indexes that are cached on this machine.
 const CACHE_ZSTD_LEVEL: i32 = 1;
 /// The number of prepared statements that the database keeps compiled.
-const CACHED_STATEMENTS: usize = 32;
+const CACHED_STATEMENTS: usize = 48;
 
-/// The database is temporary, so it needs no journal and its one transaction is never committed.
+/// A temporary database needs no journal, and its one transaction is never committed.
+const TEMPORARY_SETTINGS: &str =
+    "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;";
 const SCHEMA: &str = "
-    PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;
     CREATE TABLE blocks (cid BLOB, part INTEGER, len INTEGER, PRIMARY KEY (cid, part)) WITHOUT ROWID;
     CREATE TABLE seen (cid BLOB PRIMARY KEY) WITHOUT ROWID;";
+
+/// Creates a database with the tables of `schema`, in a file that is deleted when it is closed.
+pub(crate) fn temporary_database(schema: &str) -> Result<Connection> {
+    let db = Connection::open("")?;
+    // Otherwise SQLite compiles a statement again for each value that is bound to it.
+    let stable_query_plans = true;
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, stable_query_plans)?;
+    db.execute_batch(TEMPORARY_SETTINGS)?;
+    db.execute_batch(schema)?;
+    db.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+    Ok(db)
+}
 
 named_enum! {
     /// The kind of blocks that a part holds. The kinds are kept apart so that a tree can be read
@@ -255,13 +268,7 @@ impl Index {
         cache: Option<&Path>,
         rebuilt: RebuiltIndexes,
     ) -> Result<Self> {
-        let db = Connection::open("")?;
-        // Otherwise SQLite compiles a statement again for each value that is bound to it.
-        let stable_query_plans = true;
-        db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, stable_query_plans)?;
-        db.execute_batch(SCHEMA)?;
-        db.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
-
+        let db = temporary_database(SCHEMA)?;
         let parts = list_parts(target)?;
         let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
         for number in 0..index.parts.len() {

@@ -44,6 +44,13 @@ pub struct Credentials {
     pub is_comment: bool,
 }
 
+impl std::fmt::Debug for Credentials {
+    /// Shows no key.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
+    }
+}
+
 /// Reads and decodes a file. It may be a pipe, and its permissions are not checked.
 fn read_key_file<T>(path: &Path, decode: fn(&[u8]) -> Result<T>) -> Result<T, BackupError> {
     let unreadable = |reason: String| {

@@ -6,14 +6,20 @@
 
 use std::collections::BTreeMap;
 
-use cairnfs_base::types::{Cid, FileKind, Timestamp, cid, printable};
+use cairnfs_base::content::unescape_name;
+use cairnfs_base::types::{Cid, FileKind, Ino, Timestamp, cid, printable};
 use cairnfs_metadata::Origin;
+use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, Result};
+use crate::copy::node::{Content, Node};
 
 /// The newest format of targets and manifests.
 pub(super) const FORMAT: u32 = 1;
+
+/// The bits of a mode without the file type.
+pub(super) const PERMISSION_BITS: u32 = 0o7777;
 
 /// Maximum number of paths that a report lists. The rest are only counted.
 const MAX_LISTED_PATHS: usize = 1000;
@@ -45,8 +51,29 @@ pub struct Manifest {
     /// The name of the schedule that made the backup.
     #[serde(default, skip_serializing_if = "is_default")]
     pub schedule: Option<String>,
+    /// The backup's place among the volume's saved states. This field and the next two are absent
+    /// from the backups of release 0.3.0 and earlier.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sequence: Option<i64>,
+    /// The volume's inodes from this number on were created after the backup.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub first_new_inode: Option<u64>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub excludes: Option<Excludes>,
     /// The top directory.
     pub root: Entry,
+}
+
+/// What a backup has left out on purpose.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Excludes {
+    /// Patterns as in a gitignore file, relative to the top directory.
+    pub patterns: Vec<String>,
+    /// The contents of directories with a `CACHEDIR.TAG`.
+    pub caches: bool,
+    /// Extended attributes, policies and quotas.
+    pub metadata: bool,
 }
 
 /// A name with its attributes: one line of a directory listing. Names, link targets and attribute
@@ -60,6 +87,9 @@ pub struct Entry {
     pub gid: u32,
     pub atime: Timestamp,
     pub mtime: Timestamp,
+    /// The inode's number in the volume, by which a renamed file is found.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub inode: Option<u64>,
     /// Size of a regular file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub size: u64,
@@ -114,6 +144,44 @@ impl Entry {
         }
     }
 
+    /// Converts the entry for a copy or a comparison. Fails with `Damaged` if it is invalid.
+    pub fn to_node(&self) -> Result<Node> {
+        let mut xattrs = Vec::new();
+        for (name, value) in &self.xattrs {
+            let value = BASE64.decode(value.as_bytes());
+            let value = value.map_err(|error| BackupError::Damaged(error.to_string()))?;
+            xattrs.push((unescape_name(name), value));
+        }
+        xattrs.sort();
+
+        let content = match &self.block_file {
+            Some((root, size)) => Some(Content::new(required_cid(Some(root))?, *size)),
+            None if self.kind == FileKind::File && self.size > 0 => {
+                Some(Content::new(self.node_cid()?, self.size))
+            }
+            None => None,
+        };
+        let is_directory = self.kind == FileKind::Directory;
+        Ok(Node {
+            mode: Some(self.mode & PERMISSION_BITS),
+            uid: Some(self.uid),
+            gid: Some(self.gid),
+            rdev: self.rdev,
+            atime: Some(self.atime),
+            mtime: Some(self.mtime),
+            target: unescape_name(&self.target),
+            xattrs,
+            policy: self.policy.clone(),
+            quota: self.quota.clone(),
+            content,
+            origin: self.origin.clone(),
+            link: self.link,
+            inode: self.inode.map(Ino),
+            listing: is_directory.then(|| self.listing_cid()).transpose()?,
+            ..Node::of_kind(self.kind)
+        })
+    }
+
     /// Parses the CID of the `UnixFS` node. Fails with `Damaged` if it is absent or invalid.
     pub fn node_cid(&self) -> Result<Cid> {
         required_cid(self.cid.as_deref())
@@ -131,7 +199,7 @@ fn required_cid(text: Option<&str>) -> Result<Cid> {
 }
 
 /// Appends a name to a path that is relative to a backup's top directory.
-pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
+pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
 }
 
@@ -160,6 +228,14 @@ impl Problems {
             self.first.push(Problem { path: printable(&path), reason: reason.to_string() });
         }
     }
+
+    /// Adds the paths of `other`, each with this `reason` instead of its own.
+    pub fn add_all(&mut self, other: Self, reason: &str) {
+        self.count += other.count;
+        let unused = MAX_LISTED_PATHS.saturating_sub(self.first.len());
+        let with_reason = |problem| Problem { reason: reason.to_owned(), ..problem };
+        self.first.extend(other.first.into_iter().take(unused).map(with_reason));
+    }
 }
 
 /// Identifies successive backups of the same source: the volume, the directory, and the backend if
@@ -167,6 +243,25 @@ impl Problems {
 pub type Series<'s> = (&'s str, &'s str, Option<&'s str>);
 
 impl Manifest {
+    /// Returns the backup's sequence, or the one that its time stands for.
+    pub fn place_in_order(&self) -> i64 {
+        self.sequence.unwrap_or_else(|| self.created.as_nanos())
+    }
+
+    /// Returns why the backup does not prove that a name which it lacks did not exist.
+    pub fn deletion_obstacle(&self) -> Option<String> {
+        let reason = if self.excludes.is_none() {
+            "was made by an earlier release, which did not record what it excluded"
+        } else if self.backend.is_some() {
+            "has only the files of one backend"
+        } else if self.unreadable_files > 0 {
+            "is incomplete"
+        } else {
+            return None;
+        };
+        Some(format!("backup {} {reason}", printable(&self.id)))
+    }
+
     /// Identifies the series that the backup belongs to.
     pub fn source(&self) -> Series<'_> {
         (&self.volume, &self.path, self.backend.as_deref())

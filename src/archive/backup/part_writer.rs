@@ -11,6 +11,7 @@ use cairnfs_base::runtime::failpoint;
 use cairnfs_base::types::{Block, cid};
 use data_encoding::BASE64;
 
+use super::browse::catalog::{BlockPlace, BlockPlaces, Catalog};
 use super::codec::{Compression, Encoder, age_header};
 use super::error::Result;
 use super::index::{MAX_PART_BLOCKS, PARTS, PartIndex, PartKind};
@@ -31,6 +32,7 @@ struct OpenPart {
     index: PartIndex,
     /// Bytes of the CAR before compression.
     bytes: u64,
+    places: BlockPlaces,
 }
 
 /// Totals of the parts that were stored.
@@ -51,6 +53,8 @@ pub(super) struct PartWriter<'t> {
     max_car_bytes: u64,
     /// The local directory that receives a plain copy of each part's index.
     index_cache: Option<&'t Path>,
+    /// Learns where each block is stored.
+    catalog: Option<&'t Catalog>,
     /// See [`Self::for_second_copies`].
     writes_second_copies: bool,
     open_part: Option<OpenPart>,
@@ -74,10 +78,15 @@ impl<'t> PartWriter<'t> {
             compression,
             max_car_bytes,
             index_cache,
+            catalog: None,
             writes_second_copies: false,
             open_part: None,
             written: Written::default(),
         }
+    }
+
+    pub fn with_catalog(self, catalog: &'t Catalog) -> Self {
+        Self { catalog: Some(catalog), ..self }
     }
 
     /// Makes this the writer of the second copies of tree blocks, which are stored twice. Its parts
@@ -104,6 +113,8 @@ impl<'t> PartWriter<'t> {
         put_section(&mut part.out, &block.cid, &block.data)?;
         part.out.end_section()?;
         part.bytes += len;
+        let len = block.data.len() as u64;
+        part.places.push(&block.cid, BlockPlace { offset: part.bytes - len, len });
         part.index.blocks.push((cid::text(&block.cid), block.data.len() as u32));
         debug_assert!(part.index.blocks.len() <= MAX_PART_BLOCKS, "a part has too many blocks");
         self.open_part = Some(part);
@@ -119,12 +130,14 @@ impl<'t> PartWriter<'t> {
         let mut out = self.target.writer(self.compression)?;
         out.write_all(&header)?;
         let index = PartIndex { part, blocks: Vec::new(), age_header: None };
-        Ok(OpenPart { out, index, bytes: header.len() as u64 })
+        Ok(OpenPart { out, index, bytes: header.len() as u64, places: BlockPlaces::default() })
     }
 
     /// Stores the open part, if there is one, and then its index.
     fn store_open_part(&mut self) -> Result<()> {
-        let Some(OpenPart { out, mut index, .. }) = self.open_part.take() else { return Ok(()) };
+        let Some(OpenPart { out, mut index, places, .. }) = self.open_part.take() else {
+            return Ok(());
+        };
         let file = out.close()?;
         if self.target.is_encrypted() {
             index.age_header = age_header(file.as_file())?.map(|header| BASE64.encode(&header));
@@ -134,6 +147,9 @@ impl<'t> PartWriter<'t> {
         failpoint::reach("backup.part.stored");
         self.written.bytes += index.save(self.target, self.index_cache)?;
         failpoint::reach("backup.part.indexed");
+        if let Some(catalog) = self.catalog {
+            catalog.add_part(&index.part, &places);
+        }
         self.written.parts += 1;
         self.written.blocks += index.blocks.len() as u64;
         Ok(())

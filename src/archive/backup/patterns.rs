@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use cairnfs_base::types::input::encoding::decode_text;
 use cairnfs_base::types::printable;
+use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::error::BackupError;
@@ -84,7 +85,56 @@ impl SourcePaths {
     }
 }
 
+/// Returns whether `text` means more as a pattern than as a path.
+pub fn has_wildcard(text: &str) -> bool {
+    text.contains(['*', '?', '['])
+}
+
+/// Returns the pattern that matches the path `text` alone.
+pub(super) fn literal_pattern(text: &str) -> String {
+    let mut pattern = String::new();
+    for (index, character) in text.char_indices() {
+        let is_special = match character {
+            '*' | '?' | '[' | ']' | '{' | '}' | '\\' => true,
+            '#' | '!' => index == 0,
+            ' ' => index + 1 == text.len(),
+            _ => false,
+        };
+        if is_special {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    pattern
+}
+
+/// Matches the names that contain a text, or that it matches as a pattern, in any case of ASCII.
+pub struct NamePattern(GlobSet);
+
+impl NamePattern {
+    pub fn new(text: &str) -> Result<Self, BackupError> {
+        let invalid =
+            |error: globset::Error| BackupError::Usage(printable(&error.to_string()).into());
+        let compile = |pattern: &str| {
+            GlobBuilder::new(pattern).case_insensitive(true).backslash_escape(true).build()
+        };
+
+        let mut builder = GlobSetBuilder::new();
+        builder.add(compile(&format!("*{}*", literal_pattern(text))).map_err(invalid)?);
+        // A text such as `[draft` is not a valid pattern, but can be part of a name.
+        if let Ok(glob) = compile(text) {
+            builder.add(glob);
+        }
+        builder.build().map(Self).map_err(invalid)
+    }
+
+    pub fn matches(&self, name: &[u8]) -> bool {
+        self.0.is_match(OsStr::from_bytes(name))
+    }
+}
+
 /// A compiled list of patterns.
+#[derive(Debug, Clone)]
 pub struct Patterns(Gitignore);
 
 impl Patterns {

@@ -105,10 +105,14 @@ impl Pruning<'_> {
         let (complete, incomplete): (Vec<usize>, Vec<usize>) = positions
             .into_iter()
             .partition(|position| backups[*position].manifest.unreadable_files == 0);
-        let times: Vec<_> =
-            complete.iter().map(|position| backups[*position].manifest.created).collect();
+
+        // The rules go by the recorded times, which a wrong clock can have put in another order.
+        let time_of = |position: &usize| backups[*position].manifest.created;
+        let mut by_time = complete.clone();
+        by_time.sort_by_key(time_of);
+        let times: Vec<_> = by_time.iter().map(time_of).collect();
         let reasons_by_backup = rules.reasons(&times, self.now, &TimeZone::system());
-        for (position, reasons) in complete.iter().zip(reasons_by_backup) {
+        for (position, reasons) in by_time.iter().zip(reasons_by_backup) {
             for reason in reasons {
                 keep(*position, reason);
             }

@@ -6,45 +6,28 @@
 //! read them part by part.
 
 pub(super) mod blocks;
+mod listing;
 
 use std::collections::{BTreeMap, HashSet};
-use std::io::{BufRead, BufReader, Read, Seek, Write};
+use std::io::{Seek, Write};
 
 use bytes::Bytes;
-use cairnfs_base::content::{Node, inline_block, parse_node, unescape_name, zeros_for};
-use cairnfs_base::types::{Block, Cid, Name, cid};
+use cairnfs_base::content::{Node, inline_block, parse_node, zeros_for};
+use cairnfs_base::types::{Block, Cid, cid};
 use rusqlite::{OptionalExtension, params};
 use tempfile::SpooledTempFile;
 
+pub(super) use self::listing::{Listing, MAX_ENTRY_BYTES};
 use super::error::{BackupError, Result, catch_damage};
 use super::index::{Index, PartKind};
 use super::manifest::Entry;
 use super::repository::Repository;
+use crate::copy::source::Piece;
 
 /// Size above which a listing moves to a temporary file.
 const LISTING_IN_MEMORY: usize = 64 << 10;
-/// Maximum length of one line of a listing.
-pub(super) const MAX_ENTRY_BYTES: u64 = 64 << 20;
 /// Maximum depth of a file's DAG.
 const MAX_DEPTH: usize = 64;
-
-/// A block of a file's DAG.
-pub(super) enum Piece {
-    /// A block that was loaded, with the content that it holds itself, which may be none.
-    Loaded { cid: Cid, offset: u64, data: Bytes },
-    /// A leaf that was not loaded.
-    Leaf { cid: Cid, offset: u64, len: u64 },
-}
-
-impl Piece {
-    /// Returns the bytes of the file that the block holds itself.
-    pub fn range(&self) -> std::ops::Range<u64> {
-        match self {
-            Self::Loaded { offset, data, .. } => *offset..offset + data.len() as u64,
-            Self::Leaf { offset, len, .. } => *offset..offset + len,
-        }
-    }
-}
 
 /// A block of a file's DAG, with the range of the file that it covers.
 #[derive(Clone, Copy)]
@@ -59,48 +42,30 @@ struct Subtree {
 pub(super) struct FileWalk {
     /// The subtrees that are still to be visited, the next one last.
     stack: Vec<Subtree>,
+    root: Cid,
+    /// The subtrees of zeros that have been visited, with their lengths.
+    visited_zeros: Vec<(Cid, u64)>,
 }
 
 impl FileWalk {
     pub fn new(root: Cid, size: u64) -> Self {
-        Self { stack: vec![Subtree { cid: root, offset: 0, len: size, depth: 0 }] }
+        let stack = vec![Subtree { cid: root, offset: 0, len: size, depth: 0 }];
+        Self { stack, root, visited_zeros: Vec::new() }
     }
-}
 
-/// Returns the file content that a leaf holds.
-pub(super) fn leaf_content(block: &Block) -> Result<Bytes> {
-    match parse_node(&block.cid, &block.data)? {
-        Node::Raw(data) | Node::File { data, .. } => Ok(data),
-        _ => Err(BackupError::Damaged(format!("block {} is not part of a file", block.cid))),
-    }
-}
-
-/// The entries of one directory, which are stored as lines of JSON in the order of their names.
-pub(super) struct Listing {
-    lines: BufReader<SpooledTempFile>,
-    /// The name of the previous entry, which the next one must follow.
-    last_name: Vec<u8>,
-}
-
-impl Listing {
-    /// Returns the next entry. Names must be valid and ascending, so that no entry can leave its
-    /// directory or take the place of another.
-    pub fn next_entry(&mut self) -> Result<Option<(Name, Entry)>> {
-        let mut line = Vec::new();
-        if self.lines.by_ref().take(MAX_ENTRY_BYTES).read_until(b'\n', &mut line)? == 0 {
-            return Ok(None);
-        }
-
-        let entry: Entry = serde_json::from_slice(&line)?;
-        let name = match Name::new(unescape_name(&entry.name)) {
-            Ok(name) if name.as_bytes() > self.last_name.as_slice() => name,
-            _ => {
-                let reason = "the listing has an invalid or repeated name";
-                return Err(BackupError::Damaged(reason.into()));
+    /// Takes the next subtree. One of zeros is returned only the first time.
+    fn next_subtree(&mut self) -> Option<Subtree> {
+        loop {
+            let subtree = self.stack.pop()?;
+            let key = (subtree.cid, subtree.len);
+            if self.visited_zeros.contains(&key) {
+                continue;
             }
-        };
-        self.last_name = name.as_bytes().to_vec();
-        Ok(Some((name, entry)))
+            if subtree.cid != self.root && zeros_for(&self.root).is_full_subtree(&subtree.cid) {
+                self.visited_zeros.push(key);
+            }
+            return Some(subtree);
+        }
     }
 }
 
@@ -194,22 +159,9 @@ impl<'t> Reader<'t> {
         visit: &mut dyn FnMut(&Index, Piece) -> Result<()>,
     ) -> Result<()> {
         let mut walk = FileWalk::new(root, size);
-        let mut visited_zero_subtrees = Vec::new();
-        while let Some(&Subtree { cid: id, len, .. }) = walk.stack.last() {
-            if visited_zero_subtrees.contains(&(id, len)) {
-                walk.stack.pop();
-                continue;
-            }
-
-            if id != root && zeros_for(&root).is_full_subtree(&id) {
-                visited_zero_subtrees.push((id, len));
-            }
-
-            if let Some(piece) = self.next_piece(&mut walk)? {
-                visit(&self.index, piece)?;
-            }
+        while let Some(piece) = self.next_piece(&mut walk)? {
+            visit(&self.index, piece)?;
         }
-
         Ok(())
     }
 
@@ -221,7 +173,9 @@ impl<'t> Reader<'t> {
 
     /// Returns the next block of a file, each node before its children.
     pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>> {
-        let Some(Subtree { cid, offset, len, depth }) = walk.stack.pop() else { return Ok(None) };
+        let Some(Subtree { cid, offset, len, depth }) = walk.next_subtree() else {
+            return Ok(None);
+        };
         let is_inline = inline_block(&cid).is_some();
         let is_stored_leaf =
             !is_inline && (cid.codec() == cid::RAW || self.is_in_data_part(&cid)?);
@@ -254,8 +208,13 @@ impl<'t> Reader<'t> {
 
     /// Opens the listing of a directory, and marks its blocks with [`Index::mark_seen`].
     pub fn listing(&mut self, directory: &Entry) -> Result<Listing> {
+        Ok(Listing::new(self.listing_text(directory.listing_cid()?)?))
+    }
+
+    /// Like [`Self::listing`], but returns the text of the listing with the CID `root`.
+    pub fn listing_text(&mut self, root: Cid) -> Result<SpooledTempFile> {
         let mut text = tempfile::spooled_tempfile(LISTING_IN_MEMORY);
-        let mut stack = vec![directory.listing_cid()?];
+        let mut stack = vec![root];
         while let Some(id) = stack.pop() {
             self.index.mark_seen(&id)?;
             match parse_node(&id, &self.block(&id)?)? {
@@ -264,7 +223,7 @@ impl<'t> Reader<'t> {
             }
         }
         text.rewind()?;
-        Ok(Listing { lines: BufReader::new(text), last_name: Vec::new() })
+        Ok(text)
     }
 
     /// Returns the name and damage of each part that was found damaged.

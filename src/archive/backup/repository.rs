@@ -223,11 +223,21 @@ impl Repository {
 
     /// Returns how the target at `location` is encrypted, or `None` if there is none.
     pub fn encryption_at(location: &Location) -> Result<Option<Encryption>> {
+        Ok(Self::open_locked(location)?.map(|target| target.encryption))
+    }
+
+    /// Opens the target at `location` without keys, or returns `None` if there is none.
+    pub fn open_locked(location: &Location) -> Result<Option<Self>> {
         let target = match Self::without_keys(location, Access::Read) {
             Err(BackupError::NotFound(_)) => return Ok(None),
             target => target?,
         };
-        target.stored_encryption(Access::Read)
+        let encryption = target.stored_encryption(Access::Read)?;
+        Ok(encryption.map(|encryption| Self { encryption, ..target }))
+    }
+
+    pub fn encryption(&self) -> &Encryption {
+        &self.encryption
     }
 
     /// Opens only the storage. The caller fills in the encryption and the keys.

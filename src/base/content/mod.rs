@@ -21,6 +21,7 @@ mod node;
 pub mod piece;
 mod profile;
 mod rebuild;
+pub mod tar;
 mod walk;
 mod zeros;
 

@@ -53,7 +53,9 @@ pub use self::os::lease::has_writer;
 pub use self::os::medium::{Medium, file_server_of, is_usb_disk};
 pub use self::os::missing::if_exists;
 pub use self::os::mounts::Mount;
-pub use self::os::open_files::{FileUse, UseKind, other_mount_tables, uses_below, watchers_of};
+pub use self::os::open_files::{
+    FileUse, UseKind, Writers, other_mount_tables, uses_below, watchers_of,
+};
 pub use self::os::program::program_path;
 pub use self::os::user::User;
 pub use self::os::user::base_directory;

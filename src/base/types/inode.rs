@@ -67,6 +67,13 @@ impl Ino {
         Self((snapshot << TREE_SHIFT) | (self.0 & (Self::SNAPSHOTS.0 - 1)))
     }
 
+    /// Returns the number that this inode has in the tree of `other`, which is the live tree or a
+    /// snapshot.
+    #[must_use]
+    pub const fn in_tree_of(self, other: Self) -> Self {
+        self.in_snapshot(other.0 >> TREE_SHIFT)
+    }
+
     /// Returns whether the inode is immutable: it belongs to a snapshot or a restore point, or is a
     /// directory that lists them.
     #[must_use]

@@ -12,9 +12,10 @@ use cairnfs_archive::backup::check::parse_sample;
 use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_archive::backup::patterns::{Patterns, SourcePaths};
 use cairnfs_archive::backup::repository::{Access, Repository};
-use cairnfs_archive::backup::restore::OnConflict;
 use cairnfs_archive::backup::retention::{Retention, parse_within};
 use cairnfs_archive::backup::{Compression, Location};
+use cairnfs_archive::copy::directory::OnConflict;
+use cairnfs_archive::copy::rules::NewerNames;
 use cairnfs_backends::encryption::passphrase::starts_with_comment;
 use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{ByteSize, counted, printable};
@@ -210,12 +211,34 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "PATH")]
     pub(super) priority: Vec<PathBuf>,
     /// Action for an existing file that differs: stop before writing anything, keep it, replace it,
-    /// or restore beside it as NAME.restored.
-    #[arg(long, value_name = "ACTION", default_value = "fail", ignore_case = true)]
-    pub(super) on_conflict: ConflictArgument,
+    /// or restore beside it as NAME.restored [default: fail].
+    #[arg(long, value_name = "ACTION", ignore_case = true)]
+    pub(super) on_conflict: Option<ConflictArgument>,
+    /// Replace the files that differ, and delete those that the backup proves did not exist then.
+    #[arg(long, conflicts_with = "keep_newer")]
+    pub(super) delete: bool,
+    /// Replace the files that differ, and keep those that did not exist then.
+    #[arg(long)]
+    pub(super) keep_newer: bool,
     /// Copy the files in DEST to this backend too, and wait for that; DEST must be in a mount.
     #[arg(long, value_name = "ID")]
     pub(super) backend: Option<String>,
+}
+
+impl Restore {
+    /// Returns what becomes of the existing files that differ, and of the newer names.
+    pub(super) fn choices(&self) -> Result<(OnConflict, NewerNames)> {
+        let newer = NewerNames::of_options(self.delete, self.keep_newer)?;
+        match (self.on_conflict.map(OnConflict::from), newer) {
+            (on_conflict, NewerNames::Undecided) => {
+                Ok((on_conflict.unwrap_or(OnConflict::Fail), newer))
+            }
+            (None | Some(OnConflict::Overwrite), _) => Ok((OnConflict::Overwrite, newer)),
+            (Some(_), _) => {
+                Err(usage("--delete and --keep-newer replace files; omit --on-conflict"))
+            }
+        }
+    }
 }
 
 #[derive(Debug, Args)]

@@ -18,9 +18,10 @@ use cairnfs_archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit,
 use cairnfs_archive::backup::create::plaintext::PlannedTarget;
 use cairnfs_archive::backup::error::BackupError;
 use cairnfs_archive::backup::repository::Repository;
-use cairnfs_archive::backup::restore::graft::Grafter;
-use cairnfs_archive::backup::restore::{Restored, drill};
+use cairnfs_archive::backup::restore::drill;
 use cairnfs_archive::backup::{Location, Progress, check, create, prune, restore};
+use cairnfs_archive::copy::directory::graft::Grafter;
+use cairnfs_archive::copy::directory::{Helpers, Options, Restored};
 use cairnfs_backends::EncryptionChoice;
 use cairnfs_base::runtime::{Clock, SystemClock};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
@@ -47,6 +48,7 @@ use crate::cli::args::path::expand_home;
 use crate::cli::client::{Target, TargetPath, mount_containing, mounts};
 use crate::cli::exit::{require_attributes, termination_flag};
 use crate::cli::output::{Output, shown};
+use crate::cli::restore::ask_about_newer;
 
 /// Number of steps between updates of the progress display.
 const PROGRESS_EVERY: u64 = 16;
@@ -148,12 +150,13 @@ impl OpenTarget {
     }
 }
 
-/// Makes the volumes forget the damage of a target, which need not exist.
+/// Makes the volumes forget a target, which need not exist, and its damage.
 fn dismiss_damage(arguments: &super::args::Target, output: &Output) -> Result<()> {
     let target = arguments.location()?;
     let mut volumes = 0;
     for dir in possible_sources(arguments) {
-        volumes += u64::from(DamageRecord::dismiss(&dir, &target)?);
+        let was_used = BackupLog::of(&dir).forget_target(&target)?;
+        volumes += u64::from(DamageRecord::dismiss(&dir, &target)? || was_used);
     }
 
     if volumes == 0 {
@@ -376,19 +379,19 @@ fn restore(open: &OpenTarget, arguments: &Restore, output: &Output) -> Result<()
     }
 
     let paths_in_backup =
-        |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect();
-    let options = restore::Options {
-        include: paths_in_backup(&arguments.include),
-        priority: paths_in_backup(&arguments.priority),
-        on_conflict: arguments.on_conflict.into(),
-        into_mount: volume.is_some(),
-        ..restore::Options::new(destination)
-    };
+        |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect::<Vec<_>>();
+    let include = paths_in_backup(&arguments.include);
+    let (on_conflict, newer) = arguments.choices()?;
+    let priority = paths_in_backup(&arguments.priority);
+    let options = Options { priority, on_conflict, newer, ..Options::new(destination) };
 
     let mount = volume.as_deref().map(Mount::of).transpose()?;
-    let grafter = mount.as_ref().map(|mount| mount as &dyn Grafter);
+    let helpers = Helpers {
+        grafter: mount.as_ref().map(|mount| mount as &dyn Grafter),
+        ask: Some(&|mixture| Ok(ask_about_newer(mixture, output)?)),
+    };
     let mut restored = with_progress(output, None, |progress| {
-        restore::restore(target, &manifest, &options, grafter, progress)
+        restore::restore(target, &manifest, &include, &options, helpers, progress)
     })
     .map_err(|error| target.explain_damage(error))?;
     open.review(Evidence::Restored(&restored), output)?;

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use cairnfs_archive::backup::error::{BackupError, catch_damage};
-use cairnfs_archive::backup::restore::graft::{Graft, GraftFailure, Grafter};
+use cairnfs_archive::copy::directory::graft::{Graft, GraftFailure, Grafter};
 use cairnfs_base::content::Profile;
 use cairnfs_base::runtime::side_by_side;
 use cairnfs_base::types::Cid;
@@ -21,6 +21,7 @@ use cairnfs_volume::owner::own_volume;
 use cairnfs_volume::protocol::block_pipe::serve_blocks;
 use cairnfs_volume::protocol::operations::backup::MakeGrafts;
 use cairnfs_volume::protocol::operations::files::SyncPath;
+use cairnfs_volume::protocol::operations::restore_points::SaveUndoPoint;
 
 use crate::cli::client::{Target, mount_containing_literal};
 use crate::cli::output::Output;
@@ -116,6 +117,11 @@ impl Grafter for Mount {
             sent.err().map(|error| error.to_string())
         };
         self.obstacle.get_or_init(probe).as_deref()
+    }
+
+    fn save_undo_point(&self) -> Result<String, BackupError> {
+        let target = self.target.as_ref().ok_or_else(|| failed(FOREIGN_MOUNT))?;
+        Ok(target.call(&SaveUndoPoint {}, &Output::new(true))?)
     }
 
     fn graft(

@@ -14,11 +14,12 @@ use cairnfs_archive::backup::check::Verified;
 use cairnfs_archive::backup::create::Created;
 use cairnfs_archive::backup::manifest::{Manifest, Problems};
 use cairnfs_archive::backup::prune::Pruned;
-use cairnfs_archive::backup::restore::Restored;
+use cairnfs_archive::copy::directory::Restored;
 use cairnfs_base::types::input::time::{local_time, rfc3339};
 use cairnfs_base::types::{ByteSize, counted, grouped, printable};
 
 use crate::cli::output::{or_dash, shown};
+use crate::cli::restore::{newer_lines, undo_command};
 use crate::cli::table::Table;
 
 /// Number of paths that the text shows per list. JSON has more.
@@ -203,6 +204,11 @@ pub(super) fn describe_restore(
             "{} already right.",
             counted(restored.unchanged, "file was", "files were")
         ));
+    }
+
+    lines.extend(newer_lines(restored.removed, restored.kept));
+    if let Some(undo_point) = &restored.undo {
+        lines.push(format!("To undo this: {}", undo_command(destination, undo_point).line()));
     }
 
     if restored.renamed > 0 {

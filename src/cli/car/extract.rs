@@ -108,10 +108,14 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
 
     let files = counted(extracted.files, "file", "files");
     let to = shown(&options.destination);
-    output.lines(
-        &extracted,
-        &[format!("Extracted {files} ({}) to {to}.", ByteSize(extracted.bytes))],
-    );
+    let mut lines = vec![format!("Extracted {files} ({}) to {to}.", ByteSize(extracted.bytes))];
+    if extracted.unchanged > 0 {
+        lines.push(format!(
+            "{} already right.",
+            counted(extracted.unchanged, "file was", "files were")
+        ));
+    }
+    output.lines(&extracted, &lines);
     print_problems("warning:", &extracted.warnings, output);
     print_problems("cannot create", &extracted.failed, output);
 
@@ -174,7 +178,7 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
                 damaged_paths += 1;
                 return Ok(0);
             }
-            Step::Filled { .. } | Step::Origin { .. } => return Ok(0),
+            Step::Filled { .. } => return Ok(0),
         };
 
         let path = printable_path(&tree.file_path(&path, node.kind));

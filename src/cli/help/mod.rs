@@ -28,6 +28,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Backup and recovery",
         &[
             "versions",
+            "find",
             "diff",
             "restore",
             "backup",

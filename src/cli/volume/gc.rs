@@ -24,7 +24,7 @@ use clap::{Args, Subcommand};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
-use crate::cli::restore_points::destination;
+use crate::cli::restore::destination;
 use crate::cli::table::Table;
 
 #[derive(Debug, Args)]

@@ -38,7 +38,7 @@ use crate::cli::args::time::state_selector;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::{Output, line, print_repeats, print_stderr, shown};
-use crate::cli::restore_points::{restore_outcome, restored_lines};
+use crate::cli::restore::{restore_outcome, restored_lines};
 
 /// The output of `cairn recover`.
 #[derive(Serialize)]
@@ -317,7 +317,7 @@ fn check_complete(
 fn restore_earlier_state(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath> {
     let target = Target::of_volume(Some(dir.to_owned()))?;
     let restored = state_selector(&target, at, output).and_then(|at| {
-        let request = RestorePath { path: Vec::new(), at: Some(at), to: None, delete: true };
+        let request = RestorePath { at: Some(at), delete: true, ..RestorePath::default() };
         target.call_as(Intent::Inspect, &request, output)
     });
     restored.map_err(|error| {

@@ -25,7 +25,9 @@ pub use self::manifest::{BaseEntry, FileEntry, Manifest};
 pub use self::merge::MergedDeltas;
 pub use self::read::continued_checkpoint;
 pub use self::read::read_table_in_batches;
-pub use self::read::{Rows, load_checkpoint, load_events, load_tables, read_delta, read_table};
+pub use self::read::{
+    Rows, load_checkpoint, load_events, load_tables, read_delta, read_delta_of, read_table,
+};
 pub use self::sql::LoadedQuery;
 pub use self::sql::{IsOver, QUESTION_BYTES, QueryResult, SqlError, run_query};
 pub use self::tables::Table;

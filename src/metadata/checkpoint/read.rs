@@ -183,7 +183,7 @@ pub fn continued_checkpoint(path: &Path) -> Result<Option<u64>> {
 }
 
 /// Reads a delta's rows of `tables`, in file order.
-fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
+pub fn read_delta_of(path: &Path, tables: &[Table]) -> Result<Vec<Change>> {
     let mut changes = Vec::new();
     visit_delta(path, tables, &mut |change| {
         changes.push(change);

@@ -4,7 +4,6 @@
 
 mod acl;
 pub(super) mod checks;
-pub(super) mod compare;
 mod cut;
 pub(super) mod directory;
 pub(super) mod entries;

@@ -13,6 +13,7 @@ use cairnfs_base::types::{FileKind, Ino, Name};
 use parking_lot::Mutex;
 
 use super::browsing::{BY_TIME_FOLDER, Browsing, ShownPoint};
+use super::changes::Changes;
 use super::reader::PointReader;
 use super::records::{Points, RestorePoint};
 use crate::database::Database;
@@ -176,6 +177,17 @@ impl Views {
             return Err(MetadataError::NotFound);
         }
         Ok(TreeView::new(PointReader { rows, number }))
+    }
+
+    /// Returns what may have changed since `point`, or `None` if that is too much to list. The files
+    /// in `uncommitted` count as changed.
+    pub fn changes_since(
+        &self,
+        point: &RestorePoint,
+        uncommitted: &[Ino],
+    ) -> Result<Option<Changes>> {
+        let rows = self.db.snapshot()?;
+        Changes::since(point, &self.at(point.number)?, rows.as_ref(), uncommitted)
     }
 
     /// Returns a snapshot in which the rows of `ino` can be read.

@@ -16,6 +16,7 @@ use cairnfs_base::types::{Cid, Timestamp};
 
 use super::capture::replace_version;
 use super::records::{LAST_NUMBER, PointKind, Points, RestorePoint, point_key};
+use super::sequence::next_sequence;
 use super::sweep::Versions;
 use crate::catalog::references::ContentCommit;
 use crate::database::{Database, Tx};
@@ -239,9 +240,11 @@ impl RestorePoints {
 
             capture();
             let number = points.last_number + 1;
+            let sequence = next_sequence(tx.inner.get(keys::SEQUENCE)?, points, now)?;
             let point = RestorePoint {
                 number,
                 created: now,
+                sequence: Some(sequence),
                 first_new_ino: self.db.numbers_from().0,
                 state: self.unchanged_state()?.unwrap_or(number),
                 schedule: kind.schedule().map(str::to_owned),
@@ -255,6 +258,7 @@ impl RestorePoints {
             };
 
             tx.put(LAST_NUMBER.to_vec(), &number);
+            tx.inner.put(keys::SEQUENCE, &encode(&sequence.cast_unsigned()));
             tx.inner.put(keys::UNCHANGED_SINCE, &encode(&number));
             tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
             points.last_number = number;

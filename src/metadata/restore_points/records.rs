@@ -84,6 +84,9 @@ pub struct RestorePoint {
     /// Increases with each point, and is never reused.
     pub number: u64,
     pub created: Timestamp,
+    /// The point's place among all saved states. Points of release 0.3.0 and earlier have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<i64>,
     /// Inodes from this number on were created later, and need no versions for this point.
     pub first_new_ino: u64,
     /// Identifies the state of the tree: the number of the first point that had this same tree.
@@ -137,6 +140,11 @@ impl RestorePoint {
         let lasted_s = next.created.seconds.saturating_sub(self.created.seconds);
         let lasted_s = lasted_s.try_into().unwrap_or(0);
         self.end = Some(PointEnd { lasted_s, mounted_s: next.mounted_s });
+    }
+
+    /// Returns the point's sequence, or the one that its time stands for.
+    pub fn place_in_order(&self) -> i64 {
+        self.sequence.unwrap_or_else(|| self.created.as_nanos())
     }
 
     /// Returns the name by which users select it: `daily-17` or `auto-18`.

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairnfs_base::runtime::test_seed;
+use cairnfs_base::types::Name;
 use cairnfs_base::types::{Cid, FileKind, Ino, cid};
 
-use super::super::{
-    Compared, Comparison, MemoryEngine, Namespace, RenameMode, Restoration, SetAttributes, TreeView,
-};
+use super::super::{MemoryEngine, Namespace, RenameMode, Restoration, SetAttributes, TreeView};
 use super::rows::commit;
 use super::{assert_sound, at, name, node, on_both_engines, tree_over};
 use crate::restore_points::records::VERSIONS;
@@ -26,19 +25,19 @@ struct ListedNode {
 type Listing = BTreeMap<String, ListedNode>;
 
 fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
-    let mut walk = Comparison::new(view, Some(top), view, None).unwrap();
     let mut entries = Listing::new();
-    while let Some(step) = walk.step().unwrap() {
-        let Compared::Entry(pair) = step else { continue };
-        let names: Vec<_> =
-            walk.names().iter().map(|name| name.as_bytes().escape_ascii().to_string()).collect();
-        let node = pair.old.clone().unwrap();
-        if node.is_directory() {
-            walk.enter(pair);
-        }
-        let listed =
-            ListedNode { mode: node.inode.mode, content: node.inode.content, xattrs: node.xattrs };
-        entries.insert(names.join("/"), listed);
+    let mut pending = vec![(String::new(), top)];
+    while let Some((path, ino)) = pending.pop() {
+        let inode = view.inode(ino).unwrap();
+        let mut add_child = |name: &Name, child| {
+            let separator = if path.is_empty() { "" } else { "/" };
+            pending.push((format!("{path}{separator}{}", name.as_bytes().escape_ascii()), child));
+            std::ops::ControlFlow::Continue(())
+        };
+        view.each_entry(ino, &mut add_child).unwrap();
+
+        let xattrs = view.xattrs(ino).unwrap();
+        entries.insert(path, ListedNode { mode: inode.mode, content: inode.content, xattrs });
     }
 
     entries

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use cairnfs_base::runtime::Clock;
+use cairnfs_base::runtime::{Clock, SavedAttributes};
 use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{FileKind, Ino, Timestamp, acl};
 use cairnfs_metadata::{
     Chains, Checks, Database, InodeEditor, InodeFlags, InodeRecord, MetadataError, QuotaLimits,
-    QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, TreeNode, XattrEditor, XattrFlags,
+    QuotaManager, QuotaMeter, QuotaUsage, SetAttributes, Tree, XattrEditor, XattrFlags,
 };
 use cairnfs_replication::Replicator;
 use cairnfs_store::LocalStore;
@@ -475,17 +475,16 @@ impl Attributes {
     /// Prepares a directory to be restored to the state `old`, so that nobody gains access
     /// meanwhile. Removes the permissions of the group and of others that `old` does not grant, or
     /// all of them if the owner, group or ACL differs. Returns whether the mode has changed.
-    pub fn restrict_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
+    pub fn restrict_to(&self, ino: Ino, old: &SavedAttributes) -> Result<bool> {
         let current = self.inodes.record(ino)?;
         let has_acl = self.tree.list_xattrs(ino)?.iter().any(|name| name == acl::ACCESS);
         let current_acl = if has_acl { Some(self.tree.get_xattr(ino, acl::ACCESS)?) } else { None };
         let old_acl = old.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, list)| list);
-        let has_same_users = current.uid == old.inode.uid
-            && current.gid == old.inode.gid
-            && current_acl.as_ref() == old_acl;
+        let has_same_users =
+            current.uid == old.uid && current.gid == old.gid && current_acl.as_ref() == old_acl;
 
         let bits_to_clear =
-            if has_same_users { GROUP_AND_OTHERS & !old.inode.mode } else { GROUP_AND_OTHERS };
+            if has_same_users { GROUP_AND_OTHERS & !old.mode } else { GROUP_AND_OTHERS };
         if current.mode & bits_to_clear == 0 {
             return Ok(false);
         }
@@ -498,19 +497,16 @@ impl Attributes {
     }
 
     /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of
-    /// `old`, but not its flags, which would keep its entries from being restored.
-    pub fn restore_attributes(&self, ino: Ino, old: &TreeNode) -> Result<()> {
+    /// an earlier state. `old` must lack the flags, which would keep its entries from being restored.
+    pub fn restore_attributes(&self, ino: Ino, old: &SavedAttributes, rule: &str) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;
-        if self.inodes.record(ino)?.policy != old.inode.policy {
-            self.policies.restore_rule(ino, &old.inode.policy)?;
+        if self.inodes.record(ino)?.policy != rule {
+            self.policies.restore_rule(ino, rule)?;
         }
         self.restrict_to(ino, old)?;
-        let owner = SetAttributes {
-            uid: Some(old.inode.uid),
-            gid: Some(old.inode.gid),
-            ..SetAttributes::default()
-        };
+        let owner =
+            SetAttributes { uid: Some(old.uid), gid: Some(old.gid), ..SetAttributes::default() };
         self.inode_editor.set_attributes(ino, &owner)?;
 
         let now = self.clock.now();
@@ -520,13 +516,13 @@ impl Attributes {
             }
         }
 
-        for (name, value) in &old.without_flags().xattrs {
+        for (name, value) in &old.xattrs {
             self.xattr_editor.set_xattr(ino, name, value, XattrFlags::CREATE_OR_REPLACE, now)?;
         }
 
         let attributes = SetAttributes {
-            mode: Some(old.inode.mode),
-            mtime: Some(old.inode.mtime),
+            mode: Some(old.mode),
+            mtime: Some(old.mtime),
             ctime: Some(now),
             ..SetAttributes::default()
         };

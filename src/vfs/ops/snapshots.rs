@@ -9,7 +9,7 @@ use cairnfs_base::runtime::Clock;
 use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{Ino, Name, Timestamp, printable_path};
 use cairnfs_metadata::{
-    Database, MetadataError, PolicyRows, SnapshotNote, SnapshotTrees, Tree, TreeCounts,
+    Database, MetadataError, PolicyRows, Sequences, SnapshotNote, SnapshotTrees, Tree, TreeCounts,
 };
 use cairnfs_replication::Replicator;
 use rustix::io::Errno;
@@ -44,6 +44,7 @@ component! {
         access: Arc<WriteAccess> = Arc::clone(&base.access),
         policies: Arc<Policies> = Arc::clone(&base.policies),
         policy_rows: Arc<PolicyRows> = Arc::clone(&shared.namespace.policies),
+        sequences: Arc<Sequences> = Arc::clone(&shared.namespace.sequences),
         cuts: Arc<Cuts> = Arc::clone(cuts),
     }
 }
@@ -58,9 +59,15 @@ impl Snapshots {
         progress: Progress<'_>,
     ) -> Result<SnapshotNote, VfsError> {
         self.access.refuse_read_only(&[top])?;
+        let sequence = self.sequences.issue(self.clock.now())?;
         let cut = self.cuts.cut_to_save(top)?;
         let path = self.tree.path_of(top)?.ok_or(MetadataError::NotFound)?;
-        self.save(&cut, name, top, &printable_path(&path), progress)
+        let note = self.save(&cut, name, top, &printable_path(&path), progress)?;
+
+        let copy = self.tree.lookup(Ino::SNAPSHOTS, name)?.ino;
+        self.sequences.set_of_snapshot(copy, sequence)?;
+        self.db.persist()?;
+        Ok(note)
     }
 
     /// Takes a snapshot of `top`, which is a copy of the directory `path` at the time `created`.
@@ -74,7 +81,8 @@ impl Snapshots {
         self.access.refuse_read_only(&[top])?;
         let mut cut = self.cuts.cut_to_save(top)?;
         cut.time = created;
-        self.save(&cut, name, top, path, &mut |_| Ok(())).map(drop)
+        self.save(&cut, name, top, path, &mut |_| Ok(()))?;
+        Ok(self.db.persist()?)
     }
 
     /// Stores the directory `top` of a cut as a snapshot. `path` is only for display.
@@ -103,7 +111,6 @@ impl Snapshots {
             let copy = self.tree.lookup(Ino::SNAPSHOTS, name)?.ino;
             self.policy_rows.set_inherited_rules(copy, &inherited)?;
         }
-        self.db.persist()?;
         Ok(created)
     }
 

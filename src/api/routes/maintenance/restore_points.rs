@@ -5,6 +5,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_volume::protocol::operations::restore_points::{
     CompareTrees, Differences, ListVersions, RestorePath, RestoredPath, Versions,
 };
@@ -27,7 +28,10 @@ pub(crate) async fn versions(
     State(provider): ProviderState,
     VolumePath(path): VolumePath,
 ) -> JsonResult<Versions> {
-    provider.call(ListVersions { path: path.unwrap_or_default() }).await.map(Json)
+    provider
+        .call(ListVersions { path: path.unwrap_or_default(), ..ListVersions::default() })
+        .await
+        .map(Json)
 }
 
 /// The two states to compare.
@@ -52,7 +56,10 @@ pub(crate) async fn diff(
     let to = to.unwrap_or_else(|| "now".into());
     let path = path.unwrap_or_default();
     let limit = limit.unwrap_or(DEFAULT_DIFF_LIMIT);
-    provider.call(CompareTrees { from, to, path, limit }).await.map(Json)
+    provider
+        .call(CompareTrees { from, to, path, limit, keys: Credentials::default() })
+        .await
+        .map(Json)
 }
 
 /// The path to restore.
@@ -61,13 +68,19 @@ pub(crate) async fn diff(
 pub(crate) struct RestorePathRequest {
     /// Path from the volume root.
     path: String,
-    /// A time, or the name of a restore point or snapshot (default: the last that has a deleted path).
+    /// A time, or the name of a state from the versions (default: the last that has a deleted path).
     at: Option<String>,
     /// A new path to restore to. Without it, files that differ are replaced.
     to: Option<String>,
     /// Without `to`, also delete the files that did not exist then.
     #[serde(default)]
     delete: bool,
+    /// Without `to`, keep those files. A restore that replaces others needs this or `delete`.
+    #[serde(default)]
+    keep_newer: bool,
+    /// Without `to`, bring back only what no longer exists.
+    #[serde(default)]
+    only_deleted: bool,
 }
 
 /// Restore a path as it was at an earlier time (admin).
@@ -75,9 +88,12 @@ pub(crate) struct RestorePathRequest {
 pub(crate) async fn restore(
     State(provider): ProviderState,
     change: ChangeRequest,
-    JsonBody(RestorePathRequest { path, at, to, delete }): JsonBody<RestorePathRequest>,
+    JsonBody(body): JsonBody<RestorePathRequest>,
 ) -> Result<Response, Problem> {
+    let RestorePathRequest { path, at, to, delete, keep_newer, only_deleted } = body;
+    let path = path.into_bytes();
+    let to = to.map(String::into_bytes);
     let request =
-        RestorePath { path: path.into_bytes(), at, to: to.map(String::into_bytes), delete };
+        RestorePath { path, at, to, delete, keep_newer, only_deleted, ..RestorePath::default() };
     change.submit(&provider, Role::Admin, "restore an earlier version", request).await
 }

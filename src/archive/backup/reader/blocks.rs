@@ -9,10 +9,11 @@ use cairnfs_base::content::inline_block;
 use cairnfs_base::types::{Cid, cid};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use super::{Piece, Reader, missing};
+use super::{Reader, missing};
 use crate::backup::error::{Result, catch_damage};
 use crate::backup::index::Index;
-use crate::backup::manifest::Entry;
+use crate::copy::node::Content;
+use crate::copy::source::Piece;
 
 /// The table `expected` counts the files that still need each leaf. Its column `last` has the
 /// number of the last file counted, so that a file counts once. The table `waiting` holds the
@@ -39,9 +40,8 @@ impl OrderedBlocks {
         Ok(Self { announced_files: 0, waiting_bytes: 0 })
     }
 
-    /// Announces that the data of `entry`, if it has any, is going to be loaded.
-    pub fn expect(&mut self, reader: &mut Reader<'_>, entry: &Entry) -> Result<()> {
-        let Some(file) = entry.data() else { return Ok(()) };
+    /// Announces that `content` is going to be loaded.
+    pub fn expect(&mut self, reader: &mut Reader<'_>, content: &Content) -> Result<()> {
         self.announced_files += 1;
 
         let mut count_leaf = |index: &Index, piece| {
@@ -55,8 +55,7 @@ impl OrderedBlocks {
             }
             Ok(())
         };
-        let walk_result =
-            file.node_cid().and_then(|root| reader.pieces(root, file.size, &mut count_leaf));
+        let walk_result = reader.pieces(content.root, content.size, &mut count_leaf);
         if let Err(reason) = catch_damage(walk_result)? {
             // The damage is reported later, when the file is loaded.
             tracing::debug!(reason, "a file of a backup lacks blocks");

@@ -15,9 +15,9 @@ use axum::body::Bytes;
 use axum::http::header::ETAG;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
+use cairnfs_base::content::tar::{self, TarEntry};
 use cairnfs_base::content::{Node, unescape_name};
-use cairnfs_base::types::{Cid, Name};
-use tar::{Builder, EntryType, Header};
+use cairnfs_base::types::{Cid, FileKind, Name};
 use tokio::sync::mpsc;
 
 use super::dag::{Resolved, check_pending, decode_node, load_block};
@@ -29,8 +29,6 @@ use crate::node::error::HttpResult;
 use crate::node::source::Source;
 use crate::{BackendError, ErrorKind};
 
-/// A tar archive consists of records of this size. File data is padded to a whole record.
-const RECORD_BYTES: u64 = 512;
 /// The maximum length of a directory's path. Linux cannot extract a longer one.
 const MAX_PATH_BYTES: usize = 4095;
 /// This many bytes of pending paths count as one link toward the limit of [`check_pending`].
@@ -86,29 +84,24 @@ fn content_len(node: &Node) -> u64 {
 /// Returns the header records of a node.
 fn encode_header(node: &Node, path: &Path) -> std::io::Result<Bytes> {
     let (kind, default_mode) = match node {
-        Node::Raw(_) | Node::File { .. } => (EntryType::Regular, 0o644),
-        Node::Symlink { .. } => (EntryType::Symlink, 0o777),
-        Node::Directory { .. } | Node::Shard { .. } => (EntryType::Directory, 0o755),
+        Node::Raw(_) | Node::File { .. } => (FileKind::File, 0o644),
+        Node::Symlink { .. } => (FileKind::Symlink, 0o777),
+        Node::Directory { .. } | Node::Shard { .. } => (FileKind::Directory, 0o755),
     };
 
-    let mut header = Header::new_gnu();
     let metadata = node.metadata();
-    let mut records = Builder::new(Vec::new());
-    header.set_entry_type(kind);
-    header.set_mode(metadata.mode.map_or(default_mode, |mode| mode & 0o777));
-    header.set_mtime(metadata.mtime.and_then(|time| time.seconds.try_into().ok()).unwrap_or(0));
-    header.set_size(content_len(node));
-    header.set_uid(0);
-    header.set_gid(0);
-    match node {
-        Node::Symlink { target, .. } => {
-            records.append_link(&mut header, path, OsStr::from_bytes(target))
-        }
-        _ => records.append_data(&mut header, path, std::io::empty()),
-    }?;
-
-    // Take the bytes without finishing the builder, which would append the end-of-archive records.
-    Ok(std::mem::take(records.get_mut()).into())
+    let entry = TarEntry {
+        path: path.as_os_str().as_bytes(),
+        kind,
+        mode: metadata.mode.map_or(default_mode, |mode| mode & 0o777),
+        uid: 0,
+        gid: 0,
+        mtime: metadata.mtime,
+        size: content_len(node),
+        target: if let Node::Symlink { target, .. } = node { target } else { &[] },
+        xattrs: &[],
+    };
+    Ok(entry.header()?.unwrap_or_default().into())
 }
 
 /// Walks the tree at `root` depth-first, and passes the archive to `sender` in chunks.
@@ -118,7 +111,6 @@ async fn write_archive(
     sender: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
     let disconnected = |_| BackendError::new(ErrorKind::Unavailable, "the client disconnected");
-    let zeros = |len: u64| Ok(Bytes::from(vec![0; len as usize]));
     let mut stack = vec![PendingNode { cid: root, path: root.to_string().into(), is_shard: false }];
     let mut pending_path_bytes = 0;
     while let Some(PendingNode { cid, path, is_shard }) = stack.pop() {
@@ -132,7 +124,7 @@ async fn write_archive(
 
         if is_shard {
             // A shard produces no output. Sending an empty chunk detects a disconnected client.
-            sender.send(zeros(0)).await.map_err(disconnected)?;
+            sender.send(Ok(Bytes::new())).await.map_err(disconnected)?;
             continue;
         }
 
@@ -140,13 +132,10 @@ async fn write_archive(
         let len = content_len(&node);
         sender.send(Ok(header)).await.map_err(disconnected)?;
         send_range(source, node, 0..len, sender).await?;
-        // `-len` modulo the record size is the distance to the next record boundary.
-        let padding = len.wrapping_neg() % RECORD_BYTES;
-        sender.send(zeros(padding)).await.map_err(disconnected)?;
+        sender.send(Ok(tar::padding(len).into())).await.map_err(disconnected)?;
     }
 
-    // Two empty records end a tar archive.
-    sender.send(zeros(2 * RECORD_BYTES)).await.map_err(disconnected)
+    sender.send(Ok(tar::END.into())).await.map_err(disconnected)
 }
 
 /// Responds with a tar archive of the node at the end of `path`. The top entry is named after its

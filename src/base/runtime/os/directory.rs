@@ -86,6 +86,11 @@ impl Directory {
         Ok(Self { fd })
     }
 
+    /// Opens the directory of another process's descriptor, given its link in `/proc`.
+    pub fn of_descriptor(link: &Path) -> io::Result<Self> {
+        Ok(Self { fd: openat(CWD, link, OPEN_DIRECTORY_OR_LINK, Mode::empty())? })
+    }
+
     /// Like [`Self::open`], and first creates what is missing. The last directory gets `mode`.
     pub fn create_all(path: &Path, mode: u32) -> io::Result<Self> {
         let missing = match Self::open(path) {

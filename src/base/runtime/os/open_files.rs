@@ -3,7 +3,7 @@
 //! Only the processes that this user may inspect are seen, and they come and go during the scan, so
 //! an entry that cannot be read is skipped.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs};
@@ -162,6 +162,29 @@ pub fn uses_below(top: &Path) -> Vec<FileUse> {
     uses.sort();
     uses.dedup();
     uses
+}
+
+/// The programs that have files below one directory open for writing.
+pub struct Writers(HashMap<PathBuf, Vec<String>>);
+
+impl Writers {
+    /// Stands for a writer that `/proc` does not show.
+    pub const UNKNOWN: &str = "a program of another user, container or machine";
+
+    /// Finds the writers below the canonical path `top`, which it does not access.
+    pub fn below(top: &Path) -> Self {
+        let mut writers: HashMap<PathBuf, Vec<String>> = HashMap::new();
+        for found in uses_below(top).into_iter().filter(|found| found.kind == UseKind::Writing) {
+            let program = format!("{} (process {})", printable(&found.program), found.pid);
+            writers.entry(found.path).or_default().push(program);
+        }
+        Self(writers)
+    }
+
+    /// Names the programs that are writing to `path`.
+    pub fn of(&self, path: &Path) -> Option<String> {
+        Some(self.0.get(path)?.join(", "))
+    }
 }
 
 /// Returns the processes that have an inotify watch on `directory`.

@@ -242,15 +242,14 @@ impl Deltas {
         Ok(commits)
     }
 
-    /// Like [`Self::rebuild_below`], for the versions that `sources` can supply as deltas. It
-    /// records the contents, so that files can refer to them.
-    pub fn rebuild_for_restore(
+    /// Like [`Self::rebuild_below`], for the versions that `sources` can supply as deltas.
+    pub fn rebuild_readable(
         &self,
         view: &TreeView<'_>,
         top: Ino,
         sources: &dyn Sources,
         is_cancelled: IsCancelled<'_>,
-    ) -> Result<()> {
+    ) -> Result<Vec<ContentCommit>> {
         let rows = &self.delta_rows;
         // A version is rebuilt only if it cannot be read as blocks, but can as deltas.
         let chain_of = |root: &Cid| {
@@ -261,8 +260,18 @@ impl Deltas {
             }
             Ok(rows.chain(root)?)
         };
+        self.rebuild_chosen(view, top, &chain_of, is_cancelled)
+    }
 
-        for mut commit in self.rebuild_chosen(view, top, &chain_of, is_cancelled)? {
+    /// Like [`Self::rebuild_readable`], and records the contents, so that files can refer to them.
+    pub fn rebuild_for_restore(
+        &self,
+        view: &TreeView<'_>,
+        top: Ino,
+        sources: &dyn Sources,
+        is_cancelled: IsCancelled<'_>,
+    ) -> Result<()> {
+        for mut commit in self.rebuild_readable(view, top, sources, is_cancelled)? {
             let Some(cid) = commit.root else { continue };
             if self.store.budget().is_none() && !commit.record.is_here() {
                 // The local store is a replica, not a cache, so give it the whole content.

@@ -1,8 +1,11 @@
-//! Requests and responses of `cairn versions`, `cairn diff` and `cairn restore`.
+//! Requests and responses of `cairn versions`, `cairn find`, `cairn diff` and `cairn restore`.
 //!
-//! A request selects a state with a *moment*: a time, the name of a restore point or a snapshot, or
-//! `now`. A restore *in place* writes that state over the current files.
+//! A request selects a saved state with a *moment*: a time, a name from `cairn versions`, or `now`.
+//! A restore *in place* writes that state over the current files. The `keys` of a request are tried
+//! on the encrypted backup targets for which the volume has none.
 
+use cairnfs_archive::backup::keys::Credentials;
+use cairnfs_archive::copy::rules::NewerNames;
 use cairnfs_base::types::counted;
 use cairnfs_base::types::error::{Result, usage};
 use serde::{Deserialize, Serialize};
@@ -10,17 +13,59 @@ use utoipa::ToSchema;
 
 use crate::protocol::request::{Request, request};
 
-/// The largest [`CompareTrees::limit`].
+/// The largest [`CompareTrees::limit`] and [`FindNames::limit`].
 pub const MAX_CHANGES: u32 = 200_000;
 
 /// Lists the earlier versions of a path.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ListVersions {
     pub path: Vec<u8>,
+    /// Lists the backups as the volume last saw them, and contacts no target.
+    pub stays_local: bool,
+    pub keys: Credentials,
 }
 
 request!(ListVersions, "versions", Versions, read_only);
+
+/// Searches the names of the current tree and of every saved state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FindNames {
+    /// A part of a name, or a pattern for a whole name.
+    pub pattern: String,
+    /// The folder to search.
+    pub path: Vec<u8>,
+    /// Maximum number of paths to list.
+    pub limit: u32,
+    pub keys: Credentials,
+}
+
+impl Request for FindNames {
+    const NAME: &'static str = "find";
+    type Response = FoundNames;
+
+    fn validate(&self) -> Result<()> {
+        if self.pattern.is_empty() || self.pattern.contains('/') {
+            return Err(usage("the pattern must be a name or a part of one, without a slash")
+                .with_hint(
+                    "give the folder separately, as in `cairn find '*.jpg' ~/data/photos`",
+                ));
+        }
+        check_limit(self.limit)
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
+
+fn check_limit(limit: u32) -> Result<()> {
+    if limit > MAX_CHANGES {
+        return Err(usage(format!("the limit can be at most {MAX_CHANGES}")));
+    }
+    Ok(())
+}
 
 /// Lists the paths that differ between two moments.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,6 +76,7 @@ pub struct CompareTrees {
     pub path: Vec<u8>,
     /// Maximum number of changes to list. All are counted.
     pub limit: u32,
+    pub keys: Credentials,
 }
 
 impl Request for CompareTrees {
@@ -38,10 +84,7 @@ impl Request for CompareTrees {
     type Response = Differences;
 
     fn validate(&self) -> Result<()> {
-        if self.limit > MAX_CHANGES {
-            return Err(usage(format!("the limit can be at most {MAX_CHANGES}")));
-        }
-        Ok(())
+        check_limit(self.limit)
     }
 
     fn is_read_only(&self) -> bool {
@@ -50,7 +93,7 @@ impl Request for CompareTrees {
 }
 
 /// Restores a path as it was at a moment.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestorePath {
     pub path: Vec<u8>,
@@ -60,6 +103,20 @@ pub struct RestorePath {
     pub to: Option<Vec<u8>>,
     /// In a restore in place, also removes the entries that did not exist at that moment.
     pub delete: bool,
+    /// Keeps those entries, even if files are replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_newer: bool,
+    /// Brings back only the names that no longer exist.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_deleted: bool,
+    #[serde(default, skip_serializing_if = "Credentials::is_empty")]
+    pub keys: Credentials,
+}
+
+impl RestorePath {
+    pub fn newer_names(&self) -> Result<NewerNames> {
+        NewerNames::of_options(self.delete, self.keep_newer)
+    }
 }
 
 impl Request for RestorePath {
@@ -70,36 +127,100 @@ impl Request for RestorePath {
         if self.delete && self.to.is_some() {
             return Err(usage("delete applies only to a restore in place; omit the destination"));
         }
-        Ok(())
+        if self.delete && self.only_deleted {
+            return Err(usage("a restore of only the deleted names deletes nothing"));
+        }
+        self.newer_names().map(drop)
     }
 }
 
-/// Finds the version that [`RestorePath`] would restore, for a copy out of the mount.
+/// Copies the version that [`RestorePath`] would restore to a directory outside the volume.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct LocateVersion {
+pub struct ExportVersion {
     pub path: Vec<u8>,
     pub at: Option<String>,
+    /// The client's descriptor of the directory that receives the copy.
+    pub directory_fd: i32,
+    /// The client's path of the copy, whose last name it gets.
+    pub to: Vec<u8>,
+    pub keys: Credentials,
 }
 
-request!(LocateVersion, "locate_version", LocatedVersion, read_only);
+request!(ExportVersion, "export_version", RestoredPath, read_only);
 
-/// The response to [`LocateVersion`].
+/// Returns the name of a restore point that has the current tree, and creates one if need be.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct LocatedVersion {
-    /// Where the mount shows it, from the volume's root.
-    pub path: Vec<u8>,
-    /// The file counts and size of that version.
-    pub report: RestoredPath,
+#[serde(deny_unknown_fields)]
+pub struct SaveUndoPoint {}
+
+request!(SaveUndoPoint, "save_undo_point", String);
+
+/// Where a state is stored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StateSource {
+    #[default]
+    Current,
+    RestorePoint,
+    Snapshot,
+    Trash,
+    Backup,
+    /// A backup that another volume has made in one of this volume's targets. Only its name selects
+    /// it.
+    OtherVolume,
 }
 
-/// A restore point, a snapshot or the current tree.
+/// A saved state, or the current tree.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct Moment {
     /// The name that selects it, or `now`.
     pub name: String,
     /// The time that it shows (RFC 3339).
     pub time: String,
+    #[serde(default)]
+    pub source: StateSource,
+    /// The target that holds a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+}
+
+impl Moment {
+    /// Says where the state is stored.
+    pub fn describe_source(&self) -> String {
+        let target = self.target.as_deref().unwrap_or_default();
+        match self.source {
+            StateSource::Current => "current".into(),
+            StateSource::RestorePoint => "restore point".into(),
+            StateSource::Snapshot => "snapshot".into(),
+            StateSource::Trash => "trash".into(),
+            StateSource::Backup => format!("backup in {target}"),
+            StateSource::OtherVolume => format!("another volume's backup in {target}"),
+        }
+    }
+}
+
+/// A path whose name matches a search.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FoundName {
+    /// Path from the volume's root.
+    pub path: String,
+    /// The newest state that has it.
+    pub at: Moment,
+    pub kind: String,
+    /// Size of a file.
+    pub size: Option<u64>,
+}
+
+/// The response to [`FindNames`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FoundNames {
+    /// In path order.
+    pub paths: Vec<FoundName>,
+    /// Whether more paths match than the limit allows.
+    pub has_more: bool,
+    /// The backup targets that cannot be read, each with what to do.
+    pub notes: Vec<String>,
 }
 
 /// One state of a path.
@@ -107,6 +228,9 @@ pub struct Moment {
 pub struct PathVersion {
     /// The last moment at which the path had this state.
     pub at: Moment,
+    /// The path that it had then, if it has been renamed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_path: Option<String>,
     /// `file`, `directory`, `symlink` and so on, or `deleted`.
     pub kind: String,
     /// Size of a file.
@@ -130,6 +254,9 @@ pub struct Versions {
     pub versions: Vec<PathVersion>,
     /// Seconds between automatic restore points, or 0 if they are off.
     pub interval_s: u64,
+    /// The backup targets that cannot be read, each with what to do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// The way in which a path differs.
@@ -167,6 +294,20 @@ pub struct Differences {
     pub removed: u64,
     pub modified: u64,
     pub attributes: u64,
+    /// The backup targets that cannot be read, each with what to do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl Differences {
+    pub fn count(&mut self, change: ChangeKind) {
+        match change {
+            ChangeKind::Added => self.added += 1,
+            ChangeKind::Removed => self.removed += 1,
+            ChangeKind::Modified => self.modified += 1,
+            ChangeKind::Attributes => self.attributes += 1,
+        }
+    }
 }
 
 /// The response to [`RestorePath`].
@@ -199,6 +340,21 @@ pub struct RestoredPath {
     pub blocked: u64,
     /// The restore point that has the state before a restore in place.
     pub undo: Option<String>,
+    /// The path that was restored, if it has been renamed since that moment.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_path: Option<String>,
+    /// Number of files that stayed as they are, because only deleted names were restored.
+    #[serde(default)]
+    pub existing: u64,
+    /// Number of attributes that could not be set.
+    #[serde(default)]
+    pub unset_attributes: u64,
+    /// Why the first of the lost files cannot be read, if its source has said so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_cause: Option<String>,
+    /// What else the user should know, such as a backup target that cannot be read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 impl RestoredPath {
@@ -208,7 +364,11 @@ impl RestoredPath {
         let no_longer_stored = self.lost_files.saturating_sub(self.unreachable_files);
         let mut clauses = Vec::new();
         if no_longer_stored > 0 {
-            clauses.push(format!("the content of {} is no longer stored", files(no_longer_stored)));
+            let files = files(no_longer_stored);
+            clauses.push(match &self.first_cause {
+                Some(cause) => format!("the content of {files} cannot be read ({cause})"),
+                None => format!("the content of {files} is no longer stored"),
+            });
         }
 
         if self.unreachable_files > 0 {

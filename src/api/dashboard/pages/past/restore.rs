@@ -167,7 +167,16 @@ pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
     let path = fields.path("path");
     let at = fields.non_empty("at");
     let delete = fields.value("delete") == "1";
-    let request = RestorePath { path: path.clone(), at: at.clone(), to: to.clone(), delete };
+    // The form has listed the newer names, and has said that they are kept unless the box is ticked.
+    let keep_newer = !delete;
+    let request = RestorePath {
+        path: path.clone(),
+        at: at.clone(),
+        to: to.clone(),
+        delete,
+        keep_newer,
+        ..RestorePath::default()
+    };
     let job = view.run(Action::RestoreVersion, request).await?;
     if to.is_some()
         && let Some(problem) = &job.problem

@@ -27,7 +27,7 @@ fn versions_url(path: &[u8]) -> String {
 /// Renders the versions, newest first. The first row is the present state, and has no restore link.
 fn version_table(view: &View, path: &[u8], listing: &Versions) -> Markup {
     let can_restore = view.may(Role::Admin);
-    let columns = ["As of", "Restore point", "Modified", "#Size", "Content", "#Actions"];
+    let columns = ["As of", "Source", "Modified", "#Size", "Content", "#Actions"];
     let column_count = if can_restore { columns.len() } else { columns.len() - 1 };
     html! {
         table.files {
@@ -38,7 +38,10 @@ fn version_table(view: &View, path: &[u8], listing: &Versions) -> Markup {
                     @let is_current = position == 0;
                     tr {
                         th scope="row" { @if is_current { "Now" } @else { (moment(&at.time)) } }
-                        (cell("Restore point", if is_current { "–" } else { &at.name }))
+                        (cell("Source", html! {
+                            @if is_current { "–" } @else { (at.name) ", " (at.describe_source()) }
+                            @if let Some(former) = &version.former_path { ", as " (former) }
+                        }))
                         (cell("Modified", html! {
                             @if let Some(time) = &version.modified { (moment(time)) } @else { "–" }
                         }))
@@ -63,6 +66,7 @@ fn version_table(view: &View, path: &[u8], listing: &Versions) -> Markup {
                 }
             }
         }
+        @for note in &listing.notes { p.notice.warn { (sentence(note)) } }
         @if listing.interval_s == 0 {
             p.quiet { (sentence("automatic restore points are off; turn them on with `cairn config set restore_points.interval_s=5m`")) }
         }
@@ -82,7 +86,9 @@ pub(crate) async fn section(
         });
     }
 
-    let listing = view.call(ListVersions { path: path.to_vec() }).await?;
+    let listing = view
+        .call(ListVersions { path: path.to_vec(), stays_local: true, ..ListVersions::default() })
+        .await?;
     Ok(html! { h2 { "Versions" } (version_table(view, path, &listing)) })
 }
 
@@ -93,7 +99,7 @@ pub(crate) async fn versions(view: View, VolumePath(path): VolumePath, query: Fi
         return restore::page(&view, &path, Some(at), None).await;
     }
 
-    let listing = view.call(ListVersions { path: path.clone() }).await?;
+    let listing = view.call(ListVersions { path: path.clone(), ..ListVersions::default() }).await?;
     let body = html! {
         h1.whole { "Versions of " (listing.path) }
         (version_table(&view, &path, &listing))

@@ -1,0 +1,286 @@
+//! Decides what a restore does with each path. The check, the preview and the restore itself all
+//! walk the same [`Plan`], so they cannot disagree.
+//!
+//! In each compared pair, `old` is the entry of the earlier state, and `new` is the current one.
+
+use cairnfs_archive::backup::manifest::join;
+use cairnfs_archive::copy::compare::{Compared, Comparison, Pair};
+use cairnfs_archive::copy::node::Node;
+use cairnfs_archive::copy::rules::{NewerNames, database_of, is_database};
+use cairnfs_archive::copy::saved::{SavedTree, Subtree};
+use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::{Ino, Name};
+use cairnfs_metadata::TreeView;
+use cairnfs_volume::Volume;
+
+use super::effect::is_lost;
+use crate::timeline::state::{is_hidden, joined};
+
+/// What a restore does with one path.
+pub(super) enum Change {
+    /// A directory that stays, and whose entries follow. Without `old` it is newer, but has
+    /// something that the source leaves out.
+    Enter { old: Option<Node>, new: Node },
+    /// The end of those entries.
+    Leave { old: Option<Node>, new: Node },
+    /// The path is right, apart from its flags.
+    Same { old: Node, new: Node },
+    /// The path stays, because only deleted names are restored.
+    Existing(Node),
+    /// The path is created or replaced, with everything below it.
+    Write { old: Node, new: Option<Node> },
+    /// A directory has the name of this file, and stays.
+    Blocked { old: Node, new: Node },
+    /// The path did not exist then.
+    Newer(Node),
+    /// A sidecar that the restored database did not have.
+    Stale(Node),
+    /// The rest of a saved directory cannot be read.
+    Damage(String),
+}
+
+/// The database that a sidecar belongs to.
+#[derive(Clone)]
+pub(super) struct Database {
+    pub name: Name,
+    pub old: Node,
+    pub new: Option<Node>,
+}
+
+/// A change with its place.
+pub(super) struct Planned {
+    pub change: Change,
+    /// The path in the volume.
+    pub names: Vec<Name>,
+    /// The path below the top of the restore.
+    pub below_top: Vec<u8>,
+    /// Set if the path is a sidecar.
+    pub database: Option<Database>,
+}
+
+/// A sidecar name of a database that is itself the top of a restore.
+pub(super) struct Sidecar {
+    /// The name that it has beside the restored database.
+    pub name: Name,
+    pub saved: Option<Node>,
+}
+
+/// One restore into the volume.
+pub(super) struct Plan<'p> {
+    pub volume: &'p Volume,
+    pub source: Subtree<'p>,
+    pub sidecars: Vec<Sidecar>,
+    pub destination: &'p [Name],
+    pub newer: NewerNames,
+    pub only_deleted: bool,
+    /// Whether the source has data of its own, and so can replace an equal file that is lost.
+    pub has_own_data: bool,
+}
+
+/// Visits `top` and everything below it, each with its path from `top`.
+pub(super) fn each_below(
+    tree: &dyn SavedTree,
+    top: &Node,
+    visit: &mut dyn FnMut(&[Name], &Node) -> Result<()>,
+) -> Result<()> {
+    let mut walk = Comparison::new(tree, tree, Pair { old: Some(top.clone()), new: None });
+    while let Some(step) = walk.step()? {
+        let Compared::Entry(pair) = step else { continue };
+        let Some(node) = &pair.old else { continue };
+        visit(walk.names(), node)?;
+        if node.is_directory() {
+            walk.enter(pair);
+        }
+    }
+    Ok(())
+}
+
+fn node_at(view: &TreeView<'_>, names: &[Name]) -> Result<Option<Node>> {
+    let ino = view.resolve(Ino::ROOT, names).map_err(failed)?;
+    ino.map(|ino| Node::load(view, ino)).transpose().map_err(failed)
+}
+
+impl<'p> Plan<'p> {
+    pub fn deletes_newer(&self) -> bool {
+        self.newer == NewerNames::Delete
+    }
+
+    /// Returns the path of the entry `name` beside the destination.
+    pub fn beside(&self, name: &Name) -> Vec<Name> {
+        let parents = &self.destination[..self.destination.len().saturating_sub(1)];
+        parents.iter().chain([name]).cloned().collect()
+    }
+
+    /// Returns the current tree, in which the destination has the writes to files that are open.
+    pub fn current_tree(&self) -> Result<TreeView<'p>> {
+        let view = self.volume.namespace.views.now().map_err(failed)?;
+        let top = match node_at(&view, self.destination)? {
+            None if self.sidecars.is_empty() => return Ok(view),
+            Some(node) if self.sidecars.is_empty() => node.inode.filter(|_| node.link.is_none()),
+            _ => None,
+        };
+        Ok(self.volume.vfs.cut(top.unwrap_or(Ino::ROOT)).map_err(failed)?.view)
+    }
+
+    /// Visits the changes that make `current` equal to the source. Returns early if `visit` fails.
+    pub fn walk(
+        &self,
+        current: &TreeView<'_>,
+        visit: &mut dyn FnMut(Planned) -> Result<()>,
+    ) -> Result<()> {
+        let new_top = node_at(current, self.destination)?;
+        let tops = Pair { old: Some(self.source.top.clone()), new: new_top.clone() };
+        self.walk_tree(current, tops, visit)?;
+
+        let Some(name) = self.destination.last() else { return Ok(()) };
+        let database = Database { name: name.clone(), old: self.source.top.clone(), new: new_top };
+        for sidecar in &self.sidecars {
+            let names = self.beside(&sidecar.name);
+            let pair = Pair { old: sidecar.saved.clone(), new: node_at(current, &names)? };
+            if let Some(change) = self.sidecar_change(pair, &database)? {
+                let database = Some(database.clone());
+                visit(Planned { change, names, below_top: Vec::new(), database })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn walk_tree(
+        &self,
+        current: &TreeView<'_>,
+        tops: Pair,
+        visit: &mut dyn FnMut(Planned) -> Result<()>,
+    ) -> Result<()> {
+        let mut walk = Comparison::new(self.source.tree, current, tops);
+        while let Some(step) = walk.step()? {
+            let names = [self.destination, walk.names()].concat();
+            let below_top = joined(walk.names());
+            let mut database = None;
+            let change = match step {
+                Compared::Damage(reason) => Some(Change::Damage(reason)),
+                Compared::Leave(Pair { old, new }) => new.map(|new| Change::Leave { old, new }),
+                Compared::Entry(_)
+                    if names.last().is_some_and(|name| is_hidden(name.as_bytes())) =>
+                {
+                    None
+                }
+                Compared::Entry(pair) => {
+                    database = self.database_of(current, &walk, &pair)?;
+                    match &database {
+                        Some(database) => self.sidecar_change(pair, database)?,
+                        None => self.change_of(current, walk.parents(), &below_top, pair)?,
+                    }
+                }
+            };
+
+            let Some(change) = change else { continue };
+            if let Change::Enter { old, new } = &change {
+                walk.enter(Pair { old: old.clone(), new: Some(new.clone()) });
+            }
+            visit(Planned { change, names, below_top, database })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the saved database whose sidecar `pair` is, which `walk` has just returned.
+    fn database_of(
+        &self,
+        current: &TreeView<'_>,
+        walk: &Comparison<'_>,
+        pair: &Pair,
+    ) -> Result<Option<Database>> {
+        let name = walk.names().last().and_then(|name| database_of(name.as_bytes()));
+        let Some(name) = name.filter(|_| !pair.has_directory()) else { return Ok(None) };
+        let Some(Pair { old: Some(old_parent), new: Some(new_parent) }) = walk.parents() else {
+            return Ok(None);
+        };
+
+        match self.source.tree.child(old_parent, &name)? {
+            Some(old) if is_database(self.source.data, &old)? => {
+                let new = current.child(new_parent, &name)?;
+                Ok(Some(Database { name, old, new }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn sidecar_change(&self, pair: Pair, database: &Database) -> Result<Option<Change>> {
+        if pair.has_directory() {
+            return Ok(None);
+        }
+        if self.only_deleted && database.new.is_some() {
+            return Ok(pair.new.map(Change::Existing));
+        }
+
+        Ok(match (pair.old, pair.new) {
+            (Some(old), Some(new)) if self.is_right(&old, &new)? => Some(Change::Same { old, new }),
+            (Some(old), new) => Some(Change::Write { old, new }),
+            (None, new) => new.map(Change::Stale),
+        })
+    }
+
+    /// Returns whether `new` equals `old`, apart from its flags. A file that awaits recovered
+    /// writes never does, because they may still change its content.
+    fn is_right(&self, old: &Node, new: &Node) -> Result<bool> {
+        let is_equal = old.has_content_of(new)
+            && old.has_ordinary_attributes_of(new)
+            && !new.inode.is_some_and(|ino| self.volume.vfs.awaits_patches(ino));
+        Ok(is_equal && !(self.has_own_data && is_lost(self.volume, new).map_err(failed)?))
+    }
+
+    /// Returns whether the source would have left out anything below the current directory `new`.
+    fn has_omitted(&self, current: &TreeView<'_>, path: &[u8], new: &Node) -> Result<bool> {
+        let mut has_omitted = false;
+        if self.has_own_data && new.is_directory() {
+            each_below(current, new, &mut |names, node| {
+                let path = join(path, &joined(names));
+                has_omitted |= !names.is_empty()
+                    && self.source.tree.omits(None, &path, node.is_directory())?;
+                Ok(())
+            })?;
+        }
+        Ok(has_omitted)
+    }
+
+    fn change_of(
+        &self,
+        current: &TreeView<'_>,
+        parents: Option<&Pair>,
+        below_top: &[u8],
+        pair: Pair,
+    ) -> Result<Option<Change>> {
+        let saved_path = || match below_top {
+            [] => self.source.path.clone(),
+            _ => join(&self.source.path, below_top),
+        };
+        let can_remove = |new: &Node| -> Result<bool> {
+            Ok(self.deletes_newer() && !self.has_omitted(current, &saved_path(), new)?)
+        };
+
+        let Some(new) = pair.new else {
+            return Ok(pair.old.map(|old| Change::Write { old, new: None }));
+        };
+        let Some(old) = pair.old else {
+            let directory = parents.and_then(|parents| parents.old.as_ref());
+            return Ok(if self.source.tree.omits(directory, &saved_path(), new.is_directory())? {
+                None
+            } else if self.deletes_newer() && !can_remove(&new)? {
+                Some(Change::Enter { old: None, new })
+            } else {
+                Some(Change::Newer(new))
+            });
+        };
+
+        Ok(Some(if old.is_directory() && new.is_directory() {
+            Change::Enter { old: Some(old), new }
+        } else if self.only_deleted {
+            Change::Existing(old)
+        } else if self.is_right(&old, &new)? {
+            Change::Same { old, new }
+        } else if new.is_directory() && !can_remove(&new)? {
+            Change::Blocked { old, new }
+        } else {
+            Change::Write { old, new: Some(new) }
+        }))
+    }
+}
