@@ -63,6 +63,29 @@ component! {
 }
 
 impl PointCensus {
+    /// Returns whether `old` is a version of the file `ino` that has been overwritten or deleted.
+    fn is_lost(&self, ino: Ino, old: &InodeRecord) -> Result<bool> {
+        if !is_linked_file(old) {
+            return Ok(false);
+        }
+        let current = self.db.row::<InodeRecord>(&keys::inode(ino))?;
+        Ok(!current.is_some_and(|inode| inode.nlink > 0 && inode.content == old.content))
+    }
+
+    /// Returns the directories in which the point `number` has files that are lost by now.
+    pub fn directories_with_losses(&self, number: u64) -> Result<BTreeSet<Ino>> {
+        let mut directories = BTreeSet::new();
+        self.versions.each_seen_version::<MetadataError>(&mut |version| {
+            if version.seen_by.iter().any(|point| point.number == number)
+                && self.is_lost(version.ino, &version.inode)?
+            {
+                directories.insert(version.inode.parent);
+            }
+            Ok(())
+        })?;
+        Ok(directories)
+    }
+
     /// Counts the files of each point that have since been overwritten or deleted, and for which
     /// `is_counted` is true. A point sees one version of a file, so none is counted twice. It
     /// reads the versions, and not the tree.
@@ -72,13 +95,7 @@ impl PointCensus {
     ) -> Result<FileCounts> {
         let mut counts = FileCounts::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
-            if !is_linked_file(&version.inode) {
-                return Ok(());
-            }
-            let current_inode = self.db.row::<InodeRecord>(&keys::inode(version.ino))?;
-            let is_unchanged = current_inode
-                .is_some_and(|inode| inode.nlink > 0 && inode.content == Some(version.root));
-            if is_unchanged {
+            if !self.is_lost(version.ino, &version.inode)? {
                 return Ok(());
             }
 

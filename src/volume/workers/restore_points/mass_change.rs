@@ -6,7 +6,8 @@
 //! damage.
 //!
 //! A point does not expire while it is the suspect. Once a quarter of its files are lost, that is a
-//! *mass change*, and the point is held for a week. A point is *judged* once its losses have been
+//! *mass change*, and the point is held for a week. So is the one just before the
+//! [accident](super::accident), if the loss was sudden. A point is *judged* once its losses have been
 //! reported or were intended, and can then no longer become the suspect.
 
 use std::time::{Duration, Instant};
@@ -14,12 +15,14 @@ use std::time::{Duration, Instant};
 use cairnfs_metadata::{FileCounts, InodeRecord, MetadataError, Namespace, RestorePoint};
 use cairnfs_vfs::Vfs;
 
+use super::accident::point_before_accident;
+
 const DAY_S: u64 = 24 * 3600;
 /// Mounted time for which the point before a mass change stays.
 pub const HOLD_S: u64 = 7 * DAY_S;
 /// A mass change loses at least one file in this many, and at least [`MIN_LOST_FILES`] in all.
 const MASS_CHANGE_DIVISOR: u64 = 4;
-const MIN_LOST_FILES: u64 = 20;
+pub(super) const MIN_LOST_FILES: u64 = 20;
 /// Ordinary work changes up to one file in this many a day.
 const DAILY_DRIFT_DIVISOR: u64 = 25;
 
@@ -52,6 +55,10 @@ struct Candidate<'p> {
     excess: u128,
 }
 
+pub(super) fn is_mass_loss(lost_files: u64, point: &RestorePoint) -> bool {
+    lost_files >= point.files / MASS_CHANGE_DIVISOR
+}
+
 /// Returns the suspect among the listed `points` at the mounted time `now_s`.
 fn find_suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Option<Suspect> {
     let candidates = points.iter().filter(|point| !point.is_judged).filter_map(|point| {
@@ -67,7 +74,7 @@ fn find_suspect(points: &[RestorePoint], lost: &FileCounts, now_s: u64) -> Optio
     let Candidate { point, lost_files, .. } =
         candidates.max_by_key(|candidate| (candidate.excess, candidate.point.number))?;
 
-    let is_mass_change = lost_files >= point.files / MASS_CHANGE_DIVISOR;
+    let is_mass_change = is_mass_loss(lost_files, point);
     (lost_files >= MIN_LOST_FILES).then_some(Suspect {
         point: point.number,
         lost_files,
@@ -207,16 +214,33 @@ impl LossCounter {
         find_suspect(&points.all, &self.lost, points.clock.seconds())
     }
 
-    /// Holds the point before a mass change, and returns it.
-    pub fn hold(
-        &self,
-        namespace: &Namespace,
-        change: Suspect,
-    ) -> Result<RestorePoint, MetadataError> {
-        let point = namespace.points.keep(change.point, HOLD_S, Some(change.lost_files))?;
+    /// Holds the points before a mass change whose suspect is `change`.
+    pub fn hold(&self, namespace: &Namespace, change: Suspect) -> Result<Held, MetadataError> {
+        let accident = point_before_accident(&namespace.points.list().all, &self.lost, change);
+        let Suspect { point, lost_files, .. } = accident.unwrap_or(change);
+        let earlier =
+            (point != change.point).then(|| namespace.points.keep(change.point, HOLD_S, None));
+        let is_quiet = self.last_request.is_some_and(|last| last.first_seen.elapsed() >= BURST_END);
+        let held = Held {
+            earlier: earlier.transpose()?,
+            point: namespace.points.keep(point, HOLD_S, Some(lost_files))?,
+            lost_files,
+            has_ended: accident.is_some() && is_quiet,
+        };
         mark_judged(namespace, &self.lost)?;
-        Ok(point)
+        Ok(held)
     }
+}
+
+/// The points that are held after a mass change.
+pub(super) struct Held {
+    /// The one to go back to.
+    pub point: RestorePoint,
+    pub lost_files: u64,
+    /// The suspect, if that is older.
+    pub earlier: Option<RestorePoint>,
+    /// Whether the loss was sudden and has stopped, so that no other folders are going to be hit.
+    pub has_ended: bool,
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! The worker also advances each backend's whole point. A sweep deletes the versions of files that
 //! only removed points needed.
 
+mod accident;
 mod expiry;
 pub mod mass_change;
 
@@ -25,7 +26,8 @@ use cairnfs_store::LocalStore;
 use cairnfs_vfs::{BurstSign, Vfs};
 use parking_lot::RwLock;
 
-use self::mass_change::{LossCounter, Suspect};
+use self::accident::Extent;
+use self::mass_change::{Held, LossCounter, Suspect};
 use crate::config::{RestorePointsConfig, RuntimeSettings};
 use crate::handle::Volume;
 
@@ -277,22 +279,42 @@ impl RestorePointKeeper {
         change: Suspect,
         mountpoint: Option<&Path>,
     ) -> Result<()> {
-        let point = match losses.hold(&self.namespace, change) {
-            // The user has just removed it.
-            Err(MetadataError::NotFound) => return Ok(()),
-            point => point.map_err(failed)?,
-        };
+        let held = losses.hold(&self.namespace, change);
+        let extent_of = |held: Held| Ok((Extent::of(&self.namespace, held.point.number)?, held));
+        let (extent, Held { point, lost_files, earlier, has_ended }) =
+            match held.and_then(extent_of) {
+                // The user has just removed it.
+                Err(MetadataError::NotFound) => return Ok(()),
+                held => held.map_err(failed)?,
+            };
 
+        // The command must be one line of text, so it names only as much of the path as is that.
+        let names = extent.directory.iter().filter(|_| has_ended);
+        let is_plain = |name: &&str| !name.contains(char::is_control);
+        let mut folder = mountpoint.unwrap_or(Path::new("/")).to_owned();
+        folder
+            .extend(names.map_while(|name| str::from_utf8(name.as_bytes()).ok().filter(is_plain)));
         let quoted = |path: &Path| shell_word(&path.to_string_lossy());
-        let target = mountpoint.map_or_else(|| format!("/ --volume {}", quoted(&self.dir)), quoted);
+        let volume = if mountpoint.is_some() {
+            String::new()
+        } else {
+            format!(" --volume {}", quoted(&self.dir))
+        };
+        let choice = if extent.is_deletion { "--only-deleted" } else { "--keep-newer" };
+
         let name = point.name();
-        let lost = grouped(change.lost_files);
+        let lost = grouped(lost_files);
         let total = grouped(point.files);
         let gaps =
             if point.is_incomplete { ", but has lost some files to a full disk" } else { "" };
+        let earlier = earlier.map(|point| {
+            format!(", and so does {}, in case the damage began earlier", point.name())
+        });
         let detail = format!(
             "at least {lost} of {total} files were overwritten or deleted. The restore point before \
-             that stays for a week{gaps}; to go back, run: cairn restore {target} --at {name}"
+             that stays for a week{gaps}{}; to go back, run: cairn restore {}{volume} --at {name} {choice}",
+            earlier.unwrap_or_default(),
+            quoted(&folder)
         );
         tracing::warn!("{detail}");
         self.events.warn_of_mass_change(&name, &detail);
@@ -333,6 +355,10 @@ impl RestorePointKeeper {
                 expired.retain(|number| *number != suspect.point);
                 if suspect.is_mass_change {
                     self.report_mass_change(losses, suspect, mountpoint)?;
+                    let points = self.namespace.points.list();
+                    let held =
+                        points.all.iter().filter(|point| point.is_kept(points.clock.seconds()));
+                    held.for_each(|point| expired.retain(|number| *number != point.number));
                 }
             }
         }
