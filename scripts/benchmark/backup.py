@@ -145,7 +145,7 @@ def measure_points(cairn: str, work: Path, files: int, points: int) -> None:
         last = base_checkpoint_mib(cairn, volume)
         made = len(json.loads(run(cairn, "--json", "snapshot", "ls", mount))["snapshots"])
         diff = seconds([cairn, "diff", "bench-1", "now", mount])
-        restore = seconds([cairn, "restore", mount, "--at", "bench-1"])
+        restore = seconds([cairn, "restore", mount, "--at", "bench-1", "--delete"])
         peak = peak_mib(daemon_of(volume))
     print(
         f"{made} points of {files} files: median {statistics.median(times):.3f} s, slowest "

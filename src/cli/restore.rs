@@ -14,7 +14,7 @@ use cairnfs_volume::protocol::operations::restore_points::{
 use clap::Args;
 
 use super::args::path::expand_home;
-use super::args::time::state_selector;
+use super::args::time::{check_time_zone, state_selector};
 use super::client::{Target, TargetPath, is_same_directory, mount_containing};
 use super::exit::require_attributes;
 use super::output::{Output, ask_for_text, is_interactive, shown};
@@ -35,7 +35,7 @@ pub(super) struct Restore {
     /// A time, or a name from `cairn versions` [default: the last version of a deleted path].
     #[arg(long, value_name = "TIME|NAME")]
     at: Option<String>,
-    /// Restore to this new path, which may be outside the volume, and replace nothing.
+    /// Restore to this new path, and replace nothing. Without --volume, it may be outside the volume.
     #[arg(long, value_name = "DEST")]
     to: Option<PathBuf>,
     /// Also delete the files that did not exist then.
@@ -47,6 +47,9 @@ pub(super) struct Restore {
     /// Bring back only what no longer exists, and replace nothing.
     #[arg(long, conflicts_with = "to")]
     only_deleted: bool,
+    /// Replace only the files that were last changed before this time, and so keep later work.
+    #[arg(long, value_name = "TIME", requires = "keep_newer")]
+    changed_before: Option<String>,
     #[command(flatten)]
     keys: BackupKeys,
     #[arg(from_global)]
@@ -72,7 +75,7 @@ pub(super) fn ask_about_newer(mixture: &str, output: &Output) -> Result<NewerNam
 pub(super) fn newer_lines(removed: u64, kept: u64) -> Vec<String> {
     let names = |count| counted(count, "newer name", "newer names");
     let removed = (removed > 0).then(|| format!("Deleted {}.", names(removed)));
-    let kept = (kept > 0).then(|| format!("Kept {}; --delete removes them.", names(kept)));
+    let kept = (kept > 0).then(|| format!("Kept {}.", names(kept)));
     removed.into_iter().chain(kept).collect()
 }
 
@@ -88,7 +91,7 @@ pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
     let is_unchanged =
         restored.files + restored.directories + restored.removed + restored.lost_files == 0;
     let summary = if is_unchanged && restored.existing > 0 {
-        format!("{path} has lost nothing since {from}.")
+        format!("{path} has nothing to bring back from {from}.")
     } else if is_unchanged && restored.blocked == 0 {
         format!("{path} already has every file that it had at {from}.")
     } else {
@@ -200,12 +203,30 @@ fn outside_path(target: &Target, to: &Path) -> Result<Option<PathBuf>> {
 }
 
 pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
-    let Restore { path: path_argument, at, to, delete, keep_newer, only_deleted, keys, volume } =
-        arguments;
+    let Restore {
+        path: path_argument,
+        at,
+        to,
+        delete,
+        keep_newer,
+        only_deleted,
+        changed_before,
+        keys,
+        volume,
+    } = arguments;
     let TargetPath { target, path } = Target::of_destination(&path_argument, volume.clone())?;
     let at = at.map(|at| state_selector(&target, &at, output)).transpose()?;
-    let request =
-        RestorePath { path, at, to: None, delete, keep_newer, only_deleted, keys: keys.read()? };
+    check_time_zone(changed_before.as_deref())?;
+    let request = RestorePath {
+        path,
+        at,
+        to: None,
+        delete,
+        keep_newer,
+        only_deleted,
+        changed_before,
+        keys: keys.read()?,
+    };
 
     // With `--volume`, the destination is always a path in that volume.
     let outside = to.as_deref().filter(|_| volume.is_none()).map(|to| outside_path(&target, to));

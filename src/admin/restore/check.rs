@@ -8,17 +8,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cairnfs_archive::backup::error::catch_damage;
 use cairnfs_archive::backup::manifest::Problems;
 use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::rules::{NewerNames, choice_needed, describe_mixture, files_in_use};
-use cairnfs_archive::copy::source::expect_all;
+use cairnfs_archive::copy::source::{FileData, expect_all};
 use cairnfs_base::runtime::Writers;
-use cairnfs_base::types::error::Result;
+use cairnfs_base::types::error::{Result, failed};
 use cairnfs_base::types::{Ino, Name};
 use cairnfs_metadata::TreeView;
 
-use super::plan::{Change, Plan, Planned, each_below};
+use super::plan::{Change, Database, Plan, Planned, each_below};
 use crate::backup::interruption::Interruption;
+use crate::timeline::sources::VolumeData;
 use crate::timeline::state::joined;
 
 /// The kernel reports that a file was closed only after `close` has returned. So a file that no
@@ -121,6 +123,7 @@ impl OpenFiles {
             && self.changed.keys().all(|path| programs_of(path).is_none())
             && Instant::now() < deadline
         {
+            #[expect(clippy::disallowed_methods, reason = "nothing signals the end of a handle")]
             std::thread::sleep(RELEASE_POLL);
             let still_open = plan.volume.vfs.files_open_for_writing();
             self.changed.retain(|_, ino| still_open.contains(ino));
@@ -132,6 +135,37 @@ impl OpenFiles {
         }
         if open.count > 0 { Err(files_in_use(&open)) } else { Ok(()) }
     }
+}
+
+/// Returns whether all data of a file can be read.
+fn is_readable(data: &dyn FileData, node: &Node, interruption: &Interruption) -> Result<bool> {
+    let Some(content) = node.data() else { return Ok(true) };
+    let mut discard = |_, _: &[u8]| Ok(interruption.check("the restore")?);
+    let read = data.check(content).and_then(|()| data.read(content, &mut discard));
+    Ok(catch_damage(read)?.is_ok())
+}
+
+/// Reads the data on which a change depends, where the metadata may promise too much.
+fn examine_data(plan: &Plan<'_>, planned: &Planned, interruption: &Interruption) -> Result<()> {
+    match (&planned.change, &planned.database) {
+        // A backup can repair an equal file. In a folder, none is downloaded just to find that out.
+        (Change::Same { new, .. }, _) if plan.has_own_data => {
+            let Some(content) = new.data() else { return Ok(()) };
+            let record = plan.volume.namespace.content(&content.root).map_err(failed)?;
+            let is_examined =
+                planned.below_top.is_empty() || record.is_some_and(|record| record.is_here());
+            if is_examined && !is_readable(&VolumeData::of(plan.volume), new, interruption)? {
+                plan.findings.borrow_mut().doubtful_files.extend(new.inode);
+            }
+        }
+        (Change::Write { old, .. }, Some(Database { new: Some(database), .. }))
+            if !is_readable(plan.source.data, old, interruption)? =>
+        {
+            plan.findings.borrow_mut().databases_without_log.extend(database.inode);
+        }
+        _ => {}
+    }
+    Ok(())
 }
 
 /// Fails if the restore must be refused. Otherwise tells the source which files will be read.
@@ -147,6 +181,7 @@ pub(super) fn check(
     plan.walk(&current, &mut |planned| {
         interruption.check("the restore")?;
         mixture.add(&planned);
+        examine_data(plan, &planned, interruption)?;
         open_files.add(plan, &current, &planned)?;
         if let Change::Write { old, .. } = planned.change
             && plan.source.top.is_directory()

@@ -20,6 +20,7 @@ use crate::backup::transfer::client_path;
 use crate::operation::{Context, Operation, Registered, register};
 use crate::timeline::open::Timeline;
 use crate::timeline::select::version_to_restore;
+use crate::timeline::state::path_of;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ExportVersion>()];
 
@@ -109,6 +110,13 @@ impl Operation for ExportVersion {
                 ..RestoredPath::default()
             };
             report_problems(&mut report, &restored.damaged);
+
+            // The sink names a path by its copy, but the user looks for it in the volume.
+            let copy_name = printable_path(to.file_name().unwrap_or_default().as_bytes());
+            for path in &mut report.lost {
+                let below = path.strip_prefix(&copy_name).unwrap_or(path);
+                *path = format!("{}{below}", path_of(&names).trim_end_matches('/'));
+            }
             conclude(timeline, &earlier, &mut report)?;
             Ok(report)
         })

@@ -5,6 +5,7 @@
 //! immutable and append-only flags, but never removes or overrides one.
 
 use cairnfs_archive::copy::node::Node;
+use cairnfs_archive::copy::rules::{LOG_IS_LOST, STALE_SIDECAR};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed};
 use cairnfs_base::types::{FileKind, Ino, Name, counted};
 use cairnfs_metadata::{InodeFlags, MetadataError, TreeView};
@@ -111,18 +112,23 @@ impl InPlace<'_, '_> {
     fn change(&mut self, planned: Planned) -> Result<()> {
         let Planned { change, names, below_top, database } = planned;
         if let Some(database) = &database
-            && !self.is_restored(database)?
+            && (self.lacks_log(database.new.as_ref()) || !self.is_restored(database)?)
         {
             return Ok(());
         }
 
         let attributes_of = |old: Option<Node>| old.filter(|_| !self.plan.only_deleted);
         match change {
+            Change::Write { new: Some(new), .. } | Change::Same { new, .. }
+                if self.lacks_log(Some(&new)) =>
+            {
+                self.report_damage(&names, LOG_IS_LOST);
+            }
             Change::Enter { old, new } => {
-                self.enter_directory(attributes_of(old).as_ref(), &new, &names)?
+                self.enter_directory(attributes_of(old).as_ref(), &new, &names)?;
             }
             Change::Leave { old, new } => {
-                self.leave_directory(attributes_of(old).as_ref(), &new, &names)?
+                self.leave_directory(attributes_of(old).as_ref(), &new, &names)?;
             }
             Change::Same { old, new } => self.restore_flags(&old, &new)?,
             Change::Existing(old) => {
@@ -133,20 +139,33 @@ impl InPlace<'_, '_> {
             }
             Change::Write { old, new } => {
                 let is_written = self.write(old, new.as_ref(), &names, &below_top)?;
-                // A database must not meet a later log, even if its own is lost.
+                // A recreated database must not meet a later log, even if its own is lost.
                 if let Some(new) = new.filter(|_| !is_written && database.is_some()) {
                     self.remove(&new, &names)?;
                 }
             }
             Change::Blocked { .. } => self.report.blocked += 1,
             Change::Newer(_) if !self.plan.deletes_newer() => self.report.kept += 1,
-            Change::Newer(new) | Change::Stale(new) => self.remove(&new, &names)?,
-            Change::Damage(reason) => {
+            Change::Newer(new) => self.remove(&new, &names)?,
+            Change::Stale(new) => {
+                self.remove(&new, &names)?;
                 let path = [b"/", joined(&names).as_slice()].concat();
-                self.copier.sink.copied.damaged.add(&path, reason);
+                self.copier.sink.copied.warnings.add(&path, STALE_SIDECAR);
             }
+            Change::Damage(reason) => self.report_damage(&names, &reason),
         }
         Ok(())
+    }
+
+    fn report_damage(&mut self, names: &[Name], reason: &str) {
+        let path = [b"/", joined(names).as_slice()].concat();
+        self.copier.sink.copied.damaged.add(&path, reason);
+    }
+
+    /// Returns whether `new` is a database of which a saved sidecar cannot be read.
+    fn lacks_log(&self, new: Option<&Node>) -> bool {
+        let databases = &self.plan.findings.borrow().databases_without_log;
+        new.and_then(|new| new.inode).is_some_and(|ino| databases.contains(&ino))
     }
 
     /// Returns whether a database in the present directory has its saved content by now.

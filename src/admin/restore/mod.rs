@@ -16,9 +16,12 @@ mod parents;
 mod plan;
 pub(crate) mod preview;
 
+use std::cell::RefCell;
+
 use cairnfs_archive::copy::rules::{NewerNames, cannot_delete};
-use cairnfs_base::types::Name;
 use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::input::time::parse_time;
+use cairnfs_base::types::{Name, Timestamp};
 use cairnfs_metadata::{EventKind, PointKind, Restoration};
 use cairnfs_volume::lookup::{split_path, vfs_failure};
 use cairnfs_volume::protocol::handler::ProgressReport;
@@ -54,13 +57,21 @@ pub(crate) struct Destination<'d> {
     pub is_new: bool,
     pub newer: NewerNames,
     pub only_deleted: bool,
+    pub changed_before: Option<Timestamp>,
 }
 
 impl<'d> Destination<'d> {
     /// Returns the destination of a copy that replaces nothing.
     pub fn new_path(names: &'d [Name]) -> Self {
         let newer = NewerNames::Undecided;
-        Self { names, is_elsewhere: true, is_new: true, newer, only_deleted: false }
+        Self {
+            names,
+            is_elsewhere: true,
+            is_new: true,
+            newer,
+            only_deleted: false,
+            changed_before: None,
+        }
     }
 
     fn plan<'p>(&'p self, volume: &'p Volume, earlier: &'p Earlier<'_>) -> Result<Plan<'p>> {
@@ -72,6 +83,8 @@ impl<'d> Destination<'d> {
             newer: self.newer,
             only_deleted: self.only_deleted || earlier.is_of_many_moments(),
             has_own_data: earlier.open.state.backup().is_some(),
+            changed_before: self.changed_before,
+            findings: RefCell::default(),
         })
     }
 }
@@ -229,6 +242,8 @@ impl Operation for RestorePath {
             return Err(version_required_error(volume, &names));
         }
 
+        let parse = |text| parse_time(text, volume.clock.now()).map_err(usage);
+        let changed_before = self.changed_before.as_deref().map(parse).transpose()?;
         Timeline::with(volume, context.client, &self.keys, |timeline| {
             let version = version_to_restore(timeline, &names, self.at.as_deref())?;
             let former_path = version.former_path(&names);
@@ -240,6 +255,7 @@ impl Operation for RestorePath {
                     is_new: false,
                     newer: self.newer_names()?,
                     only_deleted: self.only_deleted,
+                    changed_before,
                 },
             };
 

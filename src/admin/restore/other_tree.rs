@@ -4,6 +4,7 @@
 //! This is a restore in place whose earlier tree belongs to the other volume. The restored files
 //! cannot refer to that volume's blocks, so a [`VolumeSink`] copies their data.
 
+use std::cell::RefCell;
 use std::path::Path;
 
 use cairnfs_archive::copy::node::Node;
@@ -114,6 +115,8 @@ fn replace_tree(
         newer: NewerNames::Delete,
         only_deleted: false,
         has_own_data: false,
+        changed_before: None,
+        findings: RefCell::default(),
     };
     super::check::check(&plan, mountpoint, interruption)?;
 

@@ -3,13 +3,16 @@
 //!
 //! In each compared pair, `old` is the entry of the earlier state, and `new` is the current one.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
+
 use cairnfs_archive::backup::manifest::join;
 use cairnfs_archive::copy::compare::{Compared, Comparison, Pair};
 use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::rules::{NewerNames, database_of, is_database};
 use cairnfs_archive::copy::saved::{SavedTree, Subtree};
 use cairnfs_base::types::error::{Result, failed};
-use cairnfs_base::types::{Ino, Name};
+use cairnfs_base::types::{Ino, Name, Timestamp};
 use cairnfs_metadata::TreeView;
 use cairnfs_volume::Volume;
 
@@ -25,7 +28,7 @@ pub(super) enum Change {
     Leave { old: Option<Node>, new: Node },
     /// The path is right, apart from its flags.
     Same { old: Node, new: Node },
-    /// The path stays, because only deleted names are restored.
+    /// The path stays, because the restore is limited to others.
     Existing(Node),
     /// The path is created or replaced, with everything below it.
     Write { old: Node, new: Option<Node> },
@@ -65,6 +68,15 @@ pub(super) struct Sidecar {
     pub saved: Option<Node>,
 }
 
+/// What a plan has learnt about current files, beyond their metadata.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// The files that may not have the content that the metadata shows.
+    pub doubtful_files: HashSet<Ino>,
+    /// The databases that stay as they are, because a saved sidecar cannot be read.
+    pub databases_without_log: HashSet<Ino>,
+}
+
 /// One restore into the volume.
 pub(super) struct Plan<'p> {
     pub volume: &'p Volume,
@@ -75,6 +87,9 @@ pub(super) struct Plan<'p> {
     pub only_deleted: bool,
     /// Whether the source has data of its own, and so can replace an equal file that is lost.
     pub has_own_data: bool,
+    /// A file that was changed at or after this time stays.
+    pub changed_before: Option<Timestamp>,
+    pub findings: RefCell<Findings>,
 }
 
 /// Visits `top` and everything below it, each with its path from `top`.
@@ -119,7 +134,16 @@ impl<'p> Plan<'p> {
             Some(node) if self.sidecars.is_empty() => node.inode.filter(|_| node.link.is_none()),
             _ => None,
         };
-        Ok(self.volume.vfs.cut(top.unwrap_or(Ino::ROOT)).map_err(failed)?.view)
+        match self.volume.vfs.cut(top.unwrap_or(Ino::ROOT)) {
+            Ok(cut) => Ok(cut.view),
+            // A file whose latest writes cannot be read is a reason to restore, not an obstacle.
+            Err(error) => {
+                tracing::debug!(%error, "cannot compare the uncommitted data of a file");
+                let uncommitted = self.volume.vfs.files_with_uncommitted_data();
+                self.findings.borrow_mut().doubtful_files.extend(uncommitted);
+                self.volume.namespace.views.now().map_err(failed)
+            }
+        }
     }
 
     /// Visits the changes that make `current` equal to the source. Returns early if `visit` fails.
@@ -137,7 +161,7 @@ impl<'p> Plan<'p> {
         for sidecar in &self.sidecars {
             let names = self.beside(&sidecar.name);
             let pair = Pair { old: sidecar.saved.clone(), new: node_at(current, &names)? };
-            if let Some(change) = self.sidecar_change(pair, &database)? {
+            if let Some(change) = self.sidecar_change(current, pair, &database)? {
                 let database = Some(database.clone());
                 visit(Planned { change, names, below_top: Vec::new(), database })?;
             }
@@ -167,7 +191,7 @@ impl<'p> Plan<'p> {
                 Compared::Entry(pair) => {
                     database = self.database_of(current, &walk, &pair)?;
                     match &database {
-                        Some(database) => self.sidecar_change(pair, database)?,
+                        Some(database) => self.sidecar_change(current, pair, database)?,
                         None => self.change_of(current, walk.parents(), &below_top, pair)?,
                     }
                 }
@@ -204,11 +228,27 @@ impl<'p> Plan<'p> {
         }
     }
 
-    fn sidecar_change(&self, pair: Pair, database: &Database) -> Result<Option<Change>> {
+    /// Returns whether the current entry `new` has work that the restore must keep.
+    fn is_later_work(&self, current: &TreeView<'_>, new: Option<&Node>) -> Result<bool> {
+        let Some((limit, ino)) = self.changed_before.zip(new.and_then(|new| new.inode)) else {
+            return Ok(false);
+        };
+        Ok(current.inode(ino).map_err(failed)?.ctime.as_nanos() >= limit.as_nanos())
+    }
+
+    fn sidecar_change(
+        &self,
+        current: &TreeView<'_>,
+        pair: Pair,
+        database: &Database,
+    ) -> Result<Option<Change>> {
         if pair.has_directory() {
             return Ok(None);
         }
-        if self.only_deleted && database.new.is_some() {
+        if (self.only_deleted && database.new.is_some())
+            || self.is_later_work(current, database.new.as_ref())?
+            || self.is_later_work(current, pair.new.as_ref())?
+        {
             return Ok(pair.new.map(Change::Existing));
         }
 
@@ -222,9 +262,13 @@ impl<'p> Plan<'p> {
     /// Returns whether `new` equals `old`, apart from its flags. A file that awaits recovered
     /// writes never does, because they may still change its content.
     fn is_right(&self, old: &Node, new: &Node) -> Result<bool> {
+        let is_unknown = |ino| {
+            self.volume.vfs.awaits_patches(ino)
+                || self.findings.borrow().doubtful_files.contains(&ino)
+        };
         let is_equal = old.has_content_of(new)
             && old.has_ordinary_attributes_of(new)
-            && !new.inode.is_some_and(|ino| self.volume.vfs.awaits_patches(ino));
+            && !new.inode.is_some_and(is_unknown);
         Ok(is_equal && !(self.has_own_data && is_lost(self.volume, new).map_err(failed)?))
     }
 
@@ -277,6 +321,8 @@ impl<'p> Plan<'p> {
             Change::Existing(old)
         } else if self.is_right(&old, &new)? {
             Change::Same { old, new }
+        } else if self.is_later_work(current, Some(&new))? {
+            Change::Existing(old)
         } else if new.is_directory() && !can_remove(&new)? {
             Change::Blocked { old, new }
         } else {

@@ -45,7 +45,7 @@ impl PathState {
 
 /// The result of looking a path up in one state.
 enum Lookup {
-    Found(Found),
+    Found(Box<Found>),
     Absent,
     /// The state is of another directory, or has left the path out.
     NotCovered,
@@ -103,7 +103,7 @@ impl Alias {
 
         if is_found {
             return Ok((
-                Lookup::Found(Found { names: self.names.clone(), node: last.clone() }),
+                Lookup::Found(Box::new(Found { names: self.names.clone(), node: last.clone() })),
                 unmoved,
             ));
         }
@@ -149,7 +149,7 @@ impl Trail {
         }
         for (position, unmoved) in unmoved.into_iter().enumerate().rev() {
             if let Some(found) = self.find_renamed(open, position, unmoved)? {
-                return Ok(Lookup::Found(found));
+                return Ok(Lookup::Found(Box::new(found)));
             }
         }
         Ok(outcome)
@@ -177,7 +177,7 @@ impl Trail {
                 self.aliases.push(alias);
             }
             if let Lookup::Found(found) = lookup {
-                return Ok(Some(found));
+                return Ok(Some(*found));
             }
         }
         Ok(None)
@@ -218,7 +218,7 @@ pub(crate) fn history(
     for state in states.iter().chain([&current]).rev() {
         timeline.interruption.check("the search")?;
         let found = match timeline.open(state).and_then(|open| trail.visit(&open)) {
-            Ok(Lookup::Found(found)) => Some(found),
+            Ok(Lookup::Found(found)) => Some(*found),
             Ok(Lookup::Absent) => None,
             Ok(Lookup::NotCovered) => continue,
             Err(error) if state.backup().is_some() => {

@@ -21,7 +21,7 @@ use cairnfs_volume::Volume;
 /// passes, and directories remembered.
 const MAX_CHECKPOINT_FILES: usize = 256;
 const MAX_CHECKPOINT_ROWS: usize = 2_000_000;
-const MAX_DIRECTORIES: usize = 100_000;
+pub(super) const MAX_DIRECTORIES: usize = 100_000;
 /// Bounds the walk to the root, because entries from different checkpoints can form a cycle.
 const MAX_DEPTH: usize = 2048;
 
@@ -87,16 +87,16 @@ struct DirectoryAtPoint {
 }
 
 /// The last known directory entry of an inode.
-struct FormerEntry {
-    parent: Ino,
-    name: Name,
+pub(super) struct FormerEntry {
+    pub parent: Ino,
+    pub name: Name,
 }
 
 /// The known part of a path.
-struct PartialPath {
-    names: Vec<Name>,
+pub(super) struct PartialPath {
+    pub names: Vec<Name>,
     /// The names start at the root.
-    is_rooted: bool,
+    pub is_rooted: bool,
 }
 
 /// Finds each wanted content in the newest restore point that has it.
@@ -269,57 +269,6 @@ pub(super) fn deleted_along(
     Ok(deleted)
 }
 
-/// Returns each content that the checkpoints know of the files whose last path `is_wanted`, at most
-/// `limit`. `has_wanted_name` is a quicker test of the last name.
-pub(super) fn former_files(
-    volume: &Volume,
-    has_wanted_name: &dyn Fn(&Name) -> bool,
-    is_wanted: &dyn Fn(&[Name]) -> bool,
-    limit: usize,
-) -> Vec<(Ino, DeletedFile)> {
-    let checkpoints = checkpoints_newest_first(&volume.dir.join("checkpoints"));
-
-    // Rows come newest first, so each inode gets its last name.
-    let mut visited = HashSet::new();
-    let mut entries = HashMap::new();
-    let mut named_files = Vec::new();
-    for row in rows_of(&checkpoints, Table::Dentries) {
-        let Change::Dentry(parent, name, Some(entry)) = row else { continue };
-        if !visited.insert(entry.ino) {
-            continue;
-        }
-
-        if entry.kind == FileKind::File && named_files.len() < limit && has_wanted_name(&name) {
-            named_files.push(entry.ino);
-        } else if entry.kind != FileKind::Directory || entries.len() >= MAX_DIRECTORIES + limit {
-            continue;
-        }
-        entries.insert(entry.ino, FormerEntry { parent, name });
-    }
-
-    let mut paths = HashMap::new();
-    for ino in named_files {
-        let PartialPath { names, is_rooted } = path_of(&entries, ino);
-        if is_rooted && is_wanted(&names) {
-            paths.insert(ino, names);
-        }
-    }
-
-    let mut seen = HashSet::new();
-    let mut files = Vec::new();
-    let searched = if paths.is_empty() { &[] } else { checkpoints.as_slice() };
-    for row in rows_of(searched, Table::Inodes) {
-        if let Change::Inode(ino, Some(inode)) = row
-            && let Some(names) = paths.get(&ino)
-            && files.len() < limit
-            && seen.insert((names, inode.content))
-        {
-            files.push((ino, DeletedFile { names: names.clone(), is_rooted: true, inode }));
-        }
-    }
-    files
-}
-
 /// Returns the inodes at or below `top` in the restore point `point` that have been deleted since,
 /// with their whole paths. Stops after more than `limit` paths.
 pub(super) fn deleted_since(
@@ -351,7 +300,7 @@ pub(super) fn deleted_since(
 }
 
 /// Follows `entries` from `ino` toward the root, as far as they reach.
-fn path_of(entries: &HashMap<Ino, FormerEntry>, mut ino: Ino) -> PartialPath {
+pub(super) fn path_of(entries: &HashMap<Ino, FormerEntry>, mut ino: Ino) -> PartialPath {
     let mut names = Vec::new();
     while names.len() < MAX_DEPTH
         && let Some(FormerEntry { parent, name }) = entries.get(&ino)
@@ -364,7 +313,7 @@ fn path_of(entries: &HashMap<Ino, FormerEntry>, mut ino: Ino) -> PartialPath {
 }
 
 /// Lists the newest checkpoints in `dir`. A base is a directory, and a delta is a single file.
-fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
     let with_sequence = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let delta = || name.strip_prefix("delta-")?.strip_suffix(".parquet");
@@ -378,7 +327,7 @@ fn checkpoints_newest_first(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the rows of `checkpoints` that belong to `table`.
-fn rows_of(checkpoints: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
+pub(super) fn rows_of(checkpoints: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
     rows_with(checkpoints, table, vec![table])
 }
 

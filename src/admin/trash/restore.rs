@@ -65,6 +65,7 @@ impl Operation for RestoreTrashPath {
             is_new: false,
             newer: NewerNames::Keep,
             only_deleted: true,
+            changed_before: None,
         };
         let restored = Timeline::without_backups(volume, |timeline| {
             let earlier = Earlier::find(timeline.open(&state)?, &top)?.filter(|_| !is_empty);

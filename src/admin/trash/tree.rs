@@ -18,7 +18,8 @@ use cairnfs_metadata::{ContentRecord, InodeRecord, MetadataError, TreeView};
 use cairnfs_replication::Policy;
 use cairnfs_volume::Volume;
 
-use super::deleted::{deleted_along, deleted_since, former_files};
+use super::by_name::{FormerVersion, versions_at, versions_named};
+use super::deleted::{deleted_along, deleted_since};
 use super::list::Batch;
 use crate::timeline::sources::VolumeData;
 
@@ -331,30 +332,27 @@ impl TrashTree {
         Ok(builder.tree)
     }
 
-    /// Returns the versions that the checkpoints know of the files whose path `is_wanted`, oldest
-    /// first, without the contents `known`. `has_wanted_name` is a quicker test of the last name.
-    fn versions(
+    /// Returns those of `found` whose content is still stored and not `known`, oldest first.
+    fn restorable(
         volume: &Volume,
-        has_wanted_name: &dyn Fn(&Name) -> bool,
-        is_wanted: &dyn Fn(&[Name]) -> bool,
+        found: Vec<FormerVersion>,
         known: &HashSet<Cid>,
     ) -> Result<Vec<TrashVersion>> {
         let no_directories = BTreeMap::new();
         let mut versions = Vec::new();
-        for (ino, file) in former_files(volume, has_wanted_name, is_wanted, MAX_FILES) {
-            if content_root(&file.inode).is_none_or(|root| known.contains(&root)) {
+        for FormerVersion { ino, names, inode } in found {
+            if content_root(&inode).is_none_or(|root| known.contains(&root)) {
                 continue;
             }
 
             let mut builder = Builder::new(volume, &[], &no_directories);
-            let Some(node) = builder.add(&file.names, &file.inode)? else { continue };
-            let commits = file.inode.version;
+            let Some(node) = builder.add(&names, &inode)? else { continue };
             versions.push(TrashVersion {
-                names: file.names,
+                names,
                 node,
                 tree: builder.tree,
                 ino,
-                commits,
+                commits: inode.version,
             });
         }
 
@@ -368,7 +366,7 @@ impl TrashTree {
         names: &[Name],
         known: &HashSet<Cid>,
     ) -> Result<Vec<TrashVersion>> {
-        Self::versions(volume, &|name| names.last() == Some(name), &|path| path == names, known)
+        Self::restorable(volume, versions_at(volume, names), known)
     }
 
     /// Returns the versions of the files whose name `is_wanted`, newest first.
@@ -376,7 +374,8 @@ impl TrashTree {
         volume: &Volume,
         is_wanted: &dyn Fn(&Name) -> bool,
     ) -> Result<Vec<TrashVersion>> {
-        let mut versions = Self::versions(volume, is_wanted, &|_| true, &HashSet::new())?;
+        let mut versions =
+            Self::restorable(volume, versions_named(volume, is_wanted), &HashSet::new())?;
         versions.reverse();
         Ok(versions)
     }

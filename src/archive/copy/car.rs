@@ -157,7 +157,7 @@ impl Walk<'_, '_> {
                 let content = blocks.flatten().map(Content::stored);
 
                 let directory = Node::of_kind(FileKind::Directory);
-                let node = Node { atime, mtime, xattrs, origin, content, ..directory };
+                let node = Node { atime, mtime, xattrs, content, origin, ..directory };
                 // An archive does not record what was left out of it.
                 let is_complete = false;
                 (self.visit)(Step::Filled { directory: id, path, node, is_complete }).map(drop)

@@ -16,6 +16,7 @@ struct Component {
 }
 
 impl TreePath {
+    #[must_use]
     pub fn join(&self, name: &[u8]) -> Self {
         let component = Component { parent: self.clone(), name: name.to_vec() };
         Self { last: Some(Rc::new(component)) }

@@ -21,6 +21,11 @@ use crate::backup::manifest::Problems;
 
 /// What a sidecar's name adds to that of its database.
 pub const SIDECAR_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-shm", b"-wal"];
+/// Tells the user why a sidecar is gone.
+pub const STALE_SIDECAR: &str = "deleted, because the restored database did not have it";
+/// Tells the user why a database whose own data can be read was not restored.
+pub const LOG_IS_LOST: &str =
+    "the saved log of a database is unreadable, so the database stays as it is";
 /// The first bytes of every `SQLite` database.
 const DATABASE_HEADER: &[u8] = b"SQLite format 3\0";
 /// Bounds the descent to the first leaf of a file.

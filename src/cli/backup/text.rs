@@ -208,7 +208,10 @@ pub(super) fn describe_restore(
 
     lines.extend(newer_lines(restored.removed, restored.kept));
     if let Some(undo_point) = &restored.undo {
-        lines.push(format!("To undo this: {}", undo_command(destination, undo_point).line()));
+        lines.push(format!(
+            "To undo this: {}",
+            undo_command(&restored.undo_path, undo_point).line()
+        ));
     }
 
     if restored.renamed > 0 {

@@ -15,6 +15,7 @@ mod manifest;
 mod merge;
 mod read;
 pub(super) mod restore;
+mod search;
 mod sql;
 pub(super) mod tables;
 mod write;
@@ -28,6 +29,7 @@ pub use self::read::read_table_in_batches;
 pub use self::read::{
     Rows, load_checkpoint, load_events, load_tables, read_delta, read_delta_of, read_table,
 };
+pub use self::search::{RowKeys, find_rows};
 pub use self::sql::LoadedQuery;
 pub use self::sql::{IsOver, QUESTION_BYTES, QueryResult, SqlError, run_query};
 pub use self::tables::Table;

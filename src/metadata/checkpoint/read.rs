@@ -29,7 +29,7 @@ pub type Rows = Box<dyn Iterator<Item = Result<Change>>>;
 /// Rows decoded per batch.
 const BATCH_ROWS: usize = 1024;
 
-fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
+pub(super) fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
     MetadataError::Checkpoint(format!(
         "{} is damaged: {reason}; try an earlier checkpoint or another backend",
         path.display()
@@ -67,7 +67,7 @@ fn cell_at(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
 }
 
 /// Looks up a table's columns in a batch by name, so that unknown columns are ignored.
-fn columns_of<'b>(
+pub(super) fn columns_of<'b>(
     table: Table,
     column: impl Fn(&str) -> Option<&'b ArrayRef>,
 ) -> Vec<Option<ArrayRef>> {
@@ -75,7 +75,7 @@ fn columns_of<'b>(
 }
 
 /// Returns the cells of one row, or `None` if a required column is missing or has the wrong type.
-fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<'_>> {
+pub(super) fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<'_>> {
     let mut cells = Vec::with_capacity(columns.len());
     for (column, array) in table.columns().iter().zip(columns) {
         cells.push(match array {

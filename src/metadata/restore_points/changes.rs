@@ -57,8 +57,7 @@ impl Changes {
         uncommitted: &[Ino],
     ) -> Result<Option<Self>> {
         let mut changes = Self::default();
-        let mut inodes: BTreeSet<Ino> =
-            uncommitted.iter().copied().filter(|ino| ino.0 < point.first_new_ino).collect();
+        let mut inodes: BTreeSet<Ino> = uncommitted.iter().copied().collect();
         let mut changed_rows = 0;
         rows.try_scan::<MetadataError>(VERSIONS, &keys::end_of(VERSIONS), |key, _| {
             let VersionKey { row, number } = VersionKey::decode(key)?;
@@ -76,6 +75,8 @@ impl Changes {
             Ok(continue_if(changed_rows <= MAX_CHANGES))
         })?;
 
+        // A later inode can have versions too, which the point's view would take for its own.
+        inodes.retain(|ino| ino.0 < point.first_new_ino);
         let is_complete = changed_rows <= MAX_CHANGES && changes.add_paths(view, inodes)?;
         Ok(is_complete.then_some(changes))
     }

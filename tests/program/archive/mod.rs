@@ -16,4 +16,5 @@ mod monitoring;
 mod open_images;
 mod output_file;
 mod schedules;
+mod timeline;
 mod unixfs_attributes;

@@ -1,11 +1,10 @@
 //! Tests that the listed restore points keep their data, and that mass changes get a hold.
 
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::replication::cache::cache;
-use crate::support::{Mount, Random, Volume, World, cannot_run, run, wait_until};
+use crate::support::{Mount, Random, Volume, World, faketime_library, run, wait_until};
 
 const FILES: u64 = 8;
 
@@ -48,12 +47,6 @@ fn assert_restores(volume: &Volume<'_>, mount: &Mount<'_>, point: &str) {
     for number in 0..FILES {
         assert!(fs::read(mount.path(&format!("photos/{number}"))).unwrap() == photo(number));
     }
-}
-
-fn faketime_library() -> PathBuf {
-    let folders = fs::read_dir("/usr/lib").unwrap().flatten().map(|entry| entry.path());
-    let mut paths = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
-    paths.find(|path| path.exists()).unwrap_or_else(|| cannot_run("libfaketime is missing"))
 }
 
 #[test]

@@ -36,7 +36,9 @@ pub use self::oracle::{Ack, Stop, Writer};
 pub use self::port::free_port;
 pub use self::process::Process;
 pub use self::proxy::{Proxy, open_with_retries};
-pub use self::requirements::{cannot_run, installed, is_on_path, require_fuse, require_programs};
+pub use self::requirements::{
+    cannot_run, faketime_library, installed, is_on_path, require_fuse, require_programs,
+};
 pub use self::run::{Run, run};
 pub use self::servers::cloud::{CLOUD_KEY, Cloud, Kind as CloudKind};
 pub use self::servers::cluster::ClusterPeer;

@@ -67,3 +67,10 @@ pub(super) fn assert_allowed_in_tier(program: &str) {
         "a test that runs {program} belongs in tests/program"
     );
 }
+
+/// Returns the library that shifts the date of a program in which it is preloaded.
+pub fn faketime_library() -> PathBuf {
+    let folders = std::fs::read_dir("/usr/lib").unwrap().flatten().map(|entry| entry.path());
+    let mut paths = folders.map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
+    paths.find(|path| path.exists()).unwrap_or_else(|| cannot_run("libfaketime is missing"))
+}

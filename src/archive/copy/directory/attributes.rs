@@ -103,14 +103,11 @@ pub(super) fn apply(file: impl AsFd, step: &Step, job: Job<'_>, report: &mut Res
         }
     }
 
-    let refusals = match node.saved_attributes() {
-        Some(attributes) => attributes.apply(file),
-        None => {
-            let error = set_mode_and_time(&descriptor_path(&file), node).err();
-            Vec::from_iter(
-                error.map(|error| Refusal { attribute: "the mode or time".into(), error }),
-            )
-        }
+    let refusals = if let Some(attributes) = node.saved_attributes() {
+        attributes.apply(file)
+    } else {
+        let error = set_mode_and_time(&descriptor_path(&file), node).err();
+        Vec::from_iter(error.map(|error| Refusal { attribute: "the mode or time".into(), error }))
     };
 
     // Only root can give files away, so for other users that failure is expected.

@@ -13,7 +13,7 @@ use rusqlite::{Connection, params};
 
 use super::AskAboutNewer;
 use super::destination::{Destination, open_for_reading};
-use super::job::{Job, PathState, Restored, Step};
+use super::job::{Job, PathState, Restored, Step, StepKind};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::manifest::{Problems, join};
 use crate::copy::rules::{
@@ -182,9 +182,30 @@ fn refuse_open_files(job: Job<'_>, destination: &Destination, top: &Path) -> Res
     if open.count > 0 { Err(files_in_use(&open).into()) } else { Ok(writers.is_some()) }
 }
 
+/// Returns the longest path at or below which the plan changes anything but directories' times.
+fn common_path(db: &Connection) -> Result<Vec<u8>> {
+    // A restore of a database also restores its sidecars.
+    let sql = "SELECT path FROM steps WHERE (kind != ? OR existing != ?)
+                   AND kind != ? AND path NOT IN (SELECT path FROM sidecars)
+               UNION ALL SELECT path FROM removals UNION ALL SELECT database FROM sidecars";
+    let mut select = db.prepare(sql)?;
+    let mut rows =
+        select.query([StepKind::Directory as u8, PathState::Same as u8, StepKind::Narrow as u8])?;
+
+    let mut common: Option<Vec<Vec<u8>>> = None;
+    while let Some(row) = rows.next()? {
+        let path: Vec<u8> = row.get(0)?;
+        let names = || path.split(|byte| *byte == b'/');
+        let common = common.get_or_insert_with(|| names().map(<[u8]>::to_vec).collect());
+        common.truncate(common.iter().zip(names()).take_while(|(a, b)| a == b).count());
+    }
+    Ok(common.unwrap_or_default().join(&b'/'))
+}
+
 /// Saves the state of a mount before the plan replaces or deletes files in it.
 fn save_undo_point(job: Job<'_>, report: &mut Restored) -> Result<()> {
     let Some(grafter) = job.grafter else { return Ok(()) };
+    report.undo_path = job.options.path_of(&common_path(job.db)?);
     let deletes = job.db.prepare("SELECT 1 FROM removals")?.exists([])?;
     match grafter.save_undo_point() {
         Ok(name) => report.undo = Some(name),

@@ -29,7 +29,8 @@ use crate::copy::source::Source;
 /// - `links` has the first name of each hard-linked inode.
 /// - `newer` has the names that the source proves absent, and `removals` those to delete, each
 ///   directory before its entries.
-/// - `sidecars` has the sidecars that change, each with the path of its database.
+/// - `sidecars` has the sidecars that change, each with the path of its database. `databases` has
+///   those of the databases that were written, with the step if it still has to replace a file.
 /// - `started` has the steps whose temporary file has been opened, and `abandoned` the paths that
 ///   could not be restored.
 const SCHEMA: &str = "
@@ -44,6 +45,8 @@ const SCHEMA: &str = "
     CREATE TABLE removals (id INTEGER PRIMARY KEY, path BLOB UNIQUE, is_directory INTEGER,
                            is_top INTEGER, blocks_step INTEGER);
     CREATE TABLE sidecars (path BLOB PRIMARY KEY, database BLOB, step INTEGER) WITHOUT ROWID;
+    CREATE INDEX sidecars_by_database ON sidecars (database);
+    CREATE TABLE databases (path BLOB PRIMARY KEY, waiting_step INTEGER) WITHOUT ROWID;
     CREATE TABLE started (step INTEGER PRIMARY KEY, inode INTEGER);
     CREATE TABLE abandoned (path BLOB PRIMARY KEY);";
 
@@ -146,6 +149,9 @@ pub struct Restored {
     /// The restore point that has the state before files in a mount were replaced or deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<String>,
+    /// The path at or below which all those changes are.
+    #[serde(skip)]
+    pub undo_path: PathBuf,
     /// Conflicting names that were left as they are.
     pub skipped: Problems,
     /// Paths that the target cannot supply.

@@ -427,11 +427,11 @@ impl Planner<'_> {
                 return Ok(());
             }
             OnConflict::Skip | OnConflict::Rename => {
-                let reason = "a log of another moment is beside this database";
-                self.report.skipped.add(database_path, reason);
-                self.job
-                    .db
-                    .execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [database_path])?;
+                let abandon = "INSERT OR IGNORE INTO abandoned VALUES (?)";
+                if self.job.db.execute(abandon, [database_path])? > 0 {
+                    let reason = "a log of another moment is beside this database";
+                    self.report.skipped.add(database_path, reason);
+                }
                 return database.step.map_or(Ok(()), |step| Step::cancel(self.job.db, step));
             }
         }

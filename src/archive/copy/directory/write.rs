@@ -225,11 +225,26 @@ impl Writer<'_, '_> {
         self.publish_unless_sidecar(step)
     }
 
-    /// Gives the temporary file of a step its name. That of a sidecar waits for its database.
+    /// Gives the temporary file of a step its name. A sidecar waits for [`Self::finish_sidecars`],
+    /// and so does a database that replaces another.
     fn publish_unless_sidecar(&mut self, step: &Step) -> Result<()> {
-        let is_sidecar = "SELECT 1 FROM sidecars WHERE path = ?";
-        if self.has_sidecars && self.db.prepare_cached(is_sidecar)?.exists([&step.path])? {
+        let db = self.db;
+        let is_listed = |sql| -> Result<bool> {
+            Ok(self.has_sidecars && db.prepare_cached(sql)?.exists([&step.path])?)
+        };
+        if is_listed("SELECT 1 FROM sidecars WHERE path = ?")? {
             return Ok(());
+        }
+        if is_listed("SELECT 1 FROM sidecars WHERE database = ?")? {
+            // Another name of a hard-linked file is made from this one, which therefore cannot wait.
+            let waiting_step = (step.replace && step.node.link.is_none()).then_some(step.id);
+            db.execute(
+                "INSERT OR REPLACE INTO databases VALUES (?, ?)",
+                params![step.path, waiting_step],
+            )?;
+            if waiting_step.is_some() {
+                return Ok(());
+            }
         }
         self.publish(step)
     }

@@ -22,7 +22,9 @@ pub const MAX_CHANGES: u32 = 200_000;
 pub struct ListVersions {
     pub path: Vec<u8>,
     /// Lists the backups as the volume last saw them, and contacts no target.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_local: bool,
+    #[serde(default, skip_serializing_if = "Credentials::is_empty")]
     pub keys: Credentials,
 }
 
@@ -76,6 +78,7 @@ pub struct CompareTrees {
     pub path: Vec<u8>,
     /// Maximum number of changes to list. All are counted.
     pub limit: u32,
+    #[serde(default, skip_serializing_if = "Credentials::is_empty")]
     pub keys: Credentials,
 }
 
@@ -109,6 +112,9 @@ pub struct RestorePath {
     /// Brings back only the names that no longer exist.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_deleted: bool,
+    /// Replaces only the files that were last changed before this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed_before: Option<String>,
     #[serde(default, skip_serializing_if = "Credentials::is_empty")]
     pub keys: Credentials,
 }
@@ -127,8 +133,8 @@ impl Request for RestorePath {
         if self.delete && self.to.is_some() {
             return Err(usage("delete applies only to a restore in place; omit the destination"));
         }
-        if self.delete && self.only_deleted {
-            return Err(usage("a restore of only the deleted names deletes nothing"));
+        if self.delete && (self.only_deleted || self.changed_before.is_some()) {
+            return Err(usage("a restore of only some of the files deletes nothing"));
         }
         self.newer_names().map(drop)
     }
@@ -343,7 +349,7 @@ pub struct RestoredPath {
     /// The path that was restored, if it has been renamed since that moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_path: Option<String>,
-    /// Number of files that stayed as they are, because only deleted names were restored.
+    /// Number of files that stayed as they are, because the restore was limited to others.
     #[serde(default)]
     pub existing: u64,
     /// Number of attributes that could not be set.

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use cairnfs_base::runtime::{Clock, Next, Schedule, Shutdown, Worker};
 use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::input::time::rfc3339_exact;
 use cairnfs_base::types::{Cid, Timestamp, grouped, shell_word};
 use cairnfs_metadata::{MetadataError, Namespace, PointKind, Points, RestorePoint};
 use cairnfs_replication::{Events, HeldCopies, Registry, Replicator, WholePoints};
@@ -300,7 +301,13 @@ impl RestorePointKeeper {
         } else {
             format!(" --volume {}", quoted(&self.dir))
         };
-        let choice = if extent.is_deletion { "--only-deleted" } else { "--keep-newer" };
+        let choice = match (extent.is_deletion, has_ended) {
+            (true, _) => "--only-deleted".to_owned(),
+            (false, true) => {
+                format!("--keep-newer --changed-before {}", rfc3339_exact(self.clock.now()))
+            }
+            (false, false) => "--keep-newer".to_owned(),
+        };
 
         let name = point.name();
         let lost = grouped(lost_files);

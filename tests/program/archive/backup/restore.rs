@@ -116,7 +116,8 @@ fn conflicts_follow_the_chosen_action() {
     assert_eq!([read("letter"), read("letter.restored")], ["edited", "backup"]);
     assert_eq!(read("sub.restored/inner"), "backup");
 
-    site.restore("out", &["--on-conflict", "overwrite"]).ok();
+    site.restore("out", &["--on-conflict", "overwrite"]).fails(2, &["letter.restored"]);
+    site.restore("out", &["--on-conflict", "overwrite", "--keep-newer"]).ok();
     assert_eq!([read("letter"), read("sub/inner")], ["backup", "backup"]);
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "the link was followed");
     assert_eq!(fs::metadata(&out).unwrap().mode() & 0o7777, 0o1777);

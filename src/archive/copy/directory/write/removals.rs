@@ -1,11 +1,13 @@
 //! Deletes the newer names of a plan, and makes the sidecars follow their databases.
 
 use std::fs;
+use std::path::Path;
 
 use super::Writer;
 use crate::backup::error::Result;
 use crate::copy::directory::destination::remove_if_present;
 use crate::copy::directory::job::Step;
+use crate::copy::rules::{LOG_IS_LOST, STALE_SIDECAR};
 use cairnfs_base::runtime::if_exists;
 
 impl Writer<'_, '_> {
@@ -29,8 +31,9 @@ impl Writer<'_, '_> {
             }
 
             let removed = self.destination.resolve(&path).and_then(|final_path| {
-                let remove = if is_directory { fs::remove_dir } else { fs::remove_file };
-                if_exists(remove(&*final_path)).map(drop)
+                let at: &Path = &final_path;
+                if_exists(if is_directory { fs::remove_dir(at) } else { fs::remove_file(at) })
+                    .map(drop)
             });
             self.report.removed += u64::from(is_top && removed.is_ok());
             self.record_failure(&path, removed)?;
@@ -39,9 +42,31 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
+    /// Replaces the databases that have waited for their sidecars. An existing database stays as it
+    /// is if one of those could not be read, since it may be worth more than a part of the saved one.
+    fn finish_databases(&mut self) -> Result<()> {
+        let db = self.db;
+        db.execute_batch(
+            "INSERT OR IGNORE INTO abandoned SELECT database FROM sidecars
+             WHERE step IS NOT NULL AND path IN (SELECT path FROM abandoned)
+             AND database NOT IN (SELECT path FROM databases WHERE waiting_step IS NULL)",
+        )?;
+
+        let waiting = "id IN (SELECT waiting_step FROM databases)";
+        Step::each(db, waiting, &mut |step| {
+            if self.is_abandoned(&step.path)? {
+                self.report.damaged.add(&step.path, LOG_IS_LOST);
+                return self.abandon(&step);
+            }
+            let published = self.publish(&step);
+            self.settle(&step, published)
+        })
+    }
+
     /// Gives each restored database its saved sidecars, and removes those of another moment. The
     /// sidecars of a database that was not restored stay as they are.
     pub(super) fn finish_sidecars(&mut self) -> Result<()> {
+        self.finish_databases()?;
         let db = self.db;
         let mut select = db.prepare("SELECT path, database, step FROM sidecars")?;
         let mut rows = select.query([])?;
@@ -59,7 +84,9 @@ impl Writer<'_, '_> {
                 self.settle(&step, published)?;
             } else {
                 let removed = self.destination.resolve(&path).and_then(|at| remove_if_present(&at));
-                self.report.removed += u64::from(removed.is_ok());
+                if removed.is_ok() {
+                    self.report.warnings.add(&path, STALE_SIDECAR);
+                }
                 self.record_failure(&path, removed)?;
             }
         }
