@@ -12,8 +12,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_archive::copy::node::{Content, Node};
 use cairnfs_base::runtime::SavedAttributes;
-use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, acl};
+use cairnfs_base::types::{FileKind, Ino, Timestamp, acl};
 use cairnfs_metadata::InodeFlags;
 use cairnfs_vfs::{SetAttr, Vfs, VfsError};
 use rustix::fs::{AtFlags, CWD, FileType, IFlags, StatxFlags};
@@ -206,10 +207,21 @@ impl Attributes {
         *self == Self { atime: self.atime, flags: self.flags, ..other }
     }
 
-    /// Creates an empty inode in the volume, with this kind, mode and owner.
-    pub fn create_inode(&self, vfs: &Vfs, parent: Ino, name: &Name) -> Result<Ino, VfsError> {
-        let owner = (self.uid, self.gid);
-        Ok(vfs.make(parent, name, self.kind, (self.mode, self.rdev), owner, &self.target)?.ino)
+    /// Returns the node of a plain entry for its copy, without the flags. Those would forbid the
+    /// copy's further names or entries.
+    pub fn to_node(&self) -> Node {
+        Node {
+            mode: Some(self.mode),
+            uid: Some(self.uid),
+            gid: Some(self.gid),
+            rdev: self.rdev,
+            atime: Some(self.atime),
+            mtime: Some(self.mtime),
+            target: self.target.clone(),
+            xattrs: self.xattrs.clone().into_iter().collect(),
+            content: (self.size > 0).then(|| Content::unhashed(self.size)),
+            ..Node::of_kind(self.kind)
+        }
     }
 
     /// Gives an inode of the volume these attributes, and removes its other extended attributes.

@@ -7,10 +7,12 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use cairnfs_archive::backup::error::BackupError;
 use cairnfs_archive::copy::directory::sparse::SparseWriter;
+use cairnfs_archive::copy::source::WriteAt;
 use cairnfs_base::runtime::{Writeback, in_parallel};
 use cairnfs_base::types::Ino;
-use cairnfs_vfs::{HandleId, OpenOptions, SetAttr, Vfs, VfsError};
+use cairnfs_vfs::{HandleId, OpenOptions, Vfs, VfsError};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
@@ -82,10 +84,21 @@ pub(super) fn stored_bytes(file: &File, size: u64) -> io::Result<u64> {
     Ok(bytes)
 }
 
+/// Passes each chunk of a plain file of `size` bytes that is not a hole to `write`.
+pub(super) fn read_chunks(file: &File, size: u64, write: WriteAt<'_>) -> Result<(), BackupError> {
+    let mut buffer = vec![0; size.min(CHUNK_BYTES) as usize];
+    let mut result = Ok(());
+    let pass_on = |offset| {
+        result = write(offset, read_plain(file, offset, &mut buffer)?);
+        Ok(result.is_ok())
+    };
+    all_chunks(size, |offset| next_plain_chunk(file, offset), pass_on)?;
+    result
+}
+
 /// An open regular file of the volume.
 pub(super) struct VolumeFile<'v> {
     vfs: &'v Vfs,
-    ino: Ino,
     handle: HandleId,
     size: u64,
 }
@@ -95,13 +108,7 @@ impl<'v> VolumeFile<'v> {
     pub fn open(vfs: &'v Vfs, ino: Ino) -> io::Result<Self> {
         let size = vfs.attributes(ino).map_err(io::Error::other)?.size;
         let options = OpenOptions { no_access_time: true, ..OpenOptions::default() };
-        Ok(Self { vfs, ino, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
-    }
-
-    /// Opens an empty file for writing. [`Self::copy_from`] will extend it to `size` bytes.
-    pub fn open_new(vfs: &'v Vfs, ino: Ino, size: u64) -> io::Result<Self> {
-        let options = OpenOptions { write: true, ..OpenOptions::default() };
-        Ok(Self { vfs, ino, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
+        Ok(Self { vfs, handle: vfs.open_file(ino, options).map_err(io::Error::other)?, size })
     }
 
     /// Allocates a buffer for one chunk, or for the whole file if that is smaller.
@@ -121,26 +128,6 @@ impl<'v> VolumeFile<'v> {
     fn read<'b>(&self, offset: u64, buffer: &'b mut [u8]) -> io::Result<&'b [u8]> {
         let len = self.vfs.read(self.handle, offset, buffer).map_err(io::Error::other)?;
         Ok(&buffer[..len])
-    }
-
-    /// Fills this file with the data of `plain`. `on_copied` receives the length of each chunk.
-    pub fn copy_from(&self, plain: &File, on_copied: &mut dyn FnMut(u64)) -> io::Result<()> {
-        let mut buffer = self.buffer();
-        let mut end = 0;
-        let copy = |offset| {
-            let data = read_plain(plain, offset, &mut buffer)?;
-            end = self.vfs.write(self.handle, offset, data).map_err(io::Error::other)?;
-            on_copied(data.len() as u64);
-            Ok(true)
-        };
-        all_chunks(self.size, |offset| next_plain_chunk(plain, offset), copy)?;
-
-        // A hole at the end of `plain` was not written, so the length has to be set.
-        if end != self.size {
-            let set = SetAttr { size: Some(self.size), ..SetAttr::default() };
-            self.vfs.set_attributes(self.ino, &set).map_err(io::Error::other)?;
-        }
-        Ok(())
     }
 
     /// Writes this file's data to `plain`. Each page of zeros is left as a hole, which restores the

@@ -15,6 +15,7 @@ pub mod folder;
 mod ledger;
 pub mod move_in;
 pub mod move_out;
+mod original;
 mod originals;
 mod plain_files;
 mod protection;

@@ -10,7 +10,6 @@
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -26,11 +25,9 @@ use cairnfs_volume::mountpoint::transition::Transition;
 use cairnfs_volume::protocol::handler::Progress;
 
 use super::attributes::{Attributes, set_inode_flags};
-use super::contents::VolumeFile;
-use super::folder::{
-    Folder, WORK_DIRECTORY, conflict_name, if_present, open_for_reading, spare_bytes,
-};
+use super::folder::{Folder, WORK_DIRECTORY, conflict_name, if_present, spare_bytes};
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
+use super::original::Original;
 use super::originals::{Originals, lookup_in_volume, volume_name};
 use super::protection::{wait_for_checkpoint, wait_for_verified_contents};
 use super::readoption::{clear_superseded_files, end_replacement, take_snapshot};
@@ -116,23 +113,6 @@ struct StageBytes {
     upload_total_at_wait: u64,
     verified: u64,
     removed: u64,
-}
-
-/// An entry of the folder that is about to be copied.
-struct OpenOriginal {
-    attributes: Attributes,
-    /// `None` if the entry has no data to copy.
-    file: Option<File>,
-}
-
-impl OpenOriginal {
-    fn open(folder: &Folder, directory: &Path, name: &OsStr) -> io::Result<Self> {
-        let directory = folder.directory(directory)?;
-        let path = directory.entry(name);
-        let attributes = Attributes::of_plain(&path)?;
-        let file = if attributes.size > 0 { Some(open_for_reading(&path)?) } else { None };
-        Ok(Self { attributes, file })
-    }
 }
 
 /// One run of `cairn adopt`.
@@ -307,7 +287,6 @@ impl<'a> Adoption<'a> {
             };
 
         let mut ino = Ino::ROOT;
-        let mut is_merged = is_merging;
         if let Some(parent) = row.parent
             && let Some(name) = row.path.file_name()
         {
@@ -318,21 +297,21 @@ impl<'a> Adoption<'a> {
             let name = self.choose_name(parent, name, &display_path, |name| {
                 Ok(look_up(name)?.is_none_or(|entry| entry.kind == FileKind::Directory))
             })?;
-            ino = if let Some(existing) = look_up(&name)? {
-                existing.ino
-            } else {
-                is_merged = false;
+            let Some(existing) = look_up(&name)? else {
                 let name = volume_name(&name).map_err(cannot("copy", &display_path))?;
-                attributes
-                    .create_inode(vfs, parent, &name)
-                    .map_err(cannot("copy", &display_path))?
+                let copied =
+                    Original::without_data(&attributes).copy(volume, parent, &name, &mut |_| {});
+                let ino = copied.map_err(cannot("copy", &display_path))?;
+                let is_merged = false;
+                return self.ledger.set_directory_copy(row.id, ino, is_merged);
             };
+            ino = existing.ino;
         }
 
-        if !is_merged {
+        if !is_merging {
             attributes.apply_to_inode(vfs, ino).map_err(cannot("copy", &display_path))?;
         }
-        self.ledger.set_directory_copy(row.id, ino, is_merged)
+        self.ledger.set_directory_copy(row.id, ino, is_merging)
     }
 
     /// Returns `name` if `is_usable` accepts it, and otherwise the first conflict name
@@ -426,29 +405,21 @@ impl<'a> Adoption<'a> {
     fn copy(&mut self, item: &Item) -> io::Result<bool> {
         let vfs = &self.volume.vfs;
         let Link { directory, name, parent, copy_name, .. } = item.first();
-        let opened = OpenOriginal::open(self.originals.folder, directory, name);
-        let Some(OpenOriginal { attributes, file }) = if_present(opened)? else { return Ok(false) };
-        if attributes.kind == FileKind::Directory {
+        let opened = if_present(Original::open(self.originals.folder, directory, name))?;
+        let Some(original) = opened.filter(|original| !original.is_directory()) else {
             return Ok(false);
-        }
+        };
 
-        let ino = attributes.create_inode(vfs, *parent, &volume_name(copy_name)?);
-        let ino = ino.map_err(io::Error::other)?;
+        let ino = original.copy(self.volume, *parent, &volume_name(copy_name)?, &mut |bytes| {
+            self.stage_bytes.copied += bytes;
+            self.report_progress();
+        })?;
         for link in &item.links[1..] {
             vfs.link(ino, link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)?;
         }
-
-        // The copy stays open until its attributes are set. Closing it starts its commit, for which
-        // a change of attributes would have to wait.
-        let mut copy = None;
-        if let Some(plain) = file {
-            let copy = copy.insert(VolumeFile::open_new(vfs, ino, attributes.size)?);
-            copy.copy_from(&plain, &mut |bytes| {
-                self.stage_bytes.copied += bytes;
-                self.report_progress();
-            })?;
+        if original.flags != 0 {
+            set_inode_flags(vfs, ino, original.flags).map_err(io::Error::other)?;
         }
-        attributes.apply_to_inode(vfs, ino).map_err(io::Error::other)?;
         Ok(true)
     }
 

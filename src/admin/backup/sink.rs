@@ -14,7 +14,7 @@ use cairnfs_archive::copy::source::{FileData, Place, Source, Step};
 use cairnfs_base::types::error::{self, failed};
 use cairnfs_base::types::{Cid, Ino, Name, acl, printable, printable_path};
 use cairnfs_metadata::{Checks, NewNode, QuotaLimits, SetAttributes};
-use cairnfs_vfs::{GraftContent, Making, VfsError};
+use cairnfs_vfs::{GraftContent, Making, OpenOptions, SetAttr, VfsError};
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::vfs_failure;
 
@@ -112,7 +112,10 @@ impl<'s> VolumeSink<'s> {
         let mut builder =
             TreeBuilder { sink: self, data: source.data(), top: entry, intake, adjust };
         source.walk(&mut |step| builder.step(step))?;
-        Ok(builder.intake.flush()?)
+        if source.data().has_blocks() {
+            builder.intake.flush()?;
+        }
+        Ok(())
     }
 }
 
@@ -252,6 +255,10 @@ impl TreeBuilder<'_, '_> {
             return Ok(self.intake.attach(ino, GraftContent { link, blocks, profile }, role)?);
         }
 
+        if let (false, Role::Data(attributes)) = (self.data.has_blocks(), &role) {
+            return self.write_content(ino, content, attributes);
+        }
+
         let mut load = |id: &Cid| {
             let block = self.data.block(&content.root, id)?;
             self.sink.copied.loaded_bytes += block.len() as u64;
@@ -260,6 +267,40 @@ impl TreeBuilder<'_, '_> {
         };
         // The outer error is a failure of the volume, and the inner one a failure of the source.
         Ok(self.intake.copy(ino, &content.root, role, &mut load)??)
+    }
+
+    /// Writes a content that has no blocks yet as a program would, so that the volume hashes it.
+    fn write_content(
+        &mut self,
+        ino: Ino,
+        content: &Content,
+        attributes: &SetAttributes,
+    ) -> Result<()> {
+        let vfs = &self.sink.volume.vfs;
+        let failure = failure_at(self.top.shown_path);
+        let options = OpenOptions { write: true, ..OpenOptions::default() };
+        let handle = vfs.open_file(ino, options).map_err(&failure)?;
+
+        let mut end = 0;
+        let written = self.data.read(content, &mut |offset, data| {
+            end = vfs.write(handle, offset, data).map_err(&failure)?;
+            self.sink.copied.loaded_bytes += data.len() as u64;
+            Ok(self.sink.report_progress()?)
+        });
+
+        // Closing the file starts its commit, for which a change of attributes would have to wait.
+        let finished = written.and_then(|()| {
+            let set = SetAttr {
+                // A hole at the end was not written.
+                size: (end != content.size).then_some(content.size),
+                mode: attributes.mode,
+                atime: attributes.atime.map(Some),
+                mtime: attributes.mtime.map(Some),
+                ..SetAttr::default()
+            };
+            vfs.set_attributes(ino, &set).map(drop).map_err(&failure)
+        });
+        finished.and(vfs.release(handle).map_err(&failure))
     }
 
     /// Completes a directory that has all its entries.

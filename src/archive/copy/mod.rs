@@ -1,7 +1,7 @@
 //! Copies a tree from any source to a plain directory or a tar archive.
 //!
 //! A [`Source`](source::Source) yields the [`Node`](node::Node)s of a tree and the data of its
-//! files. It is a CAR archive, or a part of a [`SavedTree`](saved::SavedTree): a volume at some
+//! files. It is a CAR archive, a plain file, or a part of a [`SavedTree`](saved::SavedTree): a volume at some
 //! moment, a backup or the trash. A *sink* takes any source. [`directory`] and [`tar`] are two of
 //! the three sinks; the one that writes into a volume is in the `admin` crate.
 //!

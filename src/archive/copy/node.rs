@@ -28,6 +28,11 @@ impl Content {
         Self { root, size, dag: None, stored: None }
     }
 
+    /// Returns the content of a plain file, whose `root` means nothing.
+    pub fn unhashed(size: u64) -> Self {
+        Self::new(Cid::default(), size)
+    }
+
     /// Returns a content whose blocks a receiving volume has already.
     pub fn stored(content: ImportContent) -> Self {
         let Link { cid, size, .. } = content.link;

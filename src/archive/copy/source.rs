@@ -64,6 +64,11 @@ pub trait FileData {
     /// Returns a verified block of the content `root`.
     fn block(&self, root: &Cid, id: &Cid) -> Result<Bytes>;
 
+    /// Returns whether the contents have blocks. Those of a plain file can only be read.
+    fn has_blocks(&self) -> bool {
+        true
+    }
+
     /// Starts fetching a leaf that will be loaded soon.
     fn prefetch(&self, _leaf: &LeafSpan) {}
 
