@@ -145,7 +145,8 @@ fn restore_in_place_undoes_ransomware_and_can_be_undone() {
     volume.cairn(&["config", "set", "replication.collect_grace_s=0"]).ok();
     (0..2).for_each(|_| drop(volume.cairn(&["gc", "--run"]).ok()));
 
-    let first = json(&volume, &["restore", "tree", "--at", &before]);
+    volume.cairn(&["restore", "tree", "--at", &before]).fails(2, &["one.locked"]);
+    let first = json(&volume, &["restore", "tree", "--at", &before, "--keep-newer"]);
     assert_eq!((&first["replaced"], &first["kept"]), (&json!(3), &json!(1)), "{first}");
     assert_eq!(changes(&volume, &before), ["added /tree/thesis/one.locked"]);
     assert_eq!(json(&volume, &["restore", "tree", "--at", &before, "--delete"])["removed"], 1);
