@@ -58,6 +58,7 @@ const GROUPS: &[&[Registered]] = &[
     sql::OPERATIONS,
     status::events::OPERATIONS,
     status::history::OPERATIONS,
+    status::hooks::OPERATIONS,
     status::report::OPERATIONS,
     status::stats::OPERATIONS,
     timeline::browse::OPERATIONS,

@@ -1,6 +1,6 @@
 //! `cairn schedule`: scheduled snapshots, backups, verifications and drills.
 //!
-//! A drill is a trial restore of a backup into a scratch directory.
+//! A drill is a trial restore of a backup, which writes no file.
 //!
 //! Schedules are stored in `cairn.toml` and run by the daemon, which has neither this process's
 //! working directory nor its environment. `add` therefore makes every path absolute, and refuses a
@@ -14,12 +14,11 @@ use cairnfs_archive::backup::Location;
 use cairnfs_archive::backup::create::plaintext::PlannedTarget;
 use cairnfs_archive::backup::retention::Retention;
 use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
-use cairnfs_backends::{BackendSpec, Removable, UrlOptions};
 use cairnfs_base::types::error::{Result, not_found, usage};
 use cairnfs_base::types::input::duration::format_duration;
 use cairnfs_base::types::input::time::local_time;
 use cairnfs_base::types::{ByteSize, counted, printable};
-use cairnfs_volume::config::Settings;
+use cairnfs_volume::config::{BackupTargets, Settings};
 use cairnfs_volume::file_names::printable_once;
 use cairnfs_volume::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
@@ -30,14 +29,16 @@ use super::args::target::MountOrVolume;
 use super::backup::args::{
     CompressionArgument, ExcludeArguments, KeepArguments, PASSPHRASE_VARIABLE,
 };
+use super::backup::create::url_with_settings;
 use super::backup::plaintext::{wants_encryption, warn_of_unused_passphrase};
+use super::backup::select::{KeyFiles, remember, target_to_write};
 use super::client::Target;
 use super::output::{Output, or_dash};
 use super::table::Table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ScheduleVerb {
-    /// Add a schedule to cairn.toml. It runs while the volume is mounted.
+    /// Try a schedule, and add it to cairn.toml. It runs while the volume is mounted.
     #[command(after_help = "\
             Examples:\n  \
             cairn schedule add hourly snapshot --every 1h --keep-hourly 48 --keep-daily 30 \
@@ -46,9 +47,8 @@ pub(super) enum ScheduleVerb {
             --keep-daily 7 ~/data\n  \
             cairn schedule add usb backup --every 1d --to '/mnt/usb/backups?removable=1' \
             ~/data\n  \
-            cairn schedule add check verify --every 7d --from /mnt/usb/backups --sample 5% \
-            ~/data\n  \
-            cairn schedule add practice drill --every 30d --from /mnt/usb/backups ~/data")]
+            cairn schedule add check verify --every 7d --sample 5% ~/data\n  \
+            cairn schedule add practice drill --every 30d ~/data")]
     Add(Box<Add>),
     /// List the schedules with their last and next runs.
     Ls {
@@ -89,7 +89,8 @@ pub(super) struct Add {
     /// Replace the schedule if it exists.
     #[arg(long)]
     replace: bool,
-    /// Directory or backend URL of the backups. For a disk that is not always plugged in, append
+    /// Directory, backend URL or name of the target [default: the volume's only target, with its
+    /// keys]. For a disk that is not always plugged in, append
     /// `?removable=1`, and optionally `&max_away=14d`. `encrypt=0` and `public=1` accept plaintext,
     /// as for `cairn backup create`.
     #[arg(long, visible_alias = "from", value_name = "TARGET")]
@@ -105,7 +106,7 @@ pub(super) struct Add {
     /// Verify only this share of the file data, such as 5%.
     #[arg(long, value_name = "PERCENT")]
     sample: Option<String>,
-    /// Directory with free space for a drill [default: the daemon's $TMPDIR, else /tmp].
+    /// Directory for a drill's list of blocks [default: the daemon's $TMPDIR, else /tmp].
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
     /// Public age key that the target is encrypted to; can be repeated.
@@ -177,40 +178,47 @@ fn check_location(
         super::backup::command::warn_of_shared_disk(&target.location, volume, output);
     }
 
-    match Location::parse(text)? {
-        Location::Directory(path) => {
-            // Only a URL can carry settings.
-            let url = BackendSpec::absolute_url(text).map_err(usage)?;
-            let has_settings =
-                Removable::of(&url).is_some() || UrlOptions::of(&url).encrypt == Some(false);
-            if has_settings { Ok(url) } else { absolute_text(&path) }
-        }
-        Location::Backend(url) => Ok(url),
+    match (url_with_settings(text)?, Location::parse(text)?) {
+        (Some(url), _) | (None, Location::Backend(url)) => Ok(url),
+        (None, Location::Directory(path)) => absolute_text(&path),
     }
 }
 
+/// Returns the target of a new schedule as `cairn.toml` stores it. Returns `None` if the user has
+/// named none, which leaves the choice to the volume.
+fn choose_target(arguments: &Add, volume: &Target, output: &Output) -> Result<Option<String>> {
+    let Some(text) = &arguments.to else { return Ok(None) };
+    let targets = BackupTargets::load(volume.volume())?;
+    let address =
+        target_to_write(volume.volume(), &targets, text)?.map_or(text, |target| &target.url);
+
+    let mut keys = ScheduleSpec { target: Some(address.clone()), ..ScheduleSpec::default() };
+    if let Some(known) = targets.at(&Location::parse(address)?) {
+        known.lend_keys(&mut keys);
+    }
+    let has_keys = keys.has_keys()
+        || !arguments.encrypt_to.is_empty()
+        || arguments.identity.is_some()
+        || arguments.passphrase_file.is_some();
+    check_location(address, arguments.task, has_keys, volume, output).map(Some)
+}
+
 fn add(arguments: Add, output: &Output) -> Result<()> {
-    let MountOrVolume { mountpoint, volume } = arguments.volume_argument;
+    let mountpoint = arguments.volume_argument.mountpoint.clone();
+    let volume = arguments.volume_argument.volume.clone();
     let target = Target::of_volume_or_path(mountpoint.clone(), volume)?;
     let source = arguments.path.as_deref().or(mountpoint.as_deref());
     let exclude = arguments.exclusions.patterns(source);
 
     // Each run reads the exclude file itself. It is read here only to check it and print warnings.
     arguments.exclusions.patterns_of_file(source, output)?;
-    let path = match (arguments.path, mountpoint) {
-        (Some(path), _) => Target::of_path_in(&path, Some(target.volume().to_owned()))?.path,
+    let path = match (&arguments.path, mountpoint) {
+        (Some(path), _) => Target::of_path_in(path, Some(target.volume().to_owned()))?.path,
         (None, Some(dir)) => Target::of_path(&dir)?.path,
         (None, None) => Vec::new(),
     };
 
-    let has_keys = !arguments.encrypt_to.is_empty()
-        || arguments.identity.is_some()
-        || arguments.passphrase_file.is_some();
-    let location = match &arguments.to {
-        Some(text) => Some(check_location(text, arguments.task, has_keys, &target, output)?),
-        None => None,
-    };
-
+    let location = choose_target(&arguments, &target, output)?;
     let rules = arguments.keep.retention(output);
     // Zero means that a rule is absent, and `cairn.toml` then omits it.
     let nonzero = |count: u32| (count > 0).then_some(count);
@@ -227,7 +235,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         exclude_caches: arguments.exclusions.exclude_caches,
         encrypt_to: arguments.encrypt_to,
         identity: optional_absolute_text(arguments.identity)?,
-        passphrase_file: optional_absolute_text(arguments.passphrase_file)?,
+        passphrase_file: optional_absolute_text(arguments.passphrase_file.clone())?,
         sample: arguments.sample,
         scratch: optional_absolute_text(arguments.scratch)?,
         keep_last: nonzero(rules.last),
@@ -246,6 +254,11 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         .is_ok_and(|settings| settings.schedules.iter().any(is_default));
 
     let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
+    if let (Some(file), Ok(location)) = (&arguments.passphrase_file, added.schedule.location()) {
+        let files = KeyFiles { passphrase_file: Some(file), identity: None };
+        remember(target.volume(), &location, |entry| files.add_to(entry), output);
+    }
+
     let name = &added.schedule.name;
     let next = local_time(&added.next);
     output.sentence(&added, &format!("Saved schedule \"{name}\". Its next run is at {next}."));

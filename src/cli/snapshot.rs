@@ -57,7 +57,7 @@ pub(super) enum SnapshotVerb {
     },
     /// Remove a snapshot. Content that nothing else references is then garbage collected.
     Rm {
-        /// Snapshot name.
+        /// Snapshot name, or several with commas between them.
         name: String,
         #[command(flatten)]
         target: MountOrVolume,
@@ -181,6 +181,20 @@ fn create(
     Ok(())
 }
 
+/// Splits a list of snapshots at its commas, if all of its items exist and the whole does not.
+fn split_names(volume: &Target, list: String, output: &Output) -> Result<Vec<String>> {
+    if !list.contains(',') {
+        return Ok(vec![list]);
+    }
+
+    let snapshots = volume.call(&ListSnapshots {}, output)?.snapshots;
+    let exists = |name: &str| snapshots.iter().any(|snapshot| snapshot.name == name);
+    if exists(&list) || !list.split(',').all(exists) {
+        return Ok(vec![list]);
+    }
+    Ok(list.split(',').map(str::to_owned).collect())
+}
+
 pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
     let select_volume =
         |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
@@ -212,8 +226,11 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
             }
         }
         SnapshotVerb::Rm { name, target } => {
-            let removed = select_volume(target)?.call(&RemoveSnapshot { name }, output)?;
-            output.sentence(&removed, &format!("Removed snapshot \"{}\".", removed.removed));
+            let volume = select_volume(target)?;
+            for name in split_names(&volume, name, output)? {
+                let removed = volume.call(&RemoveSnapshot { name }, output)?;
+                output.sentence(&removed, &format!("Removed snapshot \"{}\".", removed.removed));
+            }
         }
         SnapshotVerb::Hold { name, target } => {
             let held = select_volume(target)?.call(&HoldSnapshot { name, held: true }, output)?;

@@ -35,7 +35,8 @@ use super::quota::QuotaVerb;
 use super::schedule::ScheduleVerb;
 use super::serve::{GatewayArguments, ServeArguments};
 use super::snapshot::SnapshotVerb;
-use super::status::events::{EventsArguments, HooksVerb};
+use super::status::events::EventsArguments;
+use super::status::hooks::HooksVerb;
 use super::volume::cluster::ClusterVerb;
 use super::volume::conflict::ConflictVerb;
 use super::volume::gc::{GcArguments, TrashVerb};
@@ -346,7 +347,7 @@ pub(super) enum Verb {
     Events(EventsArguments),
     /// Show files, bytes, copies and backends over time.
     History(super::status::history::HistoryArguments),
-    /// Send a test alert to each hook.
+    /// Choose where alarms and heartbeats go.
     Hooks {
         #[command(subcommand)]
         verb: HooksVerb,
@@ -486,9 +487,7 @@ fn dispatch(
         Verb::Token { verb } => super::http::token(verb, output),
         Verb::Events(arguments) => super::status::events::events(arguments, output),
         Verb::History(arguments) => super::status::history::history(arguments, output),
-        Verb::Hooks { verb: HooksVerb::Test { volume } } => {
-            super::status::events::test_hooks(volume, output)
-        }
+        Verb::Hooks { verb } => super::status::hooks::hooks(verb, output),
         Verb::Stats { volume } => super::status::stats::stats(volume, output),
         Verb::Completions { shell } => {
             super::help::generate::completions(tree(), shell);

@@ -12,6 +12,7 @@
 //! A follower's daemon also applies the writer's changes (`tail`). A cluster's node replaces the
 //! volume when its role changes (`sessions`), and forwards some requests (`placement`).
 
+pub(crate) mod backup_mount;
 pub(crate) mod cluster;
 mod desktop;
 mod dispatch;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cairnfs_admin::backup::locks::LockedTargets;
 use cairnfs_admin::files::names::NameEditor;
 use cairnfs_admin::schedule::scheduler::Scheduler;
+use cairnfs_admin::status::hooks::Heartbeats;
 use cairnfs_base::types::error::{Result, failed};
 use cairnfs_replication::voting::Keeper;
 use cairnfs_replication::{ContentName, Peers};
@@ -39,6 +40,7 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
     Monitor::start(volume).map_err(spawn_error)?;
     super::log_file::start_rotation(volume).map_err(spawn_error)?;
     Hooks::start(volume).map_err(spawn_error)?;
+    Heartbeats::start(volume, mountpoint.clone()).map_err(spawn_error)?;
 
     // Read-only mounts need eviction too, because reads fill the cache.
     eviction::EvictionWorker::new(volume).start().map_err(spawn_error)?;

@@ -114,6 +114,7 @@ pub use self::restore_points::browsing::RESTORE_POINTS_FOLDER;
 pub use self::restore_points::census::FileCounts;
 pub use self::restore_points::changes::Changes;
 pub use self::restore_points::deltas::{DeltaRows, MAX_DELTA_CHAIN, VersionDelta};
+pub use self::restore_points::history_only::{ContentKeeper, HistoryContent, HistoryContents};
 pub use self::restore_points::manage::RestorePoints;
 pub use self::restore_points::needed::Need;
 pub use self::restore_points::records::{AUTOMATIC, PointKind, Points, RestorePoint, WholeMark};

@@ -45,6 +45,7 @@ use super::restore_points::browse::Views;
 use super::restore_points::capture::capture_versions;
 use super::restore_points::census::PointCensus;
 use super::restore_points::deltas::DeltaRows;
+use super::restore_points::history_only::HistoryOnly;
 use super::restore_points::manage::RestorePoints;
 use super::restore_points::needed::NeededContents;
 use super::restore_points::sequence::Sequences;
@@ -85,6 +86,8 @@ pub struct Namespace {
     pub whole: Arc<WholeRows>,
     pub needed: Arc<NeededContents>,
     pub census: Arc<PointCensus>,
+    #[doc(hidden)]
+    pub history_only: Arc<HistoryOnly>,
     pub fallbacks: Arc<Fallbacks>,
     pub clients: Arc<ClientRows>,
     pub facts: Arc<VolumeFacts>,
@@ -169,6 +172,7 @@ impl Namespace {
             fsck: Fsck::new(&db, &repairer, &snapshots),
             whole: WholeRows::new(&db, &versions, &deltas),
             needed: NeededContents::new(&db, &versions, &deltas),
+            history_only: HistoryOnly::new(&db, &versions),
             census: PointCensus::new(&db, &versions, &deltas),
             fallbacks: Fallbacks::new(&db),
             clients: ClientRows::new(&db),

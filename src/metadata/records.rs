@@ -352,6 +352,11 @@ impl CopyRecord {
         self.state == CopyState::Verified && self.method != VerifyMethod::Audit
     }
 
+    /// Returns whether this is the entry that [`ContentRecord::offload`] has left.
+    fn is_offload_mark(&self) -> bool {
+        self.backend.is_local() && self.state == CopyState::Released && !self.is_loss_mark()
+    }
+
     /// Returns whether this is the entry by which [`ContentRecord::mark_lost`] remembers a loss.
     fn is_loss_mark(&self) -> bool {
         self.backend.is_local()
@@ -436,6 +441,32 @@ impl ContentRecord {
     /// Returns whether the local store holds a complete replica.
     pub fn is_here(&self) -> bool {
         self.good_copies().any(|copy| copy.backend.is_local())
+    }
+
+    /// Returns whether the content is *offloaded*: only history refers to it, and the local store
+    /// has released its replica to make space.
+    pub fn is_offloaded(&self) -> bool {
+        self.copies.iter().any(CopyRecord::is_offload_mark)
+    }
+
+    /// Releases the local replica, which is then not restored.
+    pub fn offload(&mut self, at: Timestamp) {
+        debug_assert!(self.is_elsewhere(), "an offloaded content has no replica");
+        self.copies.retain(|copy| !copy.backend.is_local());
+        let backend = BackendId::local();
+        let state = CopyState::Released;
+        self.copies.push(CopyRecord { backend, state, at, method: VerifyMethod::None });
+    }
+
+    /// Undoes [`Self::offload`] for a content that a file refers to again. Returns whether it was
+    /// offloaded, in which case it must be queued.
+    pub(crate) fn recall(&mut self) -> bool {
+        let was_offloaded = self.is_offloaded();
+        if was_offloaded {
+            self.copies.retain(|copy| !copy.is_offload_mark());
+            self.pin = self.pin.min(PinState::BelowTarget);
+        }
+        was_offloaded
     }
 
     /// Returns whether every location has answered that it cannot supply the content.

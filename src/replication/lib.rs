@@ -87,6 +87,7 @@ pub use self::history::{
 };
 pub use self::history_data::evacuation::{Evacuation, VersionTally};
 pub use self::history_data::held::HeldCopies;
+pub use self::history_data::offload::{Offloaded, offload_history};
 pub use self::history_data::retention::Retention;
 pub use self::history_data::sole_copies::SoleCopies;
 pub use self::history_data::whole::WholePoints;

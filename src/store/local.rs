@@ -23,6 +23,7 @@ use super::cache::read_cache::ReadCache;
 use super::disk::Disk;
 use super::error::{Result, StoreError};
 use super::file_pool::system_disk;
+use super::gc::demand::SpaceDemand;
 use super::gc::recent::RecentBlocks;
 use super::gc::retained::RetainCounts;
 use super::index::{BlockIndex, IndexChange, Location};
@@ -111,6 +112,8 @@ pub struct LocalStore {
     pub(super) downloads: Option<Downloads>,
     /// Bytes that may be written before free space is queried again.
     space_credit: AtomicU64,
+    #[doc(hidden)]
+    pub space_demand: SpaceDemand,
 }
 
 /// Free space that file data may not use.
@@ -202,6 +205,7 @@ impl LocalStore {
             downloads: budget.is_some().then(|| Downloads::load(dir)),
             budget,
             space_credit: AtomicU64::new(0),
+            space_demand: SpaceDemand::default(),
         })
     }
 
@@ -317,6 +321,19 @@ impl LocalStore {
         let new_credit = (remaining.unwrap_or(0) / SPACE_CREDIT_DIVISOR).min(SPACE_CREDIT_BYTES);
         credit.store(new_credit, Ordering::Relaxed);
         Ok(remaining.is_some())
+    }
+
+    /// Returns whether a write of `bytes` should wait for a collection, and if so requests one.
+    /// `owed` is as for [`Self::admit`]. `released_bytes` returns the total that files have given up.
+    pub fn awaits_collection(
+        &self,
+        bytes: u64,
+        owed: u64,
+        released_bytes: impl FnOnce() -> u64,
+    ) -> Result<bool> {
+        let reserved = |_| owed.saturating_add(crate::gc::demand::MARGIN_BYTES);
+        let has_space = self.take_credit(&self.space_demand.credit, bytes, reserved)?;
+        Ok(!has_space && self.space_demand.request(released_bytes()))
     }
 
     /// Returns the bytes in the block cache and the number of verified locations.

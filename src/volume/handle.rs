@@ -22,6 +22,7 @@ use parking_lot::RwLock;
 use super::identity::{Identity, Lock};
 use super::schedule_log::ScheduleLog;
 use super::settings::active_hooks::ActiveHooks;
+use super::workers::local_gc::HistoryMeter;
 use crate::config::{Config, MemoryPlan, RestorePointsConfig, RuntimeSettings};
 
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,6 +43,8 @@ pub struct Volume {
     /// The destinations of alarms.
     #[doc(hidden)]
     pub hooks: Arc<ActiveHooks>,
+    #[doc(hidden)]
+    pub history_meter: Arc<HistoryMeter>,
     #[doc(hidden)]
     pub restore_points: RestorePointsConfig,
     #[doc(hidden)]

@@ -36,6 +36,7 @@ use super::owner::own_volume;
 use super::schedule_log::ScheduleLog;
 use super::settings::active_hooks::ActiveHooks;
 use super::startup::{StartOptions, Started, Startup, metadata_failure};
+use super::workers::local_gc::HistoryMeter;
 use super::workers::recovery::RecoveryWorker;
 use super::{rebuild, settings};
 use crate::config::{Config, MemoryPlan, Settings};
@@ -173,6 +174,7 @@ impl Volume {
         let volume = Self {
             dir: dir.to_owned(),
             identity,
+            history_meter: Arc::new(HistoryMeter::new(&namespace, &store)),
             hooks: Arc::new(ActiveHooks::new(config.hooks.clone())),
             runtime_settings: Arc::new(RwLock::new(config.runtime_settings())),
             policy: RwLock::new(config.policy()),

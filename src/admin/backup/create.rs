@@ -4,7 +4,7 @@
 //! and supplies a consistent view of the tree.
 
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cairnfs_archive::backup::Location;
 use cairnfs_archive::backup::browse::catalog::Catalog;
@@ -16,16 +16,18 @@ use cairnfs_archive::io_error;
 use cairnfs_backends::EncryptionChoice;
 use cairnfs_base::types::error::{Result, failed, usage};
 use cairnfs_base::types::input::time::rfc3339;
-use cairnfs_base::types::{BackendId, Cid, FileKind, cid, hex};
+use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, cid, hex};
+use cairnfs_metadata::{Changes, MetadataError, PointKind};
 use cairnfs_replication::Wanted;
 use cairnfs_volume::Volume;
-use cairnfs_volume::lookup::{known_backend, resolve};
+use cairnfs_volume::lookup::{known_backend, resolve, split_path};
+use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
 use cairnfs_volume::protocol::operations::backup::{BackupRecord, CreateBackup};
 
 use super::damage::Evidence;
 use super::locks::{LockedTargets, test_lock};
 use super::log::BackupLog;
-use super::target::{Job, check_plaintext};
+use super::target::{Job, check_plaintext, missing_target, remember};
 use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CreateBackup>()];
@@ -33,6 +35,9 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<CreateBackup>()];
 /// The folder in the volume directory that has the catalog of each target. It also caches the
 /// indexes of encrypted targets whose private key is not on this machine.
 const CACHE_FOLDER: &str = "backup-cache";
+
+/// A smaller volume is walked so quickly that no restore point is created for a backup.
+const MIN_FILES_FOR_ANCHOR: u64 = 2000;
 
 impl Operation for CreateBackup {
     fn run(self, context: Context<'_>) -> Result<Created> {
@@ -57,6 +62,60 @@ fn planned_target(request: &CreateBackup) -> Result<PlannedTarget> {
     PlannedTarget::new(request.target.clone(), encryption)
 }
 
+/// Returns where the directory at `path` in the volume is on this machine.
+fn real_path(job: &Job<'_>, path: &str) -> Option<String> {
+    let adopted = || Some(AdoptedFolder::of_volume(&job.volume.dir)?.path().to_owned());
+    let mut folder = job.mountpoint.map(Path::to_owned).or_else(adopted)?;
+    folder.extend(path.split('/').filter(|name| !name.is_empty()));
+    Some(folder.to_string_lossy().into_owned())
+}
+
+/// Creates a restore point, from whose versions the next backup learns what has changed since this
+/// one. Without it, that backup uses an earlier point or visits every file.
+fn save_anchor(volume: &Volume) {
+    let is_worthwhile = volume.is_served()
+        && volume.follower.is_none()
+        && volume.restore_points.interval().is_some()
+        && volume.namespace.stats().files >= MIN_FILES_FOR_ANCHOR;
+    if is_worthwhile
+        && volume.vfs.unchanged_point_state().is_ok_and(|state| state.is_none())
+        && let Err(error) = volume.vfs.create_restore_point(PointKind::Periodic)
+    {
+        tracing::debug!(%error, "cannot create a restore point before a backup");
+    }
+}
+
+/// Implements [`Source::changes_since`] for the directory `top` at `path`. `written` are the files
+/// that had uncommitted data before the present backup's cut.
+fn changes_since(
+    volume: &Volume,
+    sequence: i64,
+    path: &[u8],
+    top: Ino,
+    written: &[Ino],
+) -> Result<Option<(Changes, Ino)>, BackupError> {
+    // A crash may have undone what a backup of an earlier mount has, without leaving a version.
+    if volume.follower.is_some() || !volume.namespace.sequences.has_issued(sequence) {
+        return Ok(None);
+    }
+    let points = volume.namespace.points.list();
+    let anchor = points.all.iter().rfind(|point| point.sequence.is_some_and(|own| own <= sequence));
+    let Some(anchor) = anchor else { return Ok(None) };
+
+    let written = [written, &volume.vfs.files_with_uncommitted_data()].concat();
+    let changes = match volume.namespace.views.changes_since(anchor, &written) {
+        // The point has just expired.
+        Err(MetadataError::NotFound) => None,
+        changes => changes?,
+    };
+
+    let Ok((names, _)) = split_path(path) else { return Ok(None) };
+    if volume.namespace.views.now()?.resolve(Ino::ROOT, &names)? != Some(top) {
+        return Ok(None);
+    }
+    Ok(changes.and_then(|changes| changes.directory_at(&names).map(|top| (changes, top))))
+}
+
 /// Backs up the requested directory of the volume to its target.
 pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result<Created> {
     let volume = job.volume;
@@ -76,19 +135,26 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
 
     // A directory without backups is either a new target, or one whose disk is not mounted.
     let log = BackupLog::of(&volume.dir);
-    if matches!(request.target, Location::Directory(_)) && !Repository::exists(&request.target)? {
+    let is_directory = matches!(request.target, Location::Directory(_));
+    if (is_directory || request.must_exist) && !Repository::exists(&request.target)? {
         log.refuse_missing_disk(&request.target)?;
+        if request.must_exist {
+            return Err(missing_target(&request.target));
+        }
     }
 
     check_plaintext(volume, &planned_target(request)?)?;
     test_lock(&request.target)?;
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
     log.note_target(&request.target);
+    remember(volume, &target);
     let cache = cache_path(volume, &request.target)?;
     let catalog = open_catalog(volume, &request.target)?;
 
     // Hold off garbage collection, so that files that are removed meanwhile stay readable.
     let _hold = volume.store.hold();
+    save_anchor(volume);
+    let written = volume.vfs.files_with_uncommitted_data();
     // A cut is a consistent view of the tree that includes the writes to files that are still open.
     let freeze = || {
         let sequence = volume.namespace.sequences.issue(volume.clock.now())?;
@@ -110,12 +176,14 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let source = Source {
         volume: volume.identity.id,
         profile: volume.identity.profile.parse().map_err(failed)?,
+        folder: real_path(job, &path),
         path,
         top,
         backend,
         cache: &cache,
         catalog: &catalog,
         freeze: &freeze,
+        changes_since: &|sequence| changes_since(volume, sequence, &request.path, top, &written),
         load: &mut |id| replicator.fetch(id).map_err(|error| io_error(&error)),
         prefetch: &prefetch,
     };
@@ -124,14 +192,16 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         job.run("the backup", |progress| create(&target, source, &request.options, progress))?;
     // A run that finds no change writes nothing, so that an unused disk can sleep.
     if !created.unchanged {
-        log.remember_target(&request.target);
-        log.note_backup(&BackupRecord {
-            time: rfc3339(volume.clock.now()),
-            id: created.id.clone(),
-            path: created.path.clone(),
-            target: request.target.to_string(),
-            problems: created.unreadable.count,
-        });
+        log.note_backup(
+            &request.target,
+            &BackupRecord {
+                time: rfc3339(volume.clock.now()),
+                id: created.id.clone(),
+                path: created.folder.as_ref().unwrap_or(&created.path).clone(),
+                target: request.target.to_string(),
+                problems: created.unreadable.count,
+            },
+        );
     }
 
     job.review(&target, Evidence::Backup { has_written: !created.unchanged });

@@ -7,6 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
+use cairnfs_archive::backup::browse::ListedBackups;
 use cairnfs_archive::backup::check::{Verified, recheck};
 use cairnfs_archive::backup::create::is_backup_of;
 use cairnfs_archive::backup::error::BackupError;
@@ -16,8 +17,10 @@ use cairnfs_archive::backup::{Location, Progress};
 use cairnfs_archive::copy::directory::Restored;
 use cairnfs_base::runtime::{Clock, SystemClock, if_exists};
 use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::input::time::rfc3339;
 use cairnfs_base::types::{Timestamp, VolumeId, cid, hex};
 use cairnfs_volume::identity::Identity;
+use cairnfs_volume::protocol::operations::backup::BackupRecord;
 use serde::{Deserialize, Serialize};
 
 use super::log::BackupLog;
@@ -81,6 +84,14 @@ impl DamageRecord {
     pub(crate) fn with_damaged_backups(dir: &Path) -> impl Iterator<Item = Self> + use<> {
         let records = BackupLog::of(dir).records::<Self>(RECORD_PREFIX);
         records.into_iter().map(|(_, record)| record).filter(|record| !record.backups.is_empty())
+    }
+
+    /// Flags those of the `listed` backups of `target` that the volume in `dir` knows to be damaged.
+    pub fn flag_damaged(dir: &Path, target: &Location, listed: &mut ListedBackups) {
+        let damaged = Self::of(dir, target).unwrap_or_default().backups;
+        for backup in listed.backups.iter_mut().filter(|backup| damaged.contains(&backup.id)) {
+            backup.has_damaged_files = true;
+        }
     }
 
     /// Deletes the record of a target. Returns whether there was one.
@@ -159,6 +170,47 @@ impl Reviewer<'_> {
         self.store_check(&recheck(self.target, &parts, progress)?)
     }
 
+    /// Records a verification, and which of the volume's backups the target has after it or after
+    /// a removal. A recovered volume learns of its backups in this way.
+    fn note_activity(&self, evidence: Evidence<'_>) -> Result<(), BackupError> {
+        let is_verification = matches!(evidence, Evidence::Verified(_));
+        let has_news = is_verification || matches!(evidence, Evidence::Removal);
+        if !has_news || !self.target.is_present()? {
+            return Ok(());
+        }
+
+        let location = self.target.location();
+        let mut ids = self.target.backup_ids()?;
+        ids.retain(|id| is_backup_of(id, self.volume));
+        if ids.is_empty() && self.log.activity(location).is_none() {
+            return Ok(());
+        }
+
+        let mut backups = self.log.activity(location).unwrap_or_default().backups;
+        backups.retain(|backup| ids.contains(&backup.id));
+        if backups.is_empty() {
+            let manifests = self.target.heads()?.into_iter().filter_map(|head| head.manifest.ok());
+            let mut own = manifests.filter(|manifest| ids.contains(&manifest.id));
+            backups.extend(own.rfind(|manifest| manifest.unreadable_files == 0).map(|manifest| {
+                BackupRecord {
+                    time: rfc3339(manifest.created),
+                    path: manifest.shown_path().to_owned(),
+                    id: manifest.id,
+                    target: location.to_string(),
+                    problems: 0,
+                }
+            }));
+        }
+
+        self.log.update_activity(location, |activity| {
+            activity.backups = backups;
+            if is_verification {
+                activity.verified = Some(rfc3339(SystemClock.now()));
+            }
+        });
+        Ok(())
+    }
+
     fn review(&self, evidence: Evidence<'_>, progress: Progress<'_>) -> Result<(), BackupError> {
         let mut record = self.earlier.clone().unwrap_or_default();
         let has_damaged_backups = !record.backups.is_empty();
@@ -211,7 +263,8 @@ pub fn review(
             let earlier = DamageRecord::of(dir, target.location());
             let reviewer =
                 Reviewer { target, log: BackupLog::of(dir), volume: identity.id, earlier };
-            Ok(reviewer.review(evidence, &mut *progress)?)
+            reviewer.review(evidence, &mut *progress)?;
+            Ok(reviewer.note_activity(evidence)?)
         });
         if let Err(error) = reviewed {
             tracing::warn!(%error, "cannot find out which backups are damaged");

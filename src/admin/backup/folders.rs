@@ -13,15 +13,15 @@ use cairnfs_base::types::error::{Result, failed, usage};
 use cairnfs_metadata::EventKind;
 use cairnfs_volume::config::Config;
 use cairnfs_volume::protocol::operations::backup::{
-    AddBackupFolder, DescribeTarget, TargetDescription,
+    AddBackupFolder, AddedFolder, DescribeTarget, TargetDescription,
 };
-use cairnfs_volume::record_event;
+use cairnfs_volume::{Volume, record_event};
 
-use super::target::{Job, LocatedTarget, locate, settings};
+use super::target::{Job, LocatedTarget, has_had_backups, locate, settings};
 use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] =
-    &[register::<AddBackupFolder>(), register::<DescribeTarget>()];
+    &[register::<AddBackupFolder>(), register::<AddedFolder>(), register::<DescribeTarget>()];
 
 /// Number of entries of a folder that are examined for targets.
 const MAX_EXAMINED_ENTRIES: usize = 1000;
@@ -29,7 +29,7 @@ const MAX_EXAMINED_ENTRIES: usize = 1000;
 const CHECK_PATH_HINT: &str = "check the path, and that its disk is mounted";
 
 impl Operation for AddBackupFolder {
-    fn run(self, context: Context<'_>) -> Result<()> {
+    fn run(self, context: Context<'_>) -> Result<AddedFolder> {
         let job = Job::of(context);
         let path: PathBuf = Path::new(&self.path).components().collect();
         if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
@@ -45,7 +45,8 @@ impl Operation for AddBackupFolder {
         }
 
         // Parents are never created: they may be the mountpoint of an absent disk.
-        if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(&path)
+        let created = std::fs::DirBuilder::new().mode(0o700).create(&path);
+        if let Err(error) = &created
             && error.kind() != ErrorKind::AlreadyExists
         {
             return Err(
@@ -65,16 +66,34 @@ impl Operation for AddBackupFolder {
         let mut folders = settings(job.volume)?.backup.folders;
         if !folders.iter().any(|folder| Path::new(folder) == path) {
             folders.push(path.to_string_lossy().into_owned());
-            Config::set_backup_folders(&job.volume.dir, &folders).map_err(failed)?;
-            record_event(
-                job.volume,
-                EventKind::SettingChanged,
-                "backup.folders",
-                &folders.join(", "),
-            );
-            job.volume.checkpointer.publish_settings();
+            set_folders(job.volume, &folders)?;
         }
 
+        Ok(AddedFolder { path: path.to_string_lossy().into_owned(), is_created: created.is_ok() })
+    }
+}
+
+fn set_folders(volume: &Volume, folders: &[String]) -> Result<()> {
+    Config::set_backup_folders(&volume.dir, folders).map_err(failed)?;
+    record_event(volume, EventKind::SettingChanged, "backup.folders", &folders.join(", "));
+    volume.checkpointer.publish_settings();
+    Ok(())
+}
+
+impl Operation for AddedFolder {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<()> {
+        let mut folders = settings(volume)?.backup.folders;
+        let Some(position) = folders.iter().position(|folder| *folder == self.path) else {
+            return Ok(());
+        };
+        folders.remove(position);
+        set_folders(volume, &folders)?;
+
+        if self.is_created
+            && let Err(error) = std::fs::remove_dir(&self.path)
+        {
+            tracing::debug!(%error, "a backup folder that was withdrawn stays");
+        }
         Ok(())
     }
 }
@@ -114,13 +133,17 @@ impl Operation for DescribeTarget {
                 Some(Encryption::Recipients { .. }) => credentials.identities.is_empty(),
                 Some(Encryption::None) | None => false,
             },
+            is_missing: encryption.is_none()
+                && has_had_backups(job.volume, &settings(job.volume)?, &location),
+            has_recipients: !credentials.recipients.is_empty(),
             encryption,
             is_on_volume_disk: false,
             nested: Vec::new(),
         };
 
         if let Location::Directory(path) = &location {
-            description.is_on_volume_disk = device_of(path) == device_of(&job.volume.dir);
+            description.is_on_volume_disk =
+                !description.is_missing && device_of(path) == device_of(&job.volume.dir);
             if description.encryption.is_none() && path.is_dir() {
                 description.nested = nested_targets(path).map_err(failed)?;
             }

@@ -1,6 +1,6 @@
 //! A volume's backup log, in the folder `backup-log`. It records the last backup, the last
-//! drill (a trial restore), the targets that have its backups, the disk of each directory target,
-//! the damage that was found in a target, and the targets whose object locks the volume renews.
+//! drill (a trial restore), the latest work on each target, the disk of each directory target, the
+//! damage that was found in a target, and the targets whose object locks the volume renews.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -12,12 +12,25 @@ use cairnfs_base::runtime::{if_exists, replace_file};
 use cairnfs_base::types::error::{Result, failed, not_found};
 use cairnfs_base::types::{cid, hex, printable};
 use cairnfs_volume::protocol::operations::backup::BackupRecord;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 const LAST_BACKUP_FILE: &str = "backup.json";
 const LAST_DRILL_FILE: &str = "drill.json";
-const USED_TARGET_PREFIX: &str = "used-";
+/// The number of good backups that are recorded per target, in case the newest are found damaged.
+const RECORDED_BACKUPS: usize = 64;
+
+/// The latest work on one target.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TargetActivity {
+    /// The volume's latest complete backups, oldest first.
+    pub backups: Vec<BackupRecord>,
+    /// When the last verification ended (RFC 3339).
+    pub verified: Option<String>,
+    /// When the last drill ended (RFC 3339).
+    pub drilled: Option<String>,
+}
 
 /// The folder of a volume's backup log, which has one small file for each record.
 pub struct BackupLog {
@@ -29,10 +42,10 @@ fn target_record_name(target: &Path) -> String {
     format!("target-{}", hex(&cid::sha256(target.as_os_str().as_bytes())[..16]))
 }
 
-/// Returns the name of the record that `target` has backups of the volume.
-fn used_target_name(target: &Location) -> String {
-    let digest = cid::sha256(target.to_string().as_bytes());
-    format!("{USED_TARGET_PREFIX}{}.json", hex(&digest[..16]))
+/// Returns the name of the record of a target's [`TargetActivity`].
+fn activity_name(target: &Location) -> String {
+    let name = target.to_string();
+    format!("activity-{}.json", hex(&cid::sha256(name.trim_end_matches('/').as_bytes())[..16]))
 }
 
 impl BackupLog {
@@ -102,30 +115,43 @@ impl BackupLog {
         self.read_record(LAST_DRILL_FILE)
     }
 
-    pub(crate) fn note_backup(&self, record: &BackupRecord) {
+    /// Records a new backup in `target`.
+    pub(crate) fn note_backup(&self, target: &Location, record: &BackupRecord) {
         self.write_record(LAST_BACKUP_FILE, record);
+
+        let mut activity = self.activity(target).unwrap_or_default();
+        activity.backups.extend((record.problems == 0).then(|| record.clone()));
+        activity.backups.drain(..activity.backups.len().saturating_sub(RECORDED_BACKUPS));
+        self.write_record(&activity_name(target), &activity);
     }
 
-    pub fn note_drill(&self, record: &BackupRecord) {
+    pub fn note_drill(&self, target: &Location, record: &BackupRecord) {
         self.write_record(LAST_DRILL_FILE, record);
+        self.update_activity(target, |activity| activity.drilled = Some(record.time.clone()));
     }
 
-    /// Records that `target` has a backup of the volume.
-    pub(crate) fn remember_target(&self, target: &Location) {
-        let name = used_target_name(target);
-        if self.read_record(&name).as_ref() != Some(target) {
-            self.write_record(&name, target);
+    /// Returns `None` unless `target` is known to have had a backup of the volume.
+    pub(crate) fn activity(&self, target: &Location) -> Option<TargetActivity> {
+        self.read_record(&activity_name(target))
+    }
+
+    /// Changes the record of a target that has a backup of the volume.
+    pub(super) fn update_activity(
+        &self,
+        target: &Location,
+        change: impl FnOnce(&mut TargetActivity),
+    ) {
+        let before = self.activity(target);
+        let mut activity = before.clone().unwrap_or_default();
+        change(&mut activity);
+        if before.as_ref() != Some(&activity) {
+            self.write_record(&activity_name(target), &activity);
         }
     }
 
-    /// Forgets a target that is gone for good. Returns whether it was known.
-    pub fn forget_target(&self, target: &Location) -> Result<bool> {
-        Ok(if_exists(self.remove(&used_target_name(target))).map_err(failed)?.is_some())
-    }
-
-    /// Returns the targets to which the volume has made backups.
-    pub(crate) fn used_targets(&self) -> Vec<Location> {
-        self.records(USED_TARGET_PREFIX).into_iter().map(|(_, target)| target).collect()
+    /// Forgets the work on a target that is gone for good.
+    pub fn forget_activity(&self, target: &Location) -> Result<()> {
+        if_exists(self.remove(&activity_name(target))).map(drop).map_err(failed)
     }
 
     /// Remembers where the disk of a directory target is mounted.

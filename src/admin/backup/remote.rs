@@ -25,7 +25,7 @@ use cairnfs_volume::protocol::operations::backup::{
 };
 
 use super::create::{create_backup, known_location};
-use super::damage::Evidence;
+use super::damage::{DamageRecord, Evidence};
 use super::log::BackupLog;
 use super::target::{Job, LocatedTarget, locate};
 use super::transfer::client_output;
@@ -47,8 +47,15 @@ impl Operation for ExportBackup {
         let Self { path, target, backend, options } = self;
         let LocatedTarget { location: target, credentials, accepts_plaintext } =
             locate(context.volume, &target)?;
-        let request =
-            CreateBackup { path, target, backend, options, credentials, accepts_plaintext };
+        let request = CreateBackup {
+            path,
+            target,
+            backend,
+            options,
+            credentials,
+            accepts_plaintext,
+            must_exist: false,
+        };
         create_backup(&mut Job::of(context), &request)
     }
 }
@@ -62,6 +69,7 @@ impl Operation for ListBackups {
         let mut listing = ListedBackups { backups: Vec::new() };
         if Repository::exists(&location)? {
             listing = ListedBackups::from_heads(job.open(&location, &credentials)?.heads()?);
+            DamageRecord::flag_damaged(&job.volume.dir, &location, &mut listing);
         }
 
         if let Some(id) = &self.backend {
@@ -169,7 +177,7 @@ impl Operation for DrillBackup {
             let location = locate(job.volume, &self.target)?.location;
             let record =
                 BackupRecord::of_drill(std::slice::from_ref(&manifest), &location, &report);
-            BackupLog::of(&job.volume.dir).note_drill(&record);
+            BackupLog::of(&job.volume.dir).note_drill(&location, &record);
         }
 
         Ok(report)

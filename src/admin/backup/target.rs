@@ -11,19 +11,20 @@ use std::sync::Arc;
 use cairnfs_archive::backup::create::plaintext::PlannedTarget;
 use cairnfs_archive::backup::error::BackupError;
 use cairnfs_archive::backup::keys::Credentials;
-use cairnfs_archive::backup::repository::{Access, Repository};
+use cairnfs_archive::backup::repository::{Access, Encryption, Repository};
 use cairnfs_archive::backup::schedule::ScheduleSpec;
 use cairnfs_archive::backup::{self, Location};
 use cairnfs_backends::{EncryptionChoice, overlaps};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use cairnfs_base::types::printable;
+use cairnfs_base::types::{Suggestion, printable};
 use cairnfs_volume::Volume;
-use cairnfs_volume::config::Settings;
+use cairnfs_volume::config::{BackupTargets, Settings};
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
-use cairnfs_volume::protocol::operations::backup::TargetName;
+use cairnfs_volume::protocol::operations::backup::{TargetName, TypedKey};
 
 use super::damage::{Evidence, review};
 use super::interruption::Interruption;
+use super::log::BackupLog;
 use crate::operation::Context;
 
 /// Number of steps between progress reports.
@@ -33,6 +34,7 @@ const STEPS_PER_REPORT: u64 = 64;
 pub fn settings(volume: &Volume) -> Result<Settings> {
     let mut settings = Settings::load(&volume.dir).map_err(usage)?;
     ScheduleSpec::share_removable_targets(&mut settings.schedules);
+    BackupTargets::of(&settings).lend_keys_to_readers(&mut settings.schedules);
     Ok(settings)
 }
 
@@ -49,11 +51,83 @@ pub(crate) fn find_schedule<'s>(settings: &'s Settings, name: &str) -> Result<&'
 pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials> {
     let identity = spec.identity.as_ref().map(Path::new);
     let passphrase = spec.passphrase_file.as_ref().map(Path::new);
-    Ok(Credentials::read(&spec.encrypt_to, identity, passphrase)?)
+    Credentials::read(&spec.encrypt_to, identity, passphrase).map_err(|error| {
+        let list = Suggestion::cairn("backup ls --from");
+        let list = match spec.location() {
+            Ok(Location::Directory(path)) => list.path(&path),
+            _ => list.words("TARGET"),
+        };
+        let option = if identity.is_some() {
+            "--remember-identity --identity FILE"
+        } else {
+            "--passphrase-file FILE"
+        };
+        let hint = format!("if it has moved, run {}", list.words(option));
+        let error = Error::from(error);
+        if error.hint().is_some() { error } else { error.with_hint(hint) }
+    })
+}
+
+/// Returns whether `target` is known to have had backups of the volume, so that it is not simply new
+/// if it has none.
+pub(crate) fn has_had_backups(volume: &Volume, settings: &Settings, target: &Location) -> bool {
+    let has_succeeded = |spec: &ScheduleSpec| {
+        spec.location().is_ok_and(|own| own.is_same_target(target))
+            && volume
+                .schedule_log
+                .read(spec, volume.clock.now(), |record| record.succeeded.is_some())
+    };
+    BackupLog::of(&volume.dir).activity(target).is_some()
+        || settings.schedules.iter().any(has_succeeded)
+}
+
+/// Returns whether the volume remembers the target of `spec` as one that exists. A removable one may
+/// have been named before its disk was first connected.
+pub(crate) fn is_established(settings: &Settings, spec: &ScheduleSpec) -> bool {
+    let is_remembered =
+        |location: Location| settings.backup_targets.iter().any(|target| target.is_at(&location));
+    spec.removable().is_none() && spec.location().is_ok_and(is_remembered)
+}
+
+/// Returns the error for a target that should have backups and has none, as an empty mountpoint.
+pub(crate) fn missing_target(target: &Location) -> Error {
+    not_found(format!("{target} no longer holds backups")).with_hint(
+        "connect its disk; to start a new target there, give its address to `cairn backup create --to`",
+    )
+}
+
+/// Makes the volume remember a target that has been opened for writing, and how it is encrypted.
+pub(crate) fn remember(volume: &Volume, target: &Repository) {
+    let remembered = BackupTargets::remember(&volume.dir, target.location(), |entry| {
+        entry.encrypted = target.is_encrypted();
+        entry.encrypt_to = target.recipients();
+        if *target.encryption() != Encryption::Passphrase {
+            entry.passphrase_file = None;
+        }
+        if entry.encrypt_to.is_empty() {
+            entry.identity = None;
+        }
+    });
+    match remembered {
+        Ok(Some(_)) => volume.registry.activity().note(),
+        Ok(None) => {}
+        Err(error) => tracing::warn!(%error, "cannot remember a backup target"),
+    }
 }
 
 /// Fails unless `target` may get a backup of `volume` with the encryption that is planned.
 pub(crate) fn check_plaintext(volume: &Volume, target: &PlannedTarget) -> Result<()> {
+    // A blank disk in the place of an encrypted target must not silently get plaintext.
+    let remembered = Settings::load(&volume.dir).map(|settings| settings.backup_targets);
+    let was_encrypted =
+        remembered.iter().flatten().any(|known| known.encrypted && known.is_at(&target.location));
+    if was_encrypted
+        && target.destination.encryption == EncryptionChoice::Unstated
+        && !Repository::exists(&target.location)?
+    {
+        return Err(usage(format!("the earlier backups in {} were encrypted", target.location))
+            .with_hint("pass their key or passphrase, or add encrypt=0 to the target"));
+    }
     target.check(&volume.identity.id.to_string(), &volume.registry.specs())
 }
 
@@ -111,14 +185,21 @@ pub(super) struct LocatedTarget {
     pub accepts_plaintext: bool,
 }
 
-/// Resolves the name of a target. A path gets the keys of the schedules that use it.
+/// Resolves the name of a target. It gets the keys that the volume knows for it.
 pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<LocatedTarget> {
+    locate_with(volume, name, None)
+}
+
+/// Like [`locate`]. A key that was `typed` takes the place of the volume's.
+fn locate_with(
+    volume: &Volume,
+    name: &TargetName,
+    typed: Option<&TypedKey>,
+) -> Result<LocatedTarget> {
     let settings = settings(volume)?;
     let mut choice = EncryptionChoice::Unstated;
     let location = match name {
-        TargetName::WithKey(name, key) => {
-            return Ok(LocatedTarget { credentials: key.credentials(), ..locate(volume, name)? });
-        }
+        TargetName::WithKey(name, key) => return locate_with(volume, name, Some(key)),
         TargetName::Schedule(name) => find_schedule(&settings, name)?.location().map_err(usage)?,
         TargetName::Path(text) => {
             let (address, options) = ScheduleSpec::split_settings(text);
@@ -132,15 +213,16 @@ pub(super) fn locate(volume: &Volume, name: &TargetName) -> Result<LocatedTarget
         }
     };
 
-    // Several schedules may share the target. Prefer one that has a private key, and then the one
-    // with the most recipients.
-    let schedules_of_target =
+    let mut schedules_of_target =
         settings.schedules.iter().filter(|spec| spec.location().as_ref() == Ok(&location));
     let accepts_plaintext = choice == EncryptionChoice::Plaintext
-        || schedules_of_target.clone().any(ScheduleSpec::accepts_plaintext);
-    let best_schedule =
-        schedules_of_target.max_by_key(|spec| (spec.identity.is_some(), spec.encrypt_to.len()));
-    let credentials = best_schedule.map(credentials_of).transpose()?.unwrap_or_default();
+        || schedules_of_target.any(ScheduleSpec::accepts_plaintext);
+    let targets = BackupTargets::of(&settings);
+    let credentials = match (typed, targets.at(&location)) {
+        (Some(key), _) => key.credentials(),
+        (None, Some(known)) if choice != EncryptionChoice::Plaintext => known.credentials()?,
+        (None, _) => Credentials::default(),
+    };
     Ok(LocatedTarget { location, credentials, accepts_plaintext })
 }
 

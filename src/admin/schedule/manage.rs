@@ -1,18 +1,14 @@
 //! `cairn schedule`: lists, adds, removes and runs schedules.
 //!
-//! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is
-//! checked against its target and its source before it is saved, so that a mistake shows at once
-//! and not at its first run.
+//! Schedules are stored in `cairn.toml`, which each operation reads again. A new schedule is tried
+//! before it is saved (see `trial`).
 
 use cairnfs_archive::backup::Location;
-use cairnfs_archive::backup::patterns::Patterns;
-use cairnfs_archive::backup::repository::Repository;
 use cairnfs_archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
-use cairnfs_base::types::{FileKind, printable};
+use cairnfs_base::types::printable;
 use cairnfs_metadata::EventKind;
-use cairnfs_volume::config::{Config, MAX_SCHEDULES, Settings};
-use cairnfs_volume::lookup::resolve;
+use cairnfs_volume::config::{BackupTargets, Config, MAX_SCHEDULES, Settings};
 use cairnfs_volume::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RemovedSchedule, RunSchedule, ScheduleRun, ScheduleStatus,
     Schedules, SetSchedule,
@@ -23,11 +19,8 @@ use cairnfs_volume::{Volume, record_event};
 use super::daily;
 use super::removable::is_away;
 use super::run::{Permit, status};
-use crate::backup::locks::test_lock;
-use crate::backup::log::BackupLog;
-use crate::backup::target::{
-    Job, check_plaintext, confine, credentials_of, find_schedule, settings,
-};
+use super::trial::try_schedule;
+use crate::backup::target::{Job, confine, find_schedule, remember, settings};
 use crate::operation::{Context, Operation, Registered, register};
 
 pub(crate) const OPERATIONS: &[Registered] = &[
@@ -46,11 +39,13 @@ impl Operation for ListSchedules {
 }
 
 /// Keeps an HTTP client from naming any path or URL that `cairn.toml` does not already allow. The
-/// target of another schedule is allowed, and supplies the keys.
+/// address of a target that the volume knows is allowed.
 fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     let Some(target) = spec.target.clone() else { return Ok(()) };
-    let is_known_target = spec.location().is_ok()
-        && settings.schedules.iter().any(|other| other.location() == spec.location());
+    let known = BackupTargets::of(settings);
+    let is_scheduled = settings.schedules.iter().any(|other| other.location() == spec.location());
+    let is_remembered = known.0.iter().any(|other| other.location().ok() == spec.location().ok());
+    let is_known_target = spec.location().is_ok() && (is_scheduled || is_remembered);
     if !is_known_target {
         let confine_target = |text: &str| {
             confine(&settings.backup.folders, text).map_err(|error| error.after("target"))
@@ -80,73 +75,20 @@ fn restrict_for_http(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()>
         }
     }
 
-    inherit_keys(spec, &same_target);
     Ok(())
 }
 
-/// Gives `spec` the keys that it lacks, from the other schedules of the same target.
-fn inherit_keys(spec: &mut ScheduleSpec, same_target: &[&ScheduleSpec]) {
-    if spec.identity.is_none() && spec.passphrase_file.is_none() {
-        spec.identity = same_target.iter().find_map(|peer| peer.identity.clone());
-        spec.passphrase_file = same_target.iter().find_map(|peer| peer.passphrase_file.clone());
-    }
-
-    if spec.encrypt_to.is_empty()
-        && let Some(peer) = same_target.first()
-    {
-        spec.encrypt_to.clone_from(&peer.encrypt_to);
-    }
-}
-
-/// Checks that the target of a backup schedule may get plaintext, unless the schedule has keys.
-fn check_encryption(job: &Job<'_>, spec: &ScheduleSpec, stored: &[ScheduleSpec]) -> Result<()> {
-    let target = spec.planned_target()?;
-    job.refuse_own_directory(&target.location).map_err(|error| error.after("target"))?;
-
-    // The disk of a target that is in use may be away now. Each run checks again.
-    let is_in_use = stored.iter().any(|other| {
-        other.task == ScheduleTask::Backup
-            && !other.has_keys()
-            && other.location().as_ref() == Ok(&target.location)
-            && is_away(job.volume, other)
-    });
-    let checked =
-        if is_in_use { target.refuse_publishing() } else { check_plaintext(job.volume, &target) };
-    checked.map_err(|error| error.after("target"))
-}
-
-/// Checks the location, the Object Lock and the keys of a schedule's target, if it has one.
-fn check_target(job: &Job<'_>, spec: &ScheduleSpec) -> Result<()> {
-    let Ok(target) = spec.location() else { return Ok(()) };
-    job.refuse_own_directory(&target).map_err(|error| error.after("target"))?;
-    test_lock(&target).map_err(|error| error.after("target"))?;
-
-    let credentials = credentials_of(spec)?;
-    // A passphrase that looks like a comment line may open an existing target, but must be checked
-    // before it protects a new one.
-    if credentials.is_comment && !Repository::exists(&target)? {
-        credentials.check_for_new_target()?;
-    }
-    Ok(())
-}
-
-/// Checks the source and the exclude file of a backup schedule, and records the disk of its target.
-fn prepare_backup(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
-    let (ino, path) =
-        resolve(volume, spec.source_path().as_bytes()).map_err(|error| error.after("path"))?;
-    if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
-        return Err(InvalidKey::new("path", format!("{path} is not a directory")).into());
-    }
-
-    if let Some(file) = &spec.exclude_file {
-        Patterns::read_file(file.as_ref())?;
-    }
-
-    // If the target's disk is not mounted now, keep the earlier record of where it belongs.
-    let log = BackupLog::of(&volume.dir);
-    let target = spec.location()?;
-    if log.refuse_missing_disk(&target).is_ok() {
-        log.note_target(&target);
+/// Replaces the name of one of the volume's targets by its address, and supplies the only target to
+/// a schedule that names none.
+fn resolve_target(spec: &mut ScheduleSpec, targets: &BackupTargets) -> Result<()> {
+    let named = spec.target.as_deref().map(str::trim).filter(|text| !text.is_empty());
+    let known = match named {
+        Some(name) => targets.named(name),
+        None if spec.task == ScheduleTask::Snapshot || targets.0.is_empty() => None,
+        None => Some(targets.only("--to").map_err(|error| error.after("target"))?),
+    };
+    if let Some(target) = known {
+        spec.target = Some(target.url.clone());
     }
     Ok(())
 }
@@ -176,9 +118,16 @@ impl Operation for SetSchedule {
         let mut spec = self.schedule;
         let volume = job.volume;
         let settings = settings(job.volume)?;
+        let targets = BackupTargets::of(&settings);
+        resolve_target(&mut spec, &targets)?;
         let is_http_client = job.client == 0;
         if is_http_client {
             restrict_for_http(&mut spec, &settings)?;
+        }
+
+        // The keys are stored with the schedule, because a cluster shares it but not the target.
+        if let Some(target) = spec.location().ok().and_then(|location| targets.at(&location)) {
+            target.lend_keys(&mut spec);
         }
 
         spec.check()?;
@@ -198,15 +147,11 @@ impl Operation for SetSchedule {
             return Err(usage(format!("a volume can have at most {MAX_SCHEDULES} schedules")));
         }
 
-        if spec.task == ScheduleTask::Backup {
-            check_encryption(&job, &spec, &settings.schedules)?;
-        }
-        check_target(&job, &spec)?;
-        if spec.task == ScheduleTask::Backup {
-            prepare_backup(volume, &spec)?;
-        }
-
+        let opened = try_schedule(&job, &spec, &settings)?;
         Config::set_schedule(&volume.dir, &spec.name, Some(&spec)).map_err(failed)?;
+        if let Some(target) = opened.filter(|_| spec.task == ScheduleTask::Backup) {
+            remember(volume, &target);
+        }
         daily::note_change(&volume.dir, &spec.name)?;
         forget_failures_of_absent_disk(volume, &settings.schedules)?;
 

@@ -9,3 +9,4 @@ pub(crate) mod removable;
 mod run;
 pub mod scheduler;
 mod tasks;
+mod trial;

@@ -25,7 +25,9 @@ use jiff::tz::TimeZone;
 use crate::backup::create::create_backup;
 use crate::backup::damage::Evidence;
 use crate::backup::log::BackupLog;
-use crate::backup::target::{Job, check_plaintext, credentials_of, settings};
+use crate::backup::target::{
+    Job, check_plaintext, credentials_of, is_established, missing_target, settings,
+};
 
 /// The results of a task so far, which are recorded even if a later step fails.
 #[derive(Default)]
@@ -149,10 +151,10 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     job.refuse_own_directory(&target)?;
 
     // An empty mountpoint must not silently become a new target on the wrong disk.
-    if outcome.has_target && !Repository::exists(&target)? {
-        return Err(not_found(format!("{target} no longer holds backups")).with_hint(
-            "mount its disk; to start a new target there, run `cairn backup create` once",
-        ));
+    let is_remembered =
+        || settings(job.volume).is_ok_and(|settings| is_established(&settings, spec));
+    if (outcome.has_target || is_remembered()) && !Repository::exists(&target)? {
+        return Err(missing_target(&target));
     }
 
     // Checked before the backup, whose failure is followed by a prune.
@@ -180,6 +182,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
         options,
         credentials: credentials_of(spec)?,
         accepts_plaintext: spec.accepts_plaintext(),
+        must_exist: false,
     };
     let created = create_backup(job, &request).or_else(|error| {
         // A full target would otherwise never get the space of its expired backups.
@@ -227,7 +230,7 @@ fn prune_own_backups(
         }
     }
 
-    let scope = ScheduleScope { name: &spec.name, series: (&volume_id, &path, None), others };
+    let scope = ScheduleScope { name: &spec.name, source: (&volume_id, &path, None), others };
     let pruning = Pruning { rules, now: job.volume.clock.now(), schedule: Some(scope) };
     let repository = job.open(&request.target, &request.credentials)?;
     let has_pruned = job.watch(&repository, |job| {
@@ -285,7 +288,7 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     )
 }
 
-/// Restores this volume's newest backups into a scratch directory, to show that a restore works.
+/// Reads every file of this volume's newest backups, to show that a restore works.
 fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = open_target(job, spec)?;
     let volume_id = job.volume.identity.id.to_string();
@@ -307,11 +310,10 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> R
             job.run("the drill", |progress| restore::drill(&target, manifest, &scratch, progress))
         })?;
         job.review(&target, Evidence::Restored(&drill_report));
-        BackupLog::of(&job.volume.dir).note_drill(&BackupRecord::of_drill(
-            &manifests[..=position],
+        BackupLog::of(&job.volume.dir).note_drill(
             &location,
-            &drill_report,
-        ));
+            &BackupRecord::of_drill(&manifests[..=position], &location, &drill_report),
+        );
 
         ids.push(printable(&manifest.id));
         outcome.bytes += drill_report.bytes;

@@ -9,7 +9,9 @@ use cairnfs_base::types::input::time::{local_time, rfc3339};
 use cairnfs_base::types::{Suggestion, counted, printable};
 use cairnfs_replication::Alarm;
 use cairnfs_volume::Volume;
+use cairnfs_volume::config::{BackupTarget, BackupTargets};
 use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::operations::backup::TargetStatus;
 use cairnfs_volume::protocol::operations::status::report::VolumeState;
 use cairnfs_volume::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
 use cairnfs_volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
@@ -18,6 +20,7 @@ use cairnfs_volume::settings::unconfirmed::Unconfirmed;
 
 use super::summary::Verdict;
 use crate::backup::damage::DamageRecord;
+use crate::backup::log::{BackupLog, TargetActivity};
 use crate::backup::target::settings;
 use crate::schedule::faults::{Cause, Fault, find_fault};
 use crate::schedule::removable;
@@ -29,16 +32,46 @@ struct Finding {
     remedy: String,
 }
 
+/// Describes the volume's targets from its backup log, without opening them.
+pub(super) fn target_statuses(volume: &Volume) -> Vec<TargetStatus> {
+    let log = BackupLog::of(&volume.dir);
+    let has_damage = DamageRecord::with_damaged_backups(&volume.dir).next().is_some();
+    let describe = |target: BackupTarget| {
+        let location = target.location().ok()?;
+        // Finding the record resolves the target's path, which may wake its disk.
+        let damage = has_damage.then(|| DamageRecord::of(&volume.dir, &location)).flatten();
+        let damaged_backups = damage.unwrap_or_default().backups;
+        let TargetActivity { backups, verified, drilled } =
+            log.activity(&location).unwrap_or_default();
+        Some(TargetStatus {
+            name: target.name,
+            target: location.to_string(),
+            last_good_backup: backups
+                .into_iter()
+                .rfind(|backup| !damaged_backups.contains(&backup.id)),
+            last_verification: verified,
+            last_drill: drilled,
+            damaged_backups,
+        })
+    };
+
+    // An invalid `cairn.toml` is reported elsewhere.
+    let targets = BackupTargets::load(&volume.dir).into_iter().flat_map(|targets| targets.0);
+    targets.filter_map(describe).collect()
+}
+
 /// Returns the findings for the targets that have damaged backups.
 fn damaged_backups(volume: &Volume) -> impl Iterator<Item = Finding> {
     DamageRecord::with_damaged_backups(&volume.dir).map(|record| {
+        let targets = target_statuses(volume);
         let backups = counted(record.backups.len() as u64, "backup", "backups");
         let verify = Suggestion::cairn("backup verify --from");
         // The record lacks the settings of a URL, because they may name credentials.
-        let verify = if record.target.starts_with('/') {
-            verify.arg(&record.target)
-        } else {
-            verify.words("URL")
+        let is_named = |target: &&TargetStatus| target.damaged_backups == record.backups;
+        let verify = match targets.iter().find(is_named) {
+            Some(target) => verify.arg(&target.name),
+            None if record.target.starts_with('/') => verify.arg(&record.target),
+            None => verify.words("URL"),
         };
 
         Finding {

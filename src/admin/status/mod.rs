@@ -5,6 +5,7 @@ pub mod events;
 mod file_events;
 mod healthy;
 pub(crate) mod history;
+pub mod hooks;
 pub(crate) mod memory;
 pub mod open_cluster;
 pub mod report;

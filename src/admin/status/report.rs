@@ -1,7 +1,7 @@
 //! Builds the report of `cairn status`.
 //!
 //! The report is assembled from counters and from the last known state of each backend. The only
-//! scan is a bounded one, which finds the paths of the files in alarms.
+//! scans are bounded ones, which measure history and find the paths of the files in alarms.
 //!
 //! [`Assessor`] supplies the *safety* section, which says how well the files are protected. From
 //! that, [`Diagnosis`] derives the *verdict*: the volume's state, a summary and the next step. This
@@ -80,7 +80,7 @@ pub fn status_json(volume: &Volume) -> Value {
 }
 
 /// Returns the status, in which every suggested command names the volume.
-fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
+pub(super) fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let mut status = collect_sections(volume, mountpoint);
     if let Some(hidden) = HiddenFiles::of(&volume.dir)
         && hidden.problem() != status.summary
@@ -186,6 +186,11 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
     let mut safety = assessor.assess();
     complete_safety(volume, &mut safety);
 
+    let history = volume.history_meter.space().unwrap_or_else(|error| {
+        safety.warnings.push(format!("cannot measure the space that history takes: {error}"));
+        None
+    });
+
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
 
@@ -232,6 +237,8 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         safety,
         last_backup: backups.last_backup(),
         last_drill: backups.last_drill(),
+        backup_targets: super::backups::target_statuses(volume),
+        history,
         files: stats.files,
         directories: stats.directories,
         bytes: stats.bytes,

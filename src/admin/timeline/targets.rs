@@ -14,15 +14,14 @@ use cairnfs_archive::backup::Location;
 use cairnfs_archive::backup::browse::catalog::Catalog;
 use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_archive::backup::repository::{Access, Encryption, Repository};
-use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use cairnfs_base::runtime::Worker;
 use cairnfs_base::types::error::{Error, Result, damaged, failed};
 use cairnfs_volume::Volume;
+use cairnfs_volume::config::BackupTargets;
 
 use crate::backup::create::open_catalog;
 use crate::backup::interruption::Interruption;
-use crate::backup::log::BackupLog;
-use crate::backup::target::{credentials_of, settings};
+use crate::backup::target::{has_had_backups, settings};
 
 /// How long a command waits for the targets if it can do without them.
 pub(super) const BRIEF_WAIT: Duration = Duration::from_secs(2);
@@ -34,7 +33,7 @@ static RUNNING_LISTINGS: AtomicUsize = AtomicUsize::new(0);
 /// The keys to try on a target.
 #[derive(Clone)]
 struct Keys {
-    /// Those of the target's schedules, or why they cannot be read.
+    /// Those that the volume knows, or why they cannot be read.
     own: Result<Credentials>,
     /// Those that the user has given to this command.
     given: Credentials,
@@ -159,31 +158,16 @@ pub(super) struct Target {
     repository: OnceCell<Result<Repository>>,
 }
 
-/// Returns the targets of the volume's schedules, and those to which it has made backups by hand.
+/// Returns the targets of the volume.
 pub(super) fn targets_of(volume: &Volume, given: &Credentials) -> Result<Vec<Target>> {
     let settings = settings(volume)?;
-    let used = BackupLog::of(&volume.dir).used_targets();
-    let scheduled = settings.schedules.iter().filter_map(|spec| spec.location().ok());
-
-    let mut targets: Vec<Target> = Vec::new();
-    for location in scheduled.chain(used.iter().cloned()) {
-        // The options of a URL may differ between two uses of one target.
-        let is_same = |other: &Location| other.to_string() == location.to_string();
-        if targets.iter().any(|target| is_same(target.location())) {
-            continue;
-        }
-
-        let uses_target = |spec: &&ScheduleSpec| spec.location().is_ok_and(|own| is_same(&own));
-        let schedules = settings.schedules.iter().filter(uses_target);
-        let may_have_run = |spec: &ScheduleSpec| {
-            let now = volume.clock.now();
-            spec.task != ScheduleTask::Backup
-                || volume.schedule_log.read(spec, now, |record| record.succeeded.is_some())
-        };
-        let has_history = used.iter().any(is_same) || schedules.clone().any(may_have_run);
-        let with_key =
-            schedules.max_by_key(|spec| spec.identity.is_some() || spec.passphrase_file.is_some());
-        let own = with_key.map_or_else(|| Ok(Credentials::default()), credentials_of);
+    let mut targets = Vec::new();
+    for known in BackupTargets::of(&settings).0 {
+        let location = known.location()?;
+        // A schedule that has not run yet may be waiting for a disk that has no target.
+        let is_remembered = settings.backup_targets.iter().any(|target| target.is_at(&location));
+        let has_history = is_remembered || has_had_backups(volume, &settings, &location);
+        let own = known.credentials();
 
         let catalog = Arc::new(open_catalog(volume, &location)?);
         targets.push(Target {

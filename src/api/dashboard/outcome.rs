@@ -299,8 +299,11 @@ fn describe_create_backup(response: &Created) -> Outcome {
 fn describe_verify_backups(response: &Verified) -> Outcome {
     let intact = response.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
     let total = counted(response.backups.len() as u64, "backup", "backups");
-    let text =
-        format!("Read {}. No damage found in {intact} of {total}.", bytes(response.bytes_read));
+    let verdict = match response.backups.len() as u64 - intact {
+        0 => format!("No damage found in {intact} of {total}"),
+        damaged => format!("Damage found in {damaged} of {total}"),
+    };
+    let text = format!("Read {}. {verdict}.", bytes(response.bytes_read));
     let mut outcome = Outcome::from(text).with_problems("Damaged:", &response.damaged_parts);
     for backup in &response.backups {
         outcome = outcome
@@ -315,7 +318,7 @@ fn describe_verify_backups(response: &Verified) -> Outcome {
 
 fn describe_drill_backup(response: &Restored) -> Outcome {
     Outcome::from(format!(
-        "Restored and checked {} ({}).",
+        "Read and checked {} ({}).",
         files(response.files),
         bytes(response.bytes)
     ))

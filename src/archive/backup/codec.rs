@@ -5,8 +5,10 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
+use bytes::Bytes;
 use cairnfs_backends::age_stream;
 use cairnfs_base::runtime::Writeback;
+use cairnfs_base::types::Block;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
@@ -18,7 +20,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 const ZSTD_LEVEL: i32 = 3;
 /// The uncompressed size at which a frame is full. The frame is closed at the end of the current
 /// CAR section (one block with its CID), so that no block spans two frames.
-const FRAME_BYTES: usize = 256 << 10;
+pub(super) const FRAME_BYTES: usize = 256 << 10;
 
 /// The compression of an object.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,13 +49,8 @@ impl Compression {
     }
 }
 
-/// One layer (compression, encryption or the file) of an object that is being written.
-pub(super) trait Encoder: Write + Send {
-    /// Notes that a CAR section ends here, which is where a compressed frame may end too.
-    fn end_section(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-
+/// One layer (the encryption or the file) of an object that is being written.
+trait Encoder: Write + Send {
     /// Writes the trailers of this layer and of those below it, and returns the finished file.
     fn close(self: Box<Self>) -> io::Result<NamedTempFile>;
 }
@@ -90,35 +87,85 @@ impl Encoder for age_stream::Writer<Box<dyn Encoder>> {
     }
 }
 
-/// Compresses into independent frames, so that damage ends with the frame that it hits.
-struct FrameCompressor {
+/// The state of a [`Compression`].
+enum Compressor {
+    None,
+    Zstd(zstd::bulk::Compressor<'static>),
+    Gzip,
+}
+
+/// Writes an object in independent frames, so that damage ends with the frame that it hits, and so
+/// that one frame can be read without the others.
+pub(super) struct FrameWriter {
     out: Box<dyn Encoder>,
-    /// The zstd compressor, or `None` if the frames are gzip members.
-    zstd: Option<zstd::bulk::Compressor<'static>>,
+    compressor: Compressor,
     /// The uncompressed bytes of the current frame.
     pending: Vec<u8>,
     /// A reused buffer for the compressed frame.
     compressed: Vec<u8>,
 }
 
-impl FrameCompressor {
-    fn write_frame(&mut self) -> io::Result<()> {
+impl FrameWriter {
+    /// Returns a writer that compresses, then encrypts if there are `keys`, into `file`.
+    pub fn new(
+        file: NamedTempFile,
+        compression: Compression,
+        keys: Option<&Keys>,
+    ) -> Result<Self, BackupError> {
+        let file = StagedFile { file, len: 0, writeback: Writeback::default() };
+        let mut out: Box<dyn Encoder> = Box::new(BufWriter::with_capacity(BUFFER_BYTES, file));
+        if let Some(keys) = keys {
+            out = Box::new(age_stream::Writer::new(keys.new_file()?, out)?);
+        }
+
+        let compressor = match compression {
+            Compression::None => Compressor::None,
+            Compression::Gzip => Compressor::Gzip,
+            Compression::Zstd => {
+                let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
+                compressor.include_checksum(true)?;
+                Compressor::Zstd(compressor)
+            }
+        };
+        Ok(Self { out, compressor, pending: Vec::new(), compressed: Vec::new() })
+    }
+
+    pub fn is_frame_full(&self) -> bool {
+        self.pending.len() >= FRAME_BYTES
+    }
+
+    /// Writes the current frame, and returns its compressed size.
+    pub fn end_frame(&mut self) -> io::Result<usize> {
         self.compressed.clear();
-        if let Some(zstd) = &mut self.zstd {
-            self.compressed.reserve(zstd::zstd_safe::compress_bound(self.pending.len()));
-            zstd.compress_to_buffer(&self.pending, &mut self.compressed)?;
-        } else {
-            let mut member = GzEncoder::new(&mut self.compressed, flate2::Compression::default());
-            member.write_all(&self.pending)?;
-            member.finish()?;
+        match &mut self.compressor {
+            Compressor::None => std::mem::swap(&mut self.compressed, &mut self.pending),
+            Compressor::Zstd(zstd) => {
+                self.compressed.reserve(zstd::zstd_safe::compress_bound(self.pending.len()));
+                zstd.compress_to_buffer(&self.pending, &mut self.compressed)?;
+            }
+            Compressor::Gzip => {
+                let level = flate2::Compression::default();
+                let mut member = GzEncoder::new(&mut self.compressed, level);
+                member.write_all(&self.pending)?;
+                member.finish()?;
+            }
         }
 
         self.pending.clear();
-        self.out.write_all(&self.compressed)
+        self.out.write_all(&self.compressed)?;
+        Ok(self.compressed.len())
+    }
+
+    /// Writes the last frame and the trailers, and returns the finished file.
+    pub fn close(mut self) -> io::Result<NamedTempFile> {
+        if !self.pending.is_empty() {
+            self.end_frame()?;
+        }
+        self.out.close()
     }
 }
 
-impl Write for FrameCompressor {
+impl Write for FrameWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.pending.write(bytes)
     }
@@ -128,41 +175,25 @@ impl Write for FrameCompressor {
     }
 }
 
-impl Encoder for FrameCompressor {
-    fn end_section(&mut self) -> io::Result<()> {
-        if self.pending.len() < FRAME_BYTES { Ok(()) } else { self.write_frame() }
-    }
-
-    fn close(mut self: Box<Self>) -> io::Result<NamedTempFile> {
-        if !self.pending.is_empty() {
-            self.write_frame()?;
-        }
-        self.out.close()
-    }
-}
-
-/// Returns a writer that compresses, then encrypts if there are `keys`, into `file`.
-pub(super) fn encoder(
-    file: NamedTempFile,
-    compression: Compression,
-    keys: Option<&Keys>,
-) -> Result<Box<dyn Encoder>, BackupError> {
-    let file = StagedFile { file, len: 0, writeback: Writeback::default() };
-    let mut out: Box<dyn Encoder> = Box::new(BufWriter::with_capacity(BUFFER_BYTES, file));
-    if let Some(keys) = keys {
-        out = Box::new(age_stream::Writer::new(keys.new_file()?, out)?);
-    }
-
-    let zstd = match compression {
-        Compression::None => return Ok(out),
-        Compression::Gzip => None,
+/// Decompresses one frame of a part.
+pub(super) fn decompress_frame(frame: Bytes, compression: Compression) -> io::Result<Bytes> {
+    // A frame ends with the first section beyond `FRAME_BYTES`.
+    let max_bytes = FRAME_BYTES + 2 * Block::MAX_LEN;
+    match compression {
+        Compression::None => Ok(frame),
         Compression::Zstd => {
-            let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
-            compressor.include_checksum(true)?;
-            Some(compressor)
+            let mut data = zstd::bulk::decompress(&frame, max_bytes)?;
+            data.shrink_to_fit();
+            Ok(data.into())
         }
-    };
-    Ok(Box::new(FrameCompressor { out, zstd, pending: Vec::new(), compressed: Vec::new() }))
+        Compression::Gzip => {
+            let mut data = Vec::new();
+            flate2::read::GzDecoder::new(&frame[..])
+                .take(max_bytes as u64)
+                .read_to_end(&mut data)?;
+            Ok(data.into())
+        }
+    }
 }
 
 /// Returns the start of an age file up to its first chunk: the header, and the payload's nonce. The

@@ -5,14 +5,14 @@
 //! Each head is stored twice, as a [`Duplicated`] object. Holds and known damage are recorded by
 //! *markers*, objects that carry their meaning in their name.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{Cursor, Write};
 
 use bytes::Bytes;
 use cairnfs_base::content::car::{encode_header, put_section};
 use cairnfs_base::content::{DirectoryEntry, Link, Node, Profile, build_directory, parse_node};
-use cairnfs_base::runtime::{Clock, SystemClock};
-use cairnfs_base::types::input::time::parse_time;
+use cairnfs_base::runtime::{Clock, SystemClock, in_parallel};
+use cairnfs_base::types::input::time::{local_time, parse_time, rfc3339};
 use cairnfs_base::types::input::zoneless::ZonelessTime;
 use cairnfs_base::types::{Block, Cid, Timestamp, printable};
 use jiff::tz::TimeZone;
@@ -22,7 +22,7 @@ use super::copies::{Duplicated, SPARE};
 use super::error::{BackupError, Message, Result, catch_damage};
 use super::index::{DAMAGED, HEADS};
 use super::lock::Lock;
-use super::manifest::Manifest;
+use super::manifest::{Excludes, Manifest};
 use super::repository::{Repository, is_object, read_archive, refuse_newer, stem};
 
 /// The folder with one marker object for each backup that has a hold.
@@ -36,6 +36,8 @@ const MANIFEST: &str = "backup.json";
 const EMPTIED: &str = "emptied";
 /// The folder of [`EMPTIED`]. It always exists, which matters on a full disk.
 const MARKERS: &str = "config";
+/// The number of heads that are downloaded at once.
+const CONCURRENT_HEADS: usize = 16;
 /// The blocks in the CAR of a head: its root directory and the manifest.
 const BLOCKS_PER_HEAD: usize = 2;
 
@@ -60,6 +62,15 @@ pub struct Head {
     object: String,
 }
 
+/// A directory whose backups the user means.
+#[derive(Clone, Copy)]
+pub struct VolumePath<'p> {
+    /// The ID of the volume.
+    pub volume: &'p str,
+    /// The path from its root. If that has no backup, the whole volume is meant.
+    pub path: &'p str,
+}
+
 /// The heads that [`Repository::repair_heads`] examines, besides those marked as damaged.
 #[derive(Clone, Copy)]
 pub(super) enum HeadRepair<'h> {
@@ -75,6 +86,40 @@ pub(super) enum HeadRepair<'h> {
 pub fn last_instant(time: Timestamp) -> Timestamp {
     const LAST_NANOSECOND: u32 = 999_999_999;
     if time.nanoseconds == 0 { Timestamp { nanoseconds: LAST_NANOSECOND, ..time } } else { time }
+}
+
+/// Returns the last of each series in `manifests`, in their order.
+fn newest_of_each_series(manifests: &[Manifest]) -> Vec<&Manifest> {
+    let mut seen = HashSet::new();
+    let newest = manifests.iter().rev().filter(|manifest| seen.insert(manifest.series()));
+    let mut newest: Vec<&Manifest> = newest.collect();
+    newest.reverse();
+    newest
+}
+
+/// Returns the last of `manifests` that leaves out nothing that an earlier one has.
+pub(super) fn newest_full(manifests: &[Manifest]) -> Option<&Manifest> {
+    let mut candidates = newest_of_each_series(manifests);
+    while let Some(newest) = candidates.pop() {
+        if !candidates.iter().any(|older| newest.is_lesser_than(older)) {
+            return Some(newest);
+        }
+    }
+    None
+}
+
+/// Returns the error for a choice between the `newest` backup and an older, `fuller` one.
+fn lesser_backup(newest: &Manifest, fuller: &Manifest) -> BackupError {
+    let excluded = newest.excludes.as_ref().and_then(Excludes::describe).unwrap_or_default();
+    let time = local_time(&rfc3339(fuller.created));
+    BackupError::Usage(Message::with_hint(
+        format!("the newest backup excludes {excluded}, and the one of {time} has more"),
+        format!(
+            "choose the fuller one with --at {}, or the newest with --at {}",
+            printable(&fuller.id),
+            printable(&newest.id)
+        ),
+    ))
 }
 
 impl Repository {
@@ -164,10 +209,13 @@ impl Repository {
     pub fn heads(&self) -> Result<Vec<Head>> {
         let holds = self.store.list(HOLDS)?;
         let mut heads = Vec::new();
-        for object in self.head_objects()? {
-            let id = stem(&object).to_owned();
-            let manifest = catch_damage(self.read_head(&object))?;
-            heads.push(Head { held: holds.contains(&id), id, manifest, object });
+        for batch in self.head_objects()?.chunks(CONCURRENT_HEADS) {
+            let manifests = in_parallel(batch, |object| self.read_head(object));
+            for (object, manifest) in batch.iter().cloned().zip(manifests) {
+                let id = stem(&object).to_owned();
+                let manifest = catch_damage(manifest)?;
+                heads.push(Head { held: holds.contains(&id), id, manifest, object });
+            }
         }
         heads.sort_by_key(|head| head.manifest.as_ref().ok().map(Manifest::place_in_order));
         Ok(heads)
@@ -214,17 +262,26 @@ impl Repository {
     /// that time. Without a selector, returns the newest backup. A time without a zone must select
     /// the same backup in every zone.
     pub fn select(&self, selector: Option<&str>) -> Result<Manifest> {
-        self.select_in_zone(selector, None)
+        self.select_in_zone(selector, None, None)
     }
 
     /// Like [`Self::select`], for a user who is in the time zone of this process.
-    pub fn select_locally(&self, selector: Option<&str>) -> Result<Manifest> {
-        self.select_in_zone(selector, Some(&TimeZone::system()))
+    pub fn select_locally(
+        &self,
+        selector: Option<&str>,
+        directory: Option<VolumePath<'_>>,
+    ) -> Result<Manifest> {
+        self.select_in_zone(selector, Some(&TimeZone::system()), directory)
     }
 
-    fn select_in_zone(&self, selector: Option<&str>, zone: Option<&TimeZone>) -> Result<Manifest> {
+    fn select_in_zone(
+        &self,
+        selector: Option<&str>,
+        zone: Option<&TimeZone>,
+        directory: Option<VolumePath<'_>>,
+    ) -> Result<Manifest> {
         let selector = match selector.map(str::trim) {
-            None | Some("latest") => return self.newest(None),
+            None | Some("latest") => return self.newest(None, directory),
             Some(selector) => selector,
         };
 
@@ -236,7 +293,7 @@ impl Repository {
                 if let Some(zoneless) = ZonelessTime::parse(selector, zone, SystemClock.now()) {
                     self.refuse_ambiguous(&zoneless)?;
                 }
-                self.newest(Some(time))
+                self.newest(Some(time), directory)
             }
             (Err(BackupError::NotFound(_)), Err(reason)) => {
                 Err(BackupError::NotFound(Message::with_hint(
@@ -283,19 +340,27 @@ impl Repository {
         self.heads()?.into_iter().map(require_manifest).collect()
     }
 
-    /// Returns the newest backup of each directory.
+    /// Returns the newest backup of each series.
     pub fn newest_of_each(&self) -> Result<Vec<Manifest>> {
-        let manifests = self.manifests()?;
-        // The manifests are ordered oldest first, so the newest of a source replaces the others.
-        let newest: BTreeMap<_, _> =
-            manifests.iter().map(|manifest| (manifest.source(), manifest)).collect();
-        Ok(newest.into_values().cloned().collect())
+        Ok(newest_of_each_series(&self.manifests()?).into_iter().cloned().collect())
     }
 
-    /// Returns the newest backup, or the newest that is not later than `time`. Fails if the choice
-    /// could be a backup of the wrong directory, or hide a newer one that is damaged.
-    pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest> {
-        let manifests = self.manifests()?;
+    /// Returns the newest backup of `directory`, or the newest that is not later than `time`. Fails
+    /// if the choice could be a backup of the wrong directory, hide a newer one that is damaged, or
+    /// displace a fuller one.
+    fn newest(
+        &self,
+        time: Option<Timestamp>,
+        directory: Option<VolumePath<'_>>,
+    ) -> Result<Manifest> {
+        let mut manifests = self.manifests()?;
+        if let Some(VolumePath { volume, path }) = directory {
+            manifests.retain(|manifest| manifest.volume == volume);
+            if manifests.iter().any(|manifest| manifest.path == path) {
+                manifests.retain(|manifest| manifest.path == path);
+            }
+        }
+
         let has_several_sources =
             manifests.windows(2).any(|pair| pair[0].source() != pair[1].source());
         if has_several_sources {
@@ -304,15 +369,18 @@ impl Repository {
         }
 
         // A time is matched against the recorded times, but "newest" goes by the order alone.
-        let newest = match time.map(last_instant) {
-            None => manifests.into_iter().next_back(),
-            Some(time) => (manifests.into_iter().filter(|manifest| manifest.created <= time))
-                .max_by_key(|manifest| manifest.created),
-        };
-        newest.ok_or_else(|| {
-            let when = if time.is_some() { " from that time or earlier" } else { "" };
-            BackupError::NotFound(format!("{} has no backup{when}", self.location).into())
-        })
+        if let Some(time) = time.map(last_instant) {
+            manifests.retain(|manifest| manifest.created <= time);
+            manifests.sort_by_key(|manifest| manifest.created);
+        }
+        match manifests.last().zip(newest_full(&manifests)) {
+            Some((newest, fuller)) if newest.id != fuller.id => Err(lesser_backup(newest, fuller)),
+            Some((newest, _)) => Ok(newest.clone()),
+            None => {
+                let when = if time.is_some() { " from that time or earlier" } else { "" };
+                Err(BackupError::NotFound(format!("{} has no backup{when}", self.location).into()))
+            }
+        }
     }
 
     /// Protects a backup from `prune` and `rm`, or ends that protection.

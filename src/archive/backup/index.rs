@@ -8,9 +8,11 @@
 //! *suspect*, and prefer other copies of its blocks.
 
 use std::collections::{BTreeMap, HashSet};
+use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use cairnfs_base::runtime::in_parallel;
 use cairnfs_base::types::macros::named_enum;
 use cairnfs_base::types::{Cid, cid};
 use data_encoding::BASE64;
@@ -37,6 +39,8 @@ pub(super) const MAX_PART_BLOCKS: usize = 100_000;
 const MAX_INDEX_BYTES: u64 = 64 << 20;
 /// The zstd level of the copies of indexes that are cached on this machine.
 const CACHE_ZSTD_LEVEL: i32 = 1;
+/// The number of indexes that are downloaded at once.
+const CONCURRENT_INDEXES: usize = 16;
 /// The number of prepared statements that the database keeps compiled.
 const CACHED_STATEMENTS: usize = 48;
 
@@ -44,12 +48,23 @@ const CACHED_STATEMENTS: usize = 48;
 const TEMPORARY_SETTINGS: &str =
     "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384; BEGIN;";
 const SCHEMA: &str = "
-    CREATE TABLE blocks (cid BLOB, part INTEGER, len INTEGER, PRIMARY KEY (cid, part)) WITHOUT ROWID;
+    CREATE TABLE blocks (cid BLOB, part INTEGER, len INTEGER, position INTEGER,
+                         PRIMARY KEY (cid, part)) WITHOUT ROWID;
     CREATE TABLE seen (cid BLOB PRIMARY KEY) WITHOUT ROWID;";
 
 /// Creates a database with the tables of `schema`, in a file that is deleted when it is closed.
 pub(crate) fn temporary_database(schema: &str) -> Result<Connection> {
-    let db = Connection::open("")?;
+    prepare_temporary(Connection::open("")?, schema)
+}
+
+/// Like [`temporary_database`], with the file in `directory`.
+pub(super) fn temporary_database_in(directory: &Path, schema: &str) -> Result<Connection> {
+    // The name is removed when this returns.
+    let file = tempfile::NamedTempFile::new_in(directory).map_err(BackupError::at(directory))?;
+    prepare_temporary(Connection::open(file.path())?, schema)
+}
+
+fn prepare_temporary(db: Connection, schema: &str) -> Result<Connection> {
     // Otherwise SQLite compiles a statement again for each value that is bound to it.
     let stable_query_plans = true;
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, stable_query_plans)?;
@@ -85,6 +100,10 @@ pub(super) struct PartIndex {
     pub part: String,
     /// The CID and length of each block, in stored order.
     pub blocks: Vec<(String, u32)>,
+    /// The number of blocks and the compressed size of each frame, in stored order. Empty in an
+    /// index that was rebuilt, or written by release 0.3.0 or earlier.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub frames: Vec<(u32, u32)>,
     /// A copy of the encrypted part's bytes before its first chunk, in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_header: Option<String>,
@@ -131,7 +150,7 @@ impl PartIndex {
     /// Reads the index of `part` from the local `cache`. A missing or unusable copy gives `None`,
     /// which only causes the part's blocks to be stored again.
     fn read_cached(cache: &Path, part: &str) -> Option<Self> {
-        let file = std::fs::File::open(cache.join(stem(part))).ok()?;
+        let file = File::open(cache.join(stem(part))).ok()?;
         Self::parse(zstd::Decoder::new(file).ok()?, part).ok()
     }
 
@@ -153,7 +172,7 @@ impl PartIndex {
             None
         };
         let age_header = age_header.map(|header| BASE64.encode(&header));
-        let index = Self { part: part.to_owned(), blocks, age_header };
+        let index = Self { part: part.to_owned(), blocks, frames: Vec::new(), age_header };
         Ok(ScannedPart { index, is_damaged })
     }
 }
@@ -243,7 +262,7 @@ pub(super) enum RebuiltIndexes {
 
 /// A lookup table from each block of a target to the parts that hold it.
 pub(super) struct Index {
-    /// The temporary database. Its table `blocks(cid, part, len)` has one row for each copy of a
+    /// The temporary database. Its table `blocks` has one row for each copy of a
     /// block, where `part` is a position in `parts`. Its table `seen(cid)` has the blocks that the
     /// current operation has stored or marked as needed.
     pub db: Connection,
@@ -258,27 +277,52 @@ pub(super) struct Index {
 impl Index {
     /// Loads the index of every part. A missing or damaged index is rebuilt from its part.
     pub fn load(target: &Repository, rebuilt: RebuiltIndexes) -> Result<Self> {
-        Self::load_with_cache(target, None, rebuilt)
+        let mut index = Self::unloaded(target)?;
+        let all: Vec<usize> = (0..index.parts.len()).collect();
+        index.load_parts(target, &all, None, rebuilt, &mut |_, _| Ok(()))?;
+        Ok(index)
     }
 
-    /// Like [`Index::load`]. If the keys cannot decrypt the stored indexes, their plain copies in
-    /// `cache` are used instead.
-    pub fn load_with_cache(
+    /// Lists the parts, and knows none of their blocks yet.
+    pub fn unloaded(target: &Repository) -> Result<Self> {
+        let db = temporary_database(SCHEMA)?;
+        Ok(Self { db, parts: list_parts(target)?, rebuilt: 0, unknown: 0 })
+    }
+
+    /// Loads the indexes of the parts at the positions `numbers`, and passes each to `visit`. If the
+    /// keys cannot decrypt the stored indexes, their plain copies in `cache` are used instead.
+    pub fn load_parts(
+        &mut self,
         target: &Repository,
+        numbers: &[usize],
         cache: Option<&Path>,
         rebuilt: RebuiltIndexes,
-    ) -> Result<Self> {
-        let db = temporary_database(SCHEMA)?;
-        let parts = list_parts(target)?;
-        let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
-        for number in 0..index.parts.len() {
-            match index.read_part_index(target, number, cache, rebuilt)? {
-                Some(part_index) => index.insert(number, &part_index)?,
-                None if index.parts[number].missing => {}
-                None => index.unknown += 1,
+        visit: &mut dyn FnMut(&Connection, &PartIndex) -> Result<()>,
+    ) -> Result<()> {
+        for batch in numbers.chunks(CONCURRENT_INDEXES) {
+            let parts = &self.parts;
+            let download = |number: &usize| {
+                let name = index_name(target, &parts[*number].name);
+                target.can_read().then(|| target.store.get(&name))
+            };
+
+            for (&number, stored) in batch.iter().zip(in_parallel(batch, download)) {
+                let name = &self.parts[number].name;
+                let part_index = match stored {
+                    Some(stored) => self.decode_part_index(target, number, stored, rebuilt)?,
+                    None => cache.and_then(|cache| PartIndex::read_cached(cache, name)),
+                };
+                match part_index {
+                    Some(part_index) => {
+                        self.insert(number, &part_index)?;
+                        visit(&self.db, &part_index)?;
+                    }
+                    None if self.parts[number].missing => {}
+                    None => self.unknown += 1,
+                }
             }
         }
-        Ok(index)
+        Ok(())
     }
 
     /// Marks the parts whose data is archived or gone as suspect, and returns their number.
@@ -290,20 +334,17 @@ impl Index {
         Ok(unavailable.len() as u64)
     }
 
-    /// Reads or rebuilds the index of one part. Returns `None` if neither is possible.
-    fn read_part_index(
+    /// Decodes the `stored` index of one part, or rebuilds it. Returns `None` if neither is possible.
+    fn decode_part_index(
         &mut self,
         target: &Repository,
         number: usize,
-        cache: Option<&Path>,
+        stored: Result<File>,
         rebuilt: RebuiltIndexes,
     ) -> Result<Option<PartIndex>> {
         let part = &self.parts[number];
-        if !target.can_read() {
-            return Ok(cache.and_then(|cache| PartIndex::read_cached(cache, &part.name)));
-        }
-
-        match catch_damage(PartIndex::stored(target, &part.name))? {
+        let input = stored.and_then(|file| target.decoder(file, &index_name(target, &part.name)));
+        match catch_damage(input.and_then(|input| PartIndex::parse(input, &part.name)))? {
             Ok(part_index) => Ok(Some(part_index)),
             Err(_) if part.missing => Ok(None),
             Err(_) => self.rebuild_part_index(target, number, rebuilt).map(Some),
@@ -335,11 +376,12 @@ impl Index {
     /// Adds the blocks of the part at position `number` to the database.
     fn insert(&mut self, number: usize, index: &PartIndex) -> Result<()> {
         self.parts[number].blocks = index.blocks.len() as u64;
-        let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO blocks VALUES (?, ?, ?)")?;
-        for (text, len) in &index.blocks {
+        let mut insert =
+            self.db.prepare_cached("INSERT OR IGNORE INTO blocks VALUES (?, ?, ?, ?)")?;
+        for (position, (text, len)) in (0u32..).zip(&index.blocks) {
             // A block with an invalid CID is reported as missing by the trees that need it.
             if let Some(id) = cid::parse(text) {
-                insert.execute(params![cid::bytes(&id), number as u32, len])?;
+                insert.execute(params![cid::bytes(&id), number as u32, len, position])?;
             }
         }
         Ok(())

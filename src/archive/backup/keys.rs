@@ -131,6 +131,15 @@ impl Credentials {
         Ok(())
     }
 
+    /// Adds the `recipients` of a target, if only one of their private keys was given. Writing to
+    /// the target needs all of them.
+    pub fn complete_recipients(&mut self, recipients: &[String]) {
+        let own = Keys::parse(&[], &self.identities).map(|keys| keys.recipient_texts());
+        if self.recipients.is_empty() && own.iter().flatten().any(|key| recipients.contains(key)) {
+            self.recipients = recipients.to_vec();
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.recipients.is_empty() && self.identities.is_empty() && self.passphrase.is_none()
     }
@@ -260,11 +269,13 @@ impl Keys {
         !self.identities.is_empty()
     }
 
+    pub fn recipient_texts(&self) -> Vec<String> {
+        self.recipients.iter().map(|recipient| recipient.text.clone()).collect()
+    }
+
     /// Returns a hash of the set of recipients.
     pub fn fingerprint(&self) -> String {
-        let texts: Vec<&str> =
-            self.recipients.iter().map(|recipient| recipient.text.as_str()).collect();
-        hex(&cid::sha256(texts.join("\n").as_bytes()))
+        hex(&cid::sha256(self.recipient_texts().join("\n").as_bytes()))
     }
 
     /// Starts an age file that every recipient can decrypt.

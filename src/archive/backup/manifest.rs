@@ -32,6 +32,10 @@ pub struct Manifest {
     pub volume: String,
     /// The directory that was backed up, from the volume's root.
     pub path: String,
+    /// The path of that directory on its machine. Absent if the volume had no mountpoint, and from
+    /// the backups of release 0.3.0 and earlier.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub folder: Option<String>,
     /// Set if the backup has only the files that this backend held.
     pub backend: Option<String>,
     /// The moment that the backup shows.
@@ -65,7 +69,20 @@ pub struct Manifest {
 }
 
 /// What a backup has left out on purpose.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    utoipa::ToSchema,
+)]
+#[schema(as = BackupExcludes)]
 #[serde(default)]
 pub struct Excludes {
     /// Patterns as in a gitignore file, relative to the top directory.
@@ -74,6 +91,33 @@ pub struct Excludes {
     pub caches: bool,
     /// Extended attributes, policies and quotas.
     pub metadata: bool,
+}
+
+impl Excludes {
+    /// Returns whether these leave out nothing that `other` keeps.
+    fn is_within(&self, other: &Self) -> bool {
+        // A negated pattern takes paths back in, depending on its position.
+        let has_negation = other.patterns.iter().any(|pattern| pattern.starts_with('!'));
+        let is_subset = self.patterns.iter().all(|pattern| other.patterns.contains(pattern));
+        let are_patterns_within = self.patterns.is_empty()
+            || self.patterns == other.patterns
+            || (is_subset && !has_negation);
+        are_patterns_within && (other.caches || !self.caches) && (other.metadata || !self.metadata)
+    }
+
+    /// Lists what is left out, as in `photos, *.tmp, caches`. Returns `None` if nothing is.
+    pub fn describe(&self) -> Option<String> {
+        const SHOWN_PATTERNS: usize = 5;
+
+        let shown = self.patterns.iter().take(SHOWN_PATTERNS);
+        let mut items: Vec<String> = shown.map(|pattern| printable(pattern)).collect();
+        if self.patterns.len() > SHOWN_PATTERNS {
+            items.push(format!("{} more patterns", self.patterns.len() - SHOWN_PATTERNS));
+        }
+        items.extend(self.caches.then(|| "caches".to_owned()));
+        items.extend(self.metadata.then(|| "extended attributes".to_owned()));
+        (!items.is_empty()).then(|| items.join(", "))
+    }
 }
 
 /// A name with its attributes: one line of a directory listing. Names, link targets and attribute
@@ -238,9 +282,12 @@ impl Problems {
     }
 }
 
-/// Identifies successive backups of the same source: the volume, the directory, and the backend if
-/// only its files were backed up.
-pub type Series<'s> = (&'s str, &'s str, Option<&'s str>);
+/// What was backed up: the volume, the directory, and the backend if only its files were.
+pub type BackupSource<'s> = (&'s str, &'s str, Option<&'s str>);
+
+/// Identifies the backups that can stand in for each other. They have the same source and the same
+/// excludes. Those that record no excludes are a series of their own.
+pub type Series<'s> = (BackupSource<'s>, Option<&'s Excludes>);
 
 impl Manifest {
     /// Returns the backup's sequence, or the one that its time stands for.
@@ -262,8 +309,31 @@ impl Manifest {
         Some(format!("backup {} {reason}", printable(&self.id)))
     }
 
-    /// Identifies the series that the backup belongs to.
-    pub fn source(&self) -> Series<'_> {
+    pub fn source(&self) -> BackupSource<'_> {
         (&self.volume, &self.path, self.backend.as_deref())
+    }
+
+    pub fn series(&self) -> Series<'_> {
+        (self.source(), self.excludes.as_ref())
+    }
+
+    /// Returns the directory that was backed up, as its owner knows it.
+    pub fn shown_path(&self) -> &str {
+        self.folder.as_deref().unwrap_or(&self.path)
+    }
+
+    /// Returns whether this backup may lack files on purpose that the `older` one has.
+    pub(super) fn is_lesser_than(&self, older: &Self) -> bool {
+        // The excludes of one schedule differ only because its owner has changed them.
+        let is_same_schedule = self.schedule.is_some() && self.schedule == older.schedule;
+        if self.source() != older.source() || is_same_schedule {
+            return false;
+        }
+
+        match (&self.excludes, &older.excludes) {
+            (Some(own), Some(other)) => !own.is_within(other),
+            (Some(own), None) => *own != Excludes::default() && self.files < older.files,
+            (None, _) => false,
+        }
     }
 }

@@ -12,7 +12,7 @@ use cairnfs_base::types::{Block, cid};
 use data_encoding::BASE64;
 
 use super::browse::catalog::{BlockPlace, BlockPlaces, Catalog};
-use super::codec::{Compression, Encoder, age_header};
+use super::codec::{Compression, FrameWriter, age_header};
 use super::error::Result;
 use super::index::{MAX_PART_BLOCKS, PARTS, PartIndex, PartKind};
 use super::repository::Repository;
@@ -28,17 +28,31 @@ const HEADER_RESERVE_BYTES: u64 = 64 << 10;
 
 /// The part that is being filled.
 struct OpenPart {
-    out: Box<dyn Encoder>,
+    out: FrameWriter,
+    /// The number of blocks in the current frame.
+    frame_blocks: u32,
     index: PartIndex,
     /// Bytes of the CAR before compression.
     bytes: u64,
     places: BlockPlaces,
 }
 
-/// Totals of the parts that were stored.
-#[derive(Debug, Clone, Copy, Default)]
+impl OpenPart {
+    /// Writes the current frame unless it is empty, and adds it to the index.
+    fn end_frame(&mut self) -> Result<()> {
+        if self.frame_blocks > 0 {
+            let bytes = self.out.end_frame()? as u32;
+            self.index.frames.push((std::mem::take(&mut self.frame_blocks), bytes));
+        }
+        Ok(())
+    }
+}
+
+/// The parts that were stored.
+#[derive(Debug, Clone, Default)]
 pub(super) struct Written {
-    pub parts: u64,
+    /// Their names.
+    pub parts: Vec<String>,
     pub blocks: u64,
     /// Stored size of the parts and their indexes.
     pub bytes: u64,
@@ -111,7 +125,11 @@ impl<'t> PartWriter<'t> {
             None => self.start_part(block)?,
         };
         put_section(&mut part.out, &block.cid, &block.data)?;
-        part.out.end_section()?;
+        part.frame_blocks += 1;
+        if part.out.is_frame_full() {
+            part.end_frame()?;
+        }
+
         part.bytes += len;
         let len = block.data.len() as u64;
         part.places.push(&block.cid, BlockPlace { offset: part.bytes - len, len });
@@ -129,15 +147,16 @@ impl<'t> PartWriter<'t> {
         let header = encode_header(&vec![first.cid; root_count]).map_err(std::io::Error::other)?;
         let mut out = self.target.writer(self.compression)?;
         out.write_all(&header)?;
-        let index = PartIndex { part, blocks: Vec::new(), age_header: None };
-        Ok(OpenPart { out, index, bytes: header.len() as u64, places: BlockPlaces::default() })
+        let index = PartIndex { part, blocks: Vec::new(), frames: Vec::new(), age_header: None };
+        let bytes = header.len() as u64;
+        Ok(OpenPart { out, frame_blocks: 0, index, bytes, places: BlockPlaces::default() })
     }
 
     /// Stores the open part, if there is one, and then its index.
     fn store_open_part(&mut self) -> Result<()> {
-        let Some(OpenPart { out, mut index, places, .. }) = self.open_part.take() else {
-            return Ok(());
-        };
+        let Some(mut part) = self.open_part.take() else { return Ok(()) };
+        part.end_frame()?;
+        let OpenPart { out, mut index, places, .. } = part;
         let file = out.close()?;
         if self.target.is_encrypted() {
             index.age_header = age_header(file.as_file())?.map(|header| BASE64.encode(&header));
@@ -148,10 +167,13 @@ impl<'t> PartWriter<'t> {
         self.written.bytes += index.save(self.target, self.index_cache)?;
         failpoint::reach("backup.part.indexed");
         if let Some(catalog) = self.catalog {
-            catalog.add_part(&index.part, &places);
+            catalog.add_block_keys(&index.part, places.keys().collect());
+            if !self.writes_second_copies {
+                catalog.add_part(&index.part, &places);
+            }
         }
-        self.written.parts += 1;
         self.written.blocks += index.blocks.len() as u64;
+        self.written.parts.push(index.part);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Removes the backups that retention does not keep, and the blocks that only they needed.
 //!
 //! A prune is a mark and sweep. It decides which backups stay, applying the rules to each *series*
-//! (the backups of one source) separately, and marks the blocks that they need. It then deletes or
+//! (the backups of one source with the same excludes) separately, and marks the blocks that they need. It then deletes or
 //! rewrites the parts that are wholly or largely unused.
 //!
 //! A backup is *incomplete* if some files were unreadable when it was made, and *sound* if all its
@@ -25,7 +25,7 @@ use super::error::{BackupError, Message, Result};
 use super::heads::Head;
 use super::index::{Index, PartKind, RebuiltIndexes};
 use super::lock::Lock;
-use super::manifest::{Manifest, Series};
+use super::manifest::{BackupSource, Manifest};
 use super::part_writer::PartWriter;
 use super::reader::Reader;
 use super::repository::Repository;
@@ -65,8 +65,8 @@ struct Backup<'h> {
 /// The backups that a schedule may prune.
 pub struct ScheduleScope<'s> {
     pub name: &'s str,
-    pub series: Series<'s>,
-    /// The other schedules of this series and target, with their rules.
+    pub source: BackupSource<'s>,
+    /// The other schedules of this source and target, with their rules.
     pub others: Vec<(&'s str, Retention)>,
 }
 
@@ -79,7 +79,7 @@ impl ScheduleScope<'_> {
     }
 
     fn covers(&self, manifest: &Manifest) -> bool {
-        manifest.source() == self.series && Self::may_belong_to(self.name, manifest)
+        manifest.source() == self.source && Self::may_belong_to(self.name, manifest)
     }
 }
 
@@ -106,13 +106,10 @@ impl Pruning<'_> {
             .into_iter()
             .partition(|position| backups[*position].manifest.unreadable_files == 0);
 
-        // The rules go by the recorded times, which a wrong clock can have put in another order.
         let time_of = |position: &usize| backups[*position].manifest.created;
-        let mut by_time = complete.clone();
-        by_time.sort_by_key(time_of);
-        let times: Vec<_> = by_time.iter().map(time_of).collect();
+        let times: Vec<_> = complete.iter().map(time_of).collect();
         let reasons_by_backup = rules.reasons(&times, self.now, &TimeZone::system());
-        for (position, reasons) in by_time.iter().zip(reasons_by_backup) {
+        for (position, reasons) in complete.iter().zip(reasons_by_backup) {
             for reason in reasons {
                 keep(*position, reason);
             }
@@ -140,7 +137,7 @@ impl Pruning<'_> {
         let mut positions_by_series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (position, Backup { manifest, .. }) in backups.iter().enumerate() {
             if self.schedule.as_ref().is_none_or(|scope| scope.covers(manifest)) {
-                positions_by_series.entry(manifest.source()).or_default().push(position);
+                positions_by_series.entry(manifest.series()).or_default().push(position);
             } else {
                 keep(position, "not of this schedule");
             }
@@ -155,7 +152,7 @@ impl Pruning<'_> {
             for (name, rules) in &scope.others {
                 let is_of_schedule = |position: &usize| {
                     let manifest = backups[*position].manifest;
-                    manifest.source() == scope.series
+                    manifest.source() == scope.source
                         && ScheduleScope::may_belong_to(name, manifest)
                 };
                 let positions = (0..backups.len()).filter(is_of_schedule).collect();
@@ -195,7 +192,7 @@ impl Pruning<'_> {
         // has no sound backup yet. A group is a series, split by the scope of the schedule.
         for (Backup { head, manifest }, decision) in backups.iter().zip(decisions).rev() {
             let is_in_scope = self.schedule.as_ref().map(|scope| scope.covers(manifest));
-            let group = (manifest.source(), is_in_scope);
+            let group = (manifest.series(), is_in_scope);
             let is_kept = !decision.kept_by.is_empty();
             let could_be_newest_sound =
                 !groups_with_sound_backup.contains(&group) && manifest.unreadable_files == 0;

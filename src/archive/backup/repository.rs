@@ -24,7 +24,7 @@ use cairnfs_backends::encryption::passphrase::Passphrase;
 use cairnfs_base::types::error::{Error, ErrorCode};
 use cairnfs_base::types::{Block, cid, hex};
 
-use super::codec::{self, Compression, Encoder};
+use super::codec::{self, Compression, FrameWriter};
 use super::copies::{Duplicated, SPARE};
 use super::error::{BackupError, Message, Result, catch_damage};
 use super::index::{DAMAGED, HEADS, PARTS, PartIndex};
@@ -32,7 +32,7 @@ use super::keys::{Credentials, Keys};
 use super::lock::{self, Lock};
 use super::manifest::FORMAT;
 use super::salvage::salvage;
-use super::store::{Location, OpenMode, Store};
+use super::store::{Location, ObjectStream, OpenMode, Store, StreamFailure};
 
 const CONFIG_FOLDER: &str = "config";
 const CONFIG: &str = "target.json";
@@ -113,7 +113,7 @@ pub struct Repository {
     pub(super) store: Box<dyn Store>,
     pub(super) location: Location,
     encryption: Encryption,
-    keys: Keys,
+    pub(super) keys: Keys,
     /// The key file that the passphrase has opened.
     wrapped_key: Option<Vec<u8>>,
 }
@@ -477,11 +477,15 @@ impl Repository {
     }
 
     /// Starts an object in a temporary file, which [`Self::commit`] completes.
-    pub(super) fn writer(&self, compression: Compression) -> Result<Box<dyn Encoder>> {
+    pub(super) fn writer(&self, compression: Compression) -> Result<FrameWriter> {
         if !self.can_write() {
             return Err(usage("writing to this target needs all of its --encrypt-to keys".into()));
         }
-        codec::encoder(self.store.stage()?, compression, self.is_encrypted().then_some(&self.keys))
+        FrameWriter::new(
+            self.store.stage()?,
+            compression,
+            self.is_encrypted().then_some(&self.keys),
+        )
     }
 
     /// Stores an object that fits in memory. Returns its stored size.
@@ -522,7 +526,9 @@ impl Repository {
         let name = format!("{PARTS}/{part}");
         let mut visited = HashSet::new();
         let mut visitor_failed = false;
-        let read_result = self.reader(&name).and_then(|input| {
+        let failure = StreamFailure::default();
+        let read_result = self.store.open(&name).and_then(|object| {
+            let input = self.decoder(ObjectStream::new(object, failure.clone()), &name)?;
             read_archive(input, &mut |block| {
                 visited.insert(block.cid);
                 let result = visit(block);
@@ -531,6 +537,7 @@ impl Repository {
             })
         });
 
+        let read_result = failure.lock().take().map_or(read_result, Err);
         let Err(reason) = catch_damage(read_result)? else { return Ok(()) };
         // Search the rest of the part, unless the error came from `visit` instead of from the part.
         if !visitor_failed && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
@@ -567,6 +574,21 @@ impl Repository {
     fn indexed_age_header(&self, part: &str) -> Result<Option<Vec<u8>>> {
         let Ok(index) = catch_damage(PartIndex::stored(self, part))? else { return Ok(None) };
         Ok(index.age_header.and_then(|text| BASE64.decode(text.as_bytes()).ok()))
+    }
+
+    /// Fails unless objects can be added to the target now.
+    pub fn test_writing(&self) -> Result<()> {
+        match Lock::shared(self.store.as_ref()) {
+            // The lock was stored before the conflict was found.
+            Ok(_) | Err(BackupError::Busy(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the public keys of a target that is encrypted to age keys, if all are known.
+    pub fn recipients(&self) -> Vec<String> {
+        let has_recipients = matches!(self.encryption, Encryption::Recipients { .. });
+        if has_recipients && self.can_write() { self.keys.recipient_texts() } else { Vec::new() }
     }
 
     /// Removes every lock of a target, which needs no key. Returns their number.

@@ -136,11 +136,12 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Returns, for each of `times` (oldest first), the rules that keep it. A calendar rule that
-    /// has fewer periods than its count also keeps the oldest backup. Without rules, all are kept.
+    /// Returns, for each of `times` (in the order of creation), the rules that keep it. A calendar
+    /// rule that has fewer periods than its count also keeps the oldest backup. Without rules, all
+    /// are kept.
     ///
     /// A backup that is dated after `now` indicates a wrong clock. It is kept, and the rules ignore
-    /// it.
+    /// it. The one that was created last is kept too, whatever its time.
     pub fn reasons(
         &self,
         times: &[Timestamp],
@@ -150,20 +151,37 @@ impl Retention {
         if *self == Self::default() {
             return vec![vec!["no rule given"]; times.len()];
         }
-        let past_count =
-            times.partition_point(|time| time.seconds <= now.seconds.saturating_add(CLOCK_SKEW_S));
-        let mut reasons = self.reasons_of_past(&times[..past_count], zone);
-        reasons.resize(times.len(), vec!["dated in the future"]);
+
+        let mut reasons = vec![Vec::new(); times.len()];
+        let mut past = Vec::new();
+        for (position, time) in times.iter().enumerate() {
+            if time.seconds <= now.seconds.saturating_add(CLOCK_SKEW_S) {
+                past.push(position);
+            } else {
+                reasons[position].push("dated in the future");
+            }
+        }
+        for position in past.iter().rev().take(self.last as usize) {
+            reasons[*position].push("last");
+        }
+
+        // The other rules go by the recorded times, which a wrong clock can have put in another
+        // order.
+        past.sort_by_key(|position| times[*position]);
+        let sorted_times: Vec<_> = past.iter().map(|position| times[*position]).collect();
+        for (position, by_time) in past.iter().zip(self.reasons_by_time(&sorted_times, zone)) {
+            reasons[*position].extend(by_time);
+        }
+
+        if let Some(newest) = reasons.last_mut().filter(|reasons| reasons.is_empty()) {
+            newest.push("newest");
+        }
         reasons
     }
 
-    /// Applies the rules to `times`, none of which is dated in the future.
-    fn reasons_of_past(&self, times: &[Timestamp], zone: &TimeZone) -> Vec<Vec<&'static str>> {
+    /// Applies the rules of age to `times`, which are sorted.
+    fn reasons_by_time(&self, times: &[Timestamp], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); times.len()];
-        for backup_reasons in reasons.iter_mut().rev().take(self.last as usize) {
-            backup_reasons.push("last");
-        }
-
         let calendar = [
             CalendarRule { name: "hourly", periods: self.hourly, format: "%F %H %z" },
             CalendarRule { name: "daily", periods: self.daily, format: "%F" },
@@ -220,6 +238,14 @@ mod tests {
         // After a real pause the old ones go too, and a regular gap is no jump.
         assert_eq!(kept(within, &[48, 72, 9000, 9024, 9048, 9072]), [3, 4, 5]);
         assert_eq!(kept(within, &[0, 720, 1440]), [2]);
+    }
+
+    #[test]
+    fn newest_goes_by_the_order_of_creation() {
+        let none = Retention::default();
+        let hours = [100, 124, 148, 2];
+        assert_eq!(kept(Retention { last: 2, ..none }, &hours, &TimeZone::UTC), [2, 3]);
+        assert_eq!(kept(Retention { daily: 1, ..none }, &hours, &TimeZone::UTC), [2, 3]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The settings of a schedule in `cairn.toml` and in the API, and the calculation of its next run.
 //!
 //! A schedule repeats one task (a snapshot, a backup, a verification or a restore drill) while the
-//! volume is mounted. A drill is a trial restore into a temporary directory.
+//! volume is mounted. A drill is a trial restore that writes no file.
 //!
 //! [`ScheduleSpec`] holds its settings as text, and its methods parse and validate them.
 
@@ -43,7 +43,7 @@ named_enum! {
         Backup = "backup",
         /// Read the archives of a target.
         Verify = "verify",
-        /// Restore the newest backup of each directory into a temporary directory.
+        /// Read every file of the newest backup of each series, as a restore would.
         Drill = "drill",
     }
     pub const ALL: [Self; 4];
@@ -73,7 +73,8 @@ pub struct ScheduleSpec {
     /// The directory to back up, from the volume's root (default: the root).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// Directory or backend URL of the backups. A directory may end in `?removable=1`, and then
+    /// Directory or backend URL of the backups. A new schedule may give the name of one of the
+    /// volume's targets instead, or nothing if there is only one. A directory may end in `?removable=1`, and then
     /// `&max_away=14d`. `encrypt=0` accepts plaintext there, and `public=1` its publication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
@@ -102,7 +103,7 @@ pub struct ScheduleSpec {
     /// The share of the data that a verification reads, such as `5%` (default: all).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sample: Option<String>,
-    /// The directory that a drill restores into (default: the temporary directory).
+    /// The directory for a drill's list of blocks (default: the temporary directory).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scratch: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -191,6 +192,18 @@ impl From<InvalidKey> for Error {
     fn from(InvalidKey { key, cause }: InvalidKey) -> Self {
         cause.after(key)
     }
+}
+
+/// Checks the name of a schedule or a target.
+pub fn check_plain_name(name: &str) -> Result<(), InvalidKey> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    if (1..=MAX_NAME_BYTES).contains(&name.len())
+        && name.chars().all(is_plain)
+        && !name.starts_with('-')
+    {
+        return Ok(());
+    }
+    Err(InvalidKey::new("name", format!("use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`")))
 }
 
 impl ScheduleSpec {
@@ -366,17 +379,7 @@ impl ScheduleSpec {
     }
 
     fn check_name(&self) -> Result<(), InvalidKey> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-        if !(1..=MAX_NAME_BYTES).contains(&self.name.len())
-            || !self.name.chars().all(is_plain)
-            || self.name.starts_with('-')
-        {
-            return Err(InvalidKey::new(
-                "name",
-                format!("use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"),
-            ));
-        }
-
+        check_plain_name(&self.name)?;
         if self.name == AUTOMATIC {
             return Err(InvalidKey::new(
                 "name",
@@ -449,7 +452,7 @@ impl ScheduleSpec {
         if reads_target && has_public_key && self.identity.is_none() {
             return Err(InvalidKey::new(
                 "identity",
-                "pruning, verifying and drills need the private key",
+                "pruning, verifying and drills need the private key (--identity FILE)",
             ));
         }
         Ok(())

@@ -8,12 +8,11 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use cairnfs_archive::backup::Compression;
 use cairnfs_archive::backup::check::parse_sample;
 use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_archive::backup::patterns::{Patterns, SourcePaths};
-use cairnfs_archive::backup::repository::{Access, Repository};
 use cairnfs_archive::backup::retention::{Retention, parse_within};
-use cairnfs_archive::backup::{Compression, Location};
 use cairnfs_archive::copy::directory::OnConflict;
 use cairnfs_archive::copy::rules::NewerNames;
 use cairnfs_backends::encryption::passphrase::starts_with_comment;
@@ -21,10 +20,14 @@ use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{ByteSize, counted, printable};
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::select::KeyFiles;
+use crate::cli::args::target::{MOUNT_HELP, MountOrVolume};
 use crate::cli::output::Output;
 use crate::cli::owner;
 
 pub(crate) const PASSPHRASE_VARIABLE: &str = "CAIRN_BACKUP_PASSPHRASE";
+const FROM_HELP: &str =
+    "Directory, backend URL or name of the target [default: the volume's only target]";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupVerb {
@@ -35,23 +38,25 @@ pub(crate) enum BackupVerb {
     #[command(after_help = "\
             Examples:\n  \
             cairn backup create ~/data --to /mnt/usb/backups\n  \
+            cairn backup create ~/data     (the volume remembers the target and its key file)\n  \
             cairn backup create ~/data/thesis --to s3://bucket/backups --encrypt-to age1...\n  \
             cairn backup create / --volume ~/volume --to /mnt/usb/backups     (need not be \
             mounted)")]
     Create(Create),
     /// List the backups of a target, oldest first.
-    Ls(Target),
+    Ls(TargetOrMount),
     /// List the files of a backup with their CIDs.
     ///
     /// A backup that was made with --backend also shows the backends that held each file. With
     /// --json, each line is one object.
     Files {
         #[command(flatten)]
-        target: Target,
+        target: TargetArguments,
         /// Backup ID, or the newest backup at or before a time [default: the newest].
         #[arg(long, value_name = "TIME|ID")]
         at: Option<String>,
-        /// List only this path, relative to the directory that was backed up.
+        /// List only this path: relative to the directory that was backed up, or a full path in a
+        /// mount.
         path: Option<PathBuf>,
     },
     /// Read the archives, and report the files and backups that damage affects.
@@ -60,14 +65,26 @@ pub(crate) enum BackupVerb {
     /// are rebuilt. The volume of a damaged backup is degraded until that is repaired or removed.
     Verify {
         #[command(flatten)]
-        target: Target,
+        target: TargetOrMount,
         /// Read only this share of the file data, chosen at random, such as 5%.
         #[arg(long, value_name = "PERCENT", value_parser = parse_sample)]
         sample: Option<f64>,
-        /// Read nothing, and make the status forget the damage of a target that is gone for good.
+        /// Read nothing, and make the volume forget a target that is gone for good, and its damage.
         #[arg(long, conflicts_with = "sample")]
         dismiss: bool,
     },
+    /// Show every backup as a read-only directory; needs no volume.
+    ///
+    /// Each backup is at DIR/TIME, and DIR/latest leads to the newest one that is not partial. Only
+    /// what is read is downloaded, and no other user can enter. `cairn umount DIR` ends it.
+    #[command(
+        allow_missing_positional = true,
+        after_help = "\
+            Examples:\n  \
+            cairn backup mount ~/data ~/backups\n  \
+            cairn backup mount --from /mnt/usb/backups ~/backups"
+    )]
+    Mount(MountArguments),
     /// Restore a backup into a directory or a mount; needs no volume.
     ///
     /// Files that are already right are skipped, so running it again continues an interrupted
@@ -80,20 +97,21 @@ pub(crate) enum BackupVerb {
     Restore(Restore),
     /// Remove the backups that no rule keeps, and free unused space.
     ///
-    /// Without rules, every backup is kept. The rules apply to each directory's backups separately.
+    /// Without rules, every backup is kept. The rules apply separately to the backups of each
+    /// directory and set of excludes.
     #[command(after_help = "\
             Example:\n  \
             cairn backup prune --from /mnt/usb/backups --keep-daily 7 --keep-monthly 12 --dry-run")]
     Prune(Prune),
-    /// Restore a backup into a temporary directory, check every file, and delete it again.
+    /// Read every file of a backup as a restore would, and check it; writes no file.
     Drill {
         #[command(flatten)]
-        target: Target,
+        target: TargetOrMount,
         /// Backup ID, or the newest backup at or before a time [default: the newest of each
-        /// directory].
+        /// directory and set of excludes].
         #[arg(long, value_name = "TIME|ID")]
         at: Option<String>,
-        /// Directory with free space for the whole backup [default: $TMPDIR, else /tmp].
+        /// Directory for the list of the needed blocks [default: $TMPDIR, else /tmp].
         #[arg(long, value_name = "DIR")]
         scratch: Option<PathBuf>,
     },
@@ -110,9 +128,11 @@ pub(crate) enum BackupVerb {
             Example:\n  \
             cairn backup renew --from 's3://vault/backups?region=eu-central-1&lock=30d'")]
     Renew {
-        /// Backend URL that holds the backups.
+        /// Backend URL or name of the target [default: the volume's only target].
         #[arg(long, value_name = "TARGET")]
-        from: String,
+        from: Option<String>,
+        #[arg(value_name = "MOUNT", help = MOUNT_HELP)]
+        mountpoint: Option<PathBuf>,
         /// Make the target and the volumes forget the lock, so that it runs out.
         #[arg(long)]
         stop: bool,
@@ -122,9 +142,10 @@ pub(crate) enum BackupVerb {
     },
     /// Remove the locks of commands that have ended on other machines.
     Unlock {
-        /// Directory or backend URL that holds the backups.
-        #[arg(long, value_name = "TARGET")]
-        from: String,
+        #[arg(long, value_name = "TARGET", help = FROM_HELP)]
+        from: Option<String>,
+        #[command(flatten)]
+        volume: MountOrVolume,
     },
 }
 
@@ -168,11 +189,15 @@ impl From<ConflictArgument> for OnConflict {
 pub(crate) struct Create {
     /// Directory in a mount (with --volume, relative to the volume root).
     pub(super) path: PathBuf,
-    /// Directory or backend URL to keep the backups in; not a backend of a volume. Without a key
+    /// Directory or backend URL to keep the backups in, or the name of one of the volume's targets
+    /// [default: its only target]. It cannot be a backend of a volume. Without a key
     /// or passphrase, IPFS and Filecoin need `public=1`, and a new target of a volume with an
     /// encrypted backend needs `encrypt=0`, as in `/mnt/usb/backups?encrypt=0`.
     #[arg(long, value_name = "TARGET")]
-    pub(super) to: String,
+    pub(super) to: Option<String>,
+    /// Name by which the volume remembers the target [default: the end of its address].
+    #[arg(long, value_name = "NAME")]
+    pub(super) name: Option<String>,
     /// Write every block again instead of reusing those in the target.
     #[arg(long)]
     pub(super) full: bool,
@@ -196,7 +221,7 @@ pub(crate) struct Create {
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: TargetOrMount,
     /// Directory to restore into; created if it does not exist.
     #[arg(long, value_name = "DEST")]
     pub(super) to: PathBuf,
@@ -244,7 +269,7 @@ impl Restore {
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: TargetOrMount,
     #[command(flatten)]
     pub(super) keep: KeepArguments,
     /// Show the decisions and delete nothing.
@@ -345,32 +370,47 @@ pub(crate) struct OneBackup {
     /// Backup ID, as `cairn backup ls` shows it.
     pub(super) id: String,
     #[command(flatten)]
-    pub(super) target: Target,
+    pub(super) target: TargetOrMount,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MountArguments {
+    #[arg(value_name = "MOUNT", help = MOUNT_HELP)]
+    pub(super) mountpoint: Option<PathBuf>,
+    /// Empty directory to mount on; created if it does not exist.
+    #[arg(value_name = "DIR")]
+    pub(super) directory: PathBuf,
+    #[command(flatten)]
+    pub(super) target: TargetArguments,
+    /// Stay in the foreground, and show why a read fails.
+    #[arg(long)]
+    pub(super) foreground: bool,
+    /// Be the process in the background.
+    #[arg(long, hide = true)]
+    pub(super) serve: bool,
 }
 
 /// An existing target with its keys.
 #[derive(Debug, Args)]
-pub(crate) struct Target {
-    /// Directory or backend URL that holds the backups.
-    #[arg(long, value_name = "TARGET")]
-    from: String,
+pub(crate) struct TargetArguments {
+    #[arg(long, value_name = "TARGET", help = FROM_HELP)]
+    pub(super) from: Option<String>,
     #[arg(from_global)]
     pub(super) volume: Option<PathBuf>,
     #[command(flatten)]
-    keys: KeyArguments,
+    pub(super) keys: KeyArguments,
 }
 
-impl Target {
-    pub(super) fn location(&self) -> Result<Location> {
-        Ok(Location::parse(&self.from)?)
-    }
-
-    pub(super) fn open(&self) -> Result<Repository> {
-        Ok(Repository::open(&self.location()?, &self.keys.read()?, Access::Read)?)
-    }
-}
-
+/// An existing target, which may be given by the volume that it belongs to.
 #[derive(Debug, Args)]
+pub(crate) struct TargetOrMount {
+    #[arg(value_name = "MOUNT", help = MOUNT_HELP)]
+    pub(super) mountpoint: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) target: TargetArguments,
+}
+
+#[derive(Debug, Default, Args)]
 pub(super) struct KeyArguments {
     /// Public age key that the target is encrypted to; can be repeated.
     #[arg(long, value_name = "AGE_RECIPIENT", help_heading = "Encryption")]
@@ -378,12 +418,16 @@ pub(super) struct KeyArguments {
     /// File with a private age key, as `age-keygen` writes it.
     #[arg(long, value_name = "FILE", help_heading = "Encryption")]
     identity: Option<PathBuf>,
+    /// Make the volume remember the path of --identity, so that no command needs it again.
+    #[arg(long, requires = "identity", help_heading = "Encryption")]
+    remember_identity: bool,
     #[arg(
         long,
         value_name = "FILE",
         help_heading = "Encryption",
         conflicts_with_all = ["encrypt_to", "identity"],
-        help = "File whose first line is the target's passphrase [default: $CAIRN_BACKUP_PASSPHRASE]"
+        help = "File whose first line is the target's passphrase; the volume remembers its path \
+                [default: $CAIRN_BACKUP_PASSPHRASE]"
     )]
     passphrase_file: Option<PathBuf>,
 }
@@ -402,6 +446,11 @@ impl KeyArguments {
         }
 
         Ok(credentials)
+    }
+
+    pub fn files_to_remember(&self) -> KeyFiles<'_> {
+        let identity = self.identity.as_deref().filter(|_| self.remember_identity);
+        KeyFiles { passphrase_file: self.passphrase_file.as_deref(), identity }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Runs the `cairn backup` commands. Only `create` uses a volume.
+//! Runs the `cairn backup` commands. Only `create` needs a volume.
 //!
 //! The type [`Target`] is unrelated to a backup target: it addresses a volume.
 //!
@@ -15,37 +15,40 @@ use cairnfs_admin::backup::damage::{self, DamageRecord, Evidence};
 use cairnfs_admin::backup::locks::{self, LockedTargets};
 use cairnfs_admin::backup::log::BackupLog;
 use cairnfs_archive::backup::browse::{BackupFile, Browser, ListedBackups, Visit, Walk};
-use cairnfs_archive::backup::create::plaintext::PlannedTarget;
 use cairnfs_archive::backup::error::BackupError;
+use cairnfs_archive::backup::manifest::Manifest;
 use cairnfs_archive::backup::repository::Repository;
 use cairnfs_archive::backup::restore::drill;
-use cairnfs_archive::backup::{Location, Progress, check, create, prune, restore};
+use cairnfs_archive::backup::{Location, Progress, check, prune, restore};
 use cairnfs_archive::copy::directory::graft::Grafter;
 use cairnfs_archive::copy::directory::{Helpers, Options, Restored};
-use cairnfs_backends::EncryptionChoice;
 use cairnfs_base::runtime::{Clock, SystemClock};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use cairnfs_base::types::{ByteSize, counted, printable, printable_path};
+use cairnfs_base::types::{counted, printable, printable_path};
 use cairnfs_metadata::QuotaLimits;
-use cairnfs_volume::identity::{Identity, default_volume};
+use cairnfs_volume::config::BackupTargets;
+use cairnfs_volume::identity::Identity;
 use cairnfs_volume::lookup::unknown_backend;
-use cairnfs_volume::mountpoint::memory::remembered_volumes;
 use cairnfs_volume::owner::own_volume;
 use cairnfs_volume::protocol::handler::ProgressReport;
-use cairnfs_volume::protocol::operations::backup::{
-    BackupChange, BackupRecord, ChangedBackup, CreateBackup,
-};
+use cairnfs_volume::protocol::operations::backup::{BackupChange, BackupRecord, ChangedBackup};
 use cairnfs_volume::protocol::operations::pins::{ReplicatePins, What};
 use cairnfs_volume::protocol::operations::quota::SetQuota;
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use serde::Serialize;
 
-use super::args::{BackupVerb, Create, OneBackup, Prune, Restore, path_in_backup};
-use super::mount::Mount;
-use super::plaintext::{prompt_for_credentials, wants_encryption, warn_of_unused_passphrase};
+use super::args::{
+    BackupVerb, KeyArguments, OneBackup, Prune, Restore, TargetArguments, TargetOrMount,
+    path_in_backup,
+};
+use super::create::create;
+use super::destination::Mount;
+use super::mount::mount;
+use super::select::{SelectedTarget, known_volumes};
 use super::text;
 use crate::cli::args::path::expand_home;
-use crate::cli::client::{Target, TargetPath, mount_containing, mounts};
+use crate::cli::args::target::MountOrVolume;
+use crate::cli::client::{Target, TargetPath, mount_containing};
 use crate::cli::exit::{require_attributes, termination_flag};
 use crate::cli::output::{Output, shown};
 use crate::cli::restore::ask_about_newer;
@@ -102,38 +105,22 @@ pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &O
     }
 }
 
-/// Returns the directories of this user's mounted volumes, and of `named` or else the default one.
-fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
-    let named_dir = named.map_or_else(default_volume, |target| target.volume().to_owned());
-    let dirs = mounts().into_iter().map(|mount| mount.volume).chain([named_dir]);
-    dirs.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
-}
-
-/// Returns the directories of this user's volumes whose backups a target may hold.
-fn possible_sources(arguments: &super::args::Target) -> Vec<PathBuf> {
-    let unmounted = remembered_volumes().chain(arguments.volume.clone());
-    let unmounted = unmounted.filter(|dir| Identity::exists(dir));
-    let mut dirs: Vec<PathBuf> =
-        known_volumes(None).chain(unmounted.filter_map(|dir| own_volume(&dir).ok())).collect();
-    dirs.sort();
-    dirs.dedup();
-    dirs
-}
-
 /// An open target, with the volumes that remember its damage.
 struct OpenTarget {
     repository: Repository,
-    volumes: Vec<PathBuf>,
+    selected: SelectedTarget,
 }
 
 impl OpenTarget {
     /// Opens a target and runs `work` on it. If damage makes that fail, the volumes remember it.
     fn with(
-        arguments: &super::args::Target,
+        arguments: &TargetOrMount,
         output: &Output,
         work: impl FnOnce(&Self) -> Result<()>,
     ) -> Result<()> {
-        let target = Self { repository: arguments.open()?, volumes: possible_sources(arguments) };
+        let selected = SelectedTarget::of(&arguments.target, arguments.mountpoint.as_deref())?;
+        let (repository, _) = selected.open(&arguments.target.keys, output)?;
+        let target = Self { repository, selected };
         let result = work(&target);
         if result.as_ref().is_err_and(|error| error.code == ErrorCode::Damaged) {
             target.review(Evidence::Damage, output)?;
@@ -141,36 +128,50 @@ impl OpenTarget {
         result
     }
 
+    /// Returns the backup that `at` selects, or the newest.
+    fn select(&self, at: Option<&str>) -> Result<Manifest> {
+        self.selected.select(&self.repository, at)
+    }
+
     /// Updates what the volumes know about the target's damage.
     fn review(&self, evidence: Evidence<'_>, output: &Output) -> Result<()> {
         with_progress(output, None, |progress| {
-            damage::review(&self.volumes, &self.repository, evidence, progress);
+            damage::review(&self.selected.volumes, &self.repository, evidence, progress);
             Ok(())
         })
     }
 }
 
+/// Returns the target of a command that needs no key.
+fn location_of(from: Option<String>, volume: MountOrVolume) -> Result<Location> {
+    let arguments = TargetArguments { from, volume: volume.volume, keys: KeyArguments::default() };
+    Ok(SelectedTarget::of(&arguments, volume.mountpoint.as_deref())?.location)
+}
+
 /// Makes the volumes forget a target, which need not exist, and its damage.
-fn dismiss_damage(arguments: &super::args::Target, output: &Output) -> Result<()> {
-    let target = arguments.location()?;
+fn dismiss_damage(arguments: &TargetOrMount, output: &Output) -> Result<()> {
+    let selected = SelectedTarget::of(&arguments.target, arguments.mountpoint.as_deref())?;
+    let target = &selected.location;
     let mut volumes = 0;
-    for dir in possible_sources(arguments) {
-        let was_used = BackupLog::of(&dir).forget_target(&target)?;
-        volumes += u64::from(DamageRecord::dismiss(&dir, &target)? || was_used);
+    for dir in &selected.volumes {
+        let was_remembered = BackupTargets::forget(dir, target)?;
+        BackupLog::of(dir).forget_activity(target)?;
+        volumes += u64::from(DamageRecord::dismiss(dir, target)? || was_remembered);
     }
 
     if volumes == 0 {
         return Err(not_found(format!("no volume knows of damage in {target}"))
             .with_hint("name the target as `cairn status` does, and its volume with --volume"));
     }
-    output.sentence(&Dismissed { volumes }, &format!("The damage in {target} is forgotten."));
+    output.sentence(&Dismissed { volumes }, &format!("{target} and its damage are forgotten."));
     Ok(())
 }
 
-/// Extends the object lock of the target `from`, or with `stop` ends its renewal.
-fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let target = Location::parse(from)?;
-    let named = volume.map(|dir| Target::of_volume(Some(dir))).transpose()?;
+/// Extends the object lock of a target, or with `stop` ends its renewal.
+fn renew(from: Option<String>, stop: bool, volume: MountOrVolume, output: &Output) -> Result<()> {
+    let named = volume.mountpoint.clone().or_else(|| volume.volume.clone());
+    let named = named.map(|dir| Target::of_volume(Some(dir))).transpose()?;
+    let target = location_of(from, volume)?;
     let records = known_volumes(named.as_ref()).map(|dir| LockedTargets::of(&dir));
     if stop {
         return stop_renewing(&target, records, output);
@@ -211,7 +212,7 @@ fn stop_renewing(
     Ok(())
 }
 
-/// Drills the backup that `at` selects, or the newest of each directory.
+/// Drills the backup that `at` selects, or the newest of each series.
 fn drill_backups(
     open: &OpenTarget,
     at: Option<&str>,
@@ -220,11 +221,12 @@ fn drill_backups(
 ) -> Result<()> {
     let target = &open.repository;
     let mut manifests = if at.is_none() { target.newest_of_each()? } else { Vec::new() };
+    manifests.retain(|manifest| open.selected.includes(manifest));
     if manifests.is_empty() {
-        manifests.push(target.select_locally(at)?);
+        manifests.push(open.select(at)?);
     }
 
-    // A signal ends the drill by an error, so that its files are deleted.
+    // A signal ends the drill by an error, so that its lock is released.
     let terminated = termination_flag()?;
     let mut outcome = Ok(());
     for (position, manifest) in manifests.iter().enumerate() {
@@ -240,14 +242,13 @@ fn drill_backups(
         let is_source = |dir: &&PathBuf| {
             Identity::load(dir).is_ok_and(|identity| identity.id.to_string() == manifest.volume)
         };
-        if let Some(dir) = open.volumes.iter().find(is_source)
+        if let Some(dir) = open.selected.volumes.iter().find(is_source)
             && outcome.is_ok()
         {
-            BackupLog::of(dir).note_drill(&BackupRecord::of_drill(
-                &manifests[..=position],
+            BackupLog::of(dir).note_drill(
                 target.location(),
-                &drilled,
-            ));
+                &BackupRecord::of_drill(&manifests[..=position], target.location(), &drilled),
+            );
         }
         outcome = outcome.and(check_restored(&drilled));
     }
@@ -255,58 +256,54 @@ fn drill_backups(
     outcome.map_err(|error| target.explain_damage(error))
 }
 
-/// Runs `cairn backup create`. Fails after the report if some files could not be read.
-fn create(arguments: Create, output: &Output) -> Result<()> {
-    let TargetPath { target: volume, path } =
-        Target::of_path_in(&arguments.path, arguments.volume)?;
-    let mut credentials = arguments.keys.read()?;
-    let planned = PlannedTarget::parse(&arguments.to, !credentials.is_empty())?;
-    if wants_encryption(&planned, &volume)? {
-        credentials = prompt_for_credentials()?;
-    } else {
-        let remedy = "set CAIRN_BACKUP_PASSPHRASE, or pass --passphrase-file or --encrypt-to";
-        warn_of_unused_passphrase(&planned, remedy, output);
+fn list_backups(open: &OpenTarget, output: &Output) -> Result<()> {
+    let mut listed = ListedBackups::from_heads(open.repository.heads()?);
+    for dir in &open.selected.volumes {
+        DamageRecord::flag_damaged(dir, open.repository.location(), &mut listed);
     }
+    output.lines(&listed, &text::describe_listing(&listed));
 
-    let option_patterns = arguments.exclusions.patterns(Some(&arguments.path));
-    let file_patterns = arguments.exclusions.patterns_of_file(Some(&arguments.path), output)?;
-    let options = create::Options {
-        exclude: [file_patterns, option_patterns].concat(),
-        exclude_caches: arguments.exclusions.exclude_caches,
-        full: arguments.full,
-        compression: arguments.compress.into(),
-        split: arguments.split.map(|ByteSize(bytes)| bytes),
-        ..create::Options::default()
-    };
-
-    let request = CreateBackup {
-        path,
-        target: planned.location,
-        backend: arguments.backend,
-        options,
-        credentials,
-        accepts_plaintext: planned.destination.encryption == EncryptionChoice::Plaintext,
-    };
-    let created = volume.call(&request, output)?;
-    output.lines(&created, &text::describe_creation(&created, &request.target));
-    warn_of_shared_disk(&request.target, &volume, output);
-
-    if created.unreadable.count > 0 {
-        let files = counted(created.unreadable.count, "file", "files");
-        let problem =
-            format!("the backup is incomplete: {files} could not be read from the volume");
-        return Err(Error::new(ErrorCode::Damaged, problem)
-            .with_hint("check `cairn status`, then back up again"));
-    }
-
-    Ok(())
+    let has_damage = listed.backups.iter().any(|backup| backup.damage.is_some());
+    if has_damage { open.review(Evidence::Damage, output) } else { Ok(()) }
 }
 
-/// Prints the entries at or below `path` in the backup that `at` selects. Damaged directories are
-/// skipped, and make the command fail at the end.
-fn list_files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) -> Result<()> {
+/// Runs `cairn backup files`. Without `--from`, a full path in a mount also names the volume.
+fn files(
+    target: TargetArguments,
+    at: Option<&str>,
+    path: Option<PathBuf>,
+    output: &Output,
+) -> Result<()> {
+    let is_in_mount = |path: &PathBuf| {
+        let Ok(Some(found)) = mount_containing(path) else { return false };
+        target.from.is_none() && (path.is_absolute() || found.path.is_empty())
+    };
+    let arguments = TargetOrMount { mountpoint: path.clone().filter(is_in_mount), target };
+    OpenTarget::with(&arguments, output, |open| {
+        let manifest = open.select(at)?;
+        let path = match &arguments.mountpoint {
+            Some(_) => open.selected.path_in(&manifest),
+            None => path.as_deref(),
+        };
+        list_files(
+            &open.repository,
+            &manifest,
+            &path.map(path_in_backup).unwrap_or_default(),
+            output,
+        )
+    })
+}
+
+/// Prints the entries at or below `path` in a backup. Damaged directories are skipped, and make
+/// the command fail at the end.
+fn list_files(
+    target: &Repository,
+    manifest: &Manifest,
+    path: &[u8],
+    output: &Output,
+) -> Result<()> {
     let mut browser = Browser::open(target)?;
-    let mut walk = Walk::new(path, browser.find(&target.select_locally(at)?, path)?);
+    let mut walk = Walk::new(path, browser.find(manifest, path)?);
     let mut damaged_directories = 0;
     while let Some(visit) = walk.step(&mut browser)? {
         match visit {
@@ -363,7 +360,7 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
 /// the policy requires.
 fn restore(open: &OpenTarget, arguments: &Restore, output: &Output) -> Result<()> {
     let target = &open.repository;
-    let manifest = target.select_locally(arguments.at.as_deref())?;
+    let manifest = open.select(arguments.at.as_deref())?;
     let destination = expand_home(arguments.to.clone()).map_err(usage)?;
     let destination = std::path::absolute(destination).map_err(usage)?;
     let volume = volume_of(&destination)?;
@@ -380,7 +377,10 @@ fn restore(open: &OpenTarget, arguments: &Restore, output: &Output) -> Result<()
 
     let paths_in_backup =
         |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect::<Vec<_>>();
-    let include = paths_in_backup(&arguments.include);
+    let mut include = paths_in_backup(&arguments.include);
+    // A directory that names the volume, and is a part of the backup, selects that part.
+    let part = open.selected.path_in(&manifest).map(path_in_backup);
+    include.extend(part.filter(|path| !path.is_empty() && arguments.include.is_empty()));
     let (on_conflict, newer) = arguments.choices()?;
     let priority = paths_in_backup(&arguments.priority);
     let options = Options { priority, on_conflict, newer, ..Options::new(destination) };
@@ -439,7 +439,7 @@ fn check_restored(restored: &Restored) -> Result<()> {
     let paths = |count| counted(count, "path", "paths");
     if restored.damaged.count > 0 {
         let missing = paths(restored.damaged.count);
-        let problem = format!("the backup cannot supply {missing}; everything else was restored");
+        let problem = format!("the backup cannot supply {missing}; all other paths are whole");
         return Err(Error::new(ErrorCode::Damaged, problem)
             .with_hint("`cairn backup verify` shows which other backups are whole"));
     }
@@ -506,18 +506,11 @@ fn prune(open: &OpenTarget, arguments: &Prune, output: &Output) -> Result<()> {
 pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
     match verb {
         BackupVerb::Create(arguments) => create(arguments, output),
-        BackupVerb::Ls(target) => OpenTarget::with(&target, output, |open| {
-            let listed = ListedBackups::from_heads(open.repository.heads()?);
-            output.lines(&listed, &text::describe_listing(&listed));
-            let has_damage = listed.backups.iter().any(|backup| backup.damage.is_some());
-            if has_damage { open.review(Evidence::Damage, output) } else { Ok(()) }
-        }),
-        BackupVerb::Files { target, at, path } => {
-            let path = path.as_deref().map(path_in_backup).unwrap_or_default();
-            OpenTarget::with(&target, output, |open| {
-                list_files(&open.repository, at.as_deref(), &path, output)
-            })
+        BackupVerb::Ls(target) => {
+            OpenTarget::with(&target, output, |open| list_backups(open, output))
         }
+        BackupVerb::Files { target, at, path } => files(target, at.as_deref(), path, output),
+        BackupVerb::Mount(arguments) => mount(arguments, output),
         BackupVerb::Verify { target, dismiss: true, .. } => dismiss_damage(&target, output),
         BackupVerb::Verify { target, sample, .. } => {
             OpenTarget::with(&target, output, |open| verify(open, sample.unwrap_or(1.0), output))
@@ -537,9 +530,11 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
         BackupVerb::Hold(backup) => change_backup(&backup, BackupChange::Held, output),
         BackupVerb::Release(backup) => change_backup(&backup, BackupChange::Released, output),
         BackupVerb::Rm(backup) => change_backup(&backup, BackupChange::Removed, output),
-        BackupVerb::Renew { from, stop, volume } => renew(&from, stop, volume, output),
-        BackupVerb::Unlock { from } => {
-            let removed_locks = Repository::unlock(&Location::parse(&from)?)?;
+        BackupVerb::Renew { from, mountpoint, stop, volume } => {
+            renew(from, stop, MountOrVolume { mountpoint, volume }, output)
+        }
+        BackupVerb::Unlock { from, volume } => {
+            let removed_locks = Repository::unlock(&location_of(from, volume)?)?;
             let sentence = format!("Removed {}.", counted(removed_locks, "lock", "locks"));
             output.sentence(&Unlocked { removed_locks }, &sentence);
             Ok(())

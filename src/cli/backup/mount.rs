@@ -1,136 +1,161 @@
-//! Restores a backup into a mount with the help of its daemon.
+//! `cairn backup mount`, which serves a target in the background like `cairn mount`.
 //!
-//! A file that is written to a mount is hashed anew, and could get another CID than it had. Such a
-//! file is grafted instead. This process sends the grafts to the daemon, and supplies the blocks
-//! that they need through two pipes. After the restore, it waits for the copies that the policy
-//! requires.
+//! The command starts itself again with `--serve`. It passes the address and the keys on standard
+//! input, and waits until that process reports on standard output that it has mounted or failed.
 
-use std::cell::OnceCell;
-use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use bytes::Bytes;
-use cairnfs_archive::backup::error::{BackupError, catch_damage};
-use cairnfs_archive::copy::directory::graft::{Graft, GraftFailure, Grafter};
-use cairnfs_base::content::Profile;
-use cairnfs_base::runtime::side_by_side;
-use cairnfs_base::types::Cid;
-use cairnfs_base::types::error::{Result, failed};
-use cairnfs_volume::identity::Identity;
-use cairnfs_volume::owner::own_volume;
-use cairnfs_volume::protocol::block_pipe::serve_blocks;
-use cairnfs_volume::protocol::operations::backup::MakeGrafts;
-use cairnfs_volume::protocol::operations::files::SyncPath;
-use cairnfs_volume::protocol::operations::restore_points::SaveUndoPoint;
+use cairnfs_admin::backup::damage::{self, Evidence};
+use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::keys::Credentials;
+use cairnfs_archive::backup::repository::{Access, Repository};
+use cairnfs_base::runtime::{if_exists, program_path};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{Suggestion, printable};
+use cairnfs_vfs::fuse::{clear_dead, unmount};
+use serde::{Deserialize, Serialize};
 
-use crate::cli::client::{Target, mount_containing_literal};
-use crate::cli::output::Output;
+use super::args::MountArguments;
+use super::select::SelectedTarget;
+use crate::cli::args::path::expand_home;
+use crate::cli::exit::on_termination;
+use crate::cli::output::{Output, shown};
+use crate::daemon::backup_mount::BackupMount;
 
-const FOREIGN_MOUNT: &str = "the mount belongs to another user";
-
-/// The mount that a backup is restored into.
-pub(super) struct Mount {
-    /// `None` for the volume of another user, whose daemon takes no requests from this one.
-    target: Option<Target>,
-    profile: Profile,
-    /// Why the daemon accepts no grafts, or `None` if it does. Determined on first use.
-    obstacle: OnceCell<Option<String>>,
+/// What the serving process needs. It has no `Debug`, because it holds a key.
+#[derive(Serialize, Deserialize)]
+struct Assignment {
+    location: Location,
+    credentials: Credentials,
+    /// The directories of the volumes that should learn of damage.
+    volumes: Vec<PathBuf>,
 }
 
-/// Returns the path of a directory from the root of its volume.
-fn path_in_volume(canonical: &Path) -> Result<Vec<u8>> {
-    let mounted = mount_containing_literal(canonical)
-        .ok_or_else(|| failed("the destination is no longer in a mount"))?;
-    Ok(mounted.path)
-}
-
-impl Mount {
-    /// Describes the mount of the volume in `volume`. Another user's volume accepts no grafts.
-    pub fn of(volume: &Path) -> Result<Self> {
-        let Ok(dir) = own_volume(volume) else {
-            let obstacle = Some(FOREIGN_MOUNT.to_owned());
-            return Ok(Self {
-                target: None,
-                profile: Profile::UNIXFS_V1_2025,
-                obstacle: obstacle.into(),
-            });
-        };
-
-        let profile = Identity::load(&dir)?.profile.parse().map_err(failed)?;
-        let target = Target::of_volume(Some(volume.to_owned()))?;
-        Ok(Self { target: Some(target), profile, obstacle: OnceCell::new() })
+impl Assignment {
+    fn open(&self) -> Result<Repository> {
+        Ok(Repository::open(&self.location, &self.credentials, Access::Read)?)
     }
 
-    /// Waits until the restored files and their names have the copies that their level requires.
-    /// Closing a file does that only under `wait_on=close`, and not for a rename or a graft.
-    pub fn await_copies(&self, destination: &Path, output: &Output) -> Result<()> {
-        let Some(target) = &self.target else { return Ok(()) };
-        let path = path_in_volume(&destination.canonicalize().map_err(failed)?)?;
-        let synced = target.call(&SyncPath { path }, output).map_err(|error| {
-            error.after("the files are restored, but lack the copies that their policy requires")
-        })?;
-        if let Some(shortage) = synced.waits {
-            output.note(&format!("warning: {shortage}"));
+    /// Mounts `target`, which is this assignment's.
+    fn start(self, target: Repository, mountpoint: &Path) -> Result<BackupMount> {
+        BackupMount::start(target, mountpoint, move || match self.open() {
+            Ok(target) => {
+                damage::review(&self.volumes, &target, Evidence::Damage, &mut |_, _, _| Ok(()));
+            }
+            Err(error) => tracing::warn!(%error, "cannot find out which backups are damaged"),
+        })
+    }
+}
+
+/// The report of the serving process: the IDs of the damaged backups, or why it has failed.
+type Report = Result<Vec<String>, String>;
+
+#[derive(Serialize)]
+struct Mounted<'m> {
+    mountpoint: String,
+    damaged_backups: &'m [String],
+}
+
+/// Creates the mountpoint if it is missing, and returns its real path. A mount would hide files.
+fn prepare_mountpoint(directory: &Path) -> Result<PathBuf> {
+    let directory = expand_home(directory.to_owned()).map_err(usage)?;
+    let fail = |error| failed(format!("{}: {error}", shown(&directory)));
+    if let Some(mountpoint) = BackupMount::at(&directory) {
+        clear_dead(&mountpoint).map_err(failed)?;
+    }
+
+    match if_exists(directory.read_dir()).map_err(fail)?.map(|mut entries| entries.next()) {
+        None => std::fs::DirBuilder::new().mode(0o700).create(&directory).map_err(fail)?,
+        Some(None) => {}
+        Some(Some(_)) => {
+            return Err(usage(format!("{} is not empty", shown(&directory)))
+                .with_hint("name an empty or a new directory"));
         }
-        Ok(())
     }
-
-    /// Asks the daemon to make `grafts` below the directory `top`, and serves its requests for
-    /// blocks from `load` meanwhile. Returns one entry for each graft, which is `None` if it was
-    /// made.
-    fn send_grafts(
-        &self,
-        top: Vec<u8>,
-        grafts: Vec<Graft>,
-        load: &mut dyn FnMut(&Cid) -> Result<Bytes, BackupError>,
-    ) -> Result<Vec<Option<GraftFailure>>, BackupError> {
-        let target =
-            self.target.as_ref().ok_or_else(|| BackupError::Failed(FOREIGN_MOUNT.into()))?;
-        let (request_reader, request_writer) = std::io::pipe()?;
-        let (response_reader, response_writer) = std::io::pipe()?;
-
-        // Each side closes its ends when it returns, which stops the other.
-        let serve =
-            || serve_blocks(request_reader, response_writer, &mut |id| catch_damage(load(id)));
-        let call = move || {
-            let request_fd = request_writer.as_raw_fd();
-            let response_fd = response_reader.as_raw_fd();
-            // JSON mode suppresses the progress display, since the restore shows its own.
-            target.call(&MakeGrafts { top, grafts, request_fd, response_fd }, &Output::new(true))
-        };
-        let (serve_result, response) = side_by_side(serve, call)?;
-        serve_result?;
-        response.map_err(|error| BackupError::Failed(error.to_string()))
-    }
+    directory.canonicalize().map_err(fail)
 }
 
-impl Grafter for Mount {
-    fn profile(&self) -> Profile {
-        self.profile
+/// Serves until the target is unmounted, which a signal also does.
+fn serve_until_unmounted(mount: BackupMount, mountpoint: PathBuf) -> Result<()> {
+    on_termination(move |_| {
+        let lazy = true;
+        if let Err(error) = unmount(&mountpoint, lazy) {
+            tracing::warn!(%error, "cannot unmount the backups");
+        }
+    })?;
+    mount.wait()
+}
+
+/// Is the serving process.
+fn serve(mountpoint: PathBuf) -> Result<()> {
+    let assignment: Assignment = serde_json::from_reader(std::io::stdin()).map_err(usage)?;
+    let started = assignment.open().and_then(|target| assignment.start(target, &mountpoint));
+
+    let report: Report = match &started {
+        Ok(mount) => Ok(mount.damaged.clone()),
+        Err(error) => Err(error.one_line()),
+    };
+    let line = serde_json::to_string(&report).map_err(failed)?;
+    writeln!(std::io::stdout(), "{line}").map_err(failed)?;
+    serve_until_unmounted(started?, mountpoint)
+}
+
+/// Starts the serving process, and returns the IDs of the damaged backups once it has mounted.
+fn start_in_background(assignment: &Assignment, mountpoint: &Path) -> Result<Vec<String>> {
+    let mut command = Command::new(program_path().map_err(failed)?);
+    command.args(["backup", "mount", "--serve"]).arg(mountpoint).current_dir("/").process_group(0);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn().map_err(failed)?;
+
+    let (stdin, stdout) =
+        child.stdin.take().zip(child.stdout.take()).ok_or_else(|| failed("no pipe"))?;
+    serde_json::to_writer(stdin, assignment).map_err(failed)?;
+    let mut line = String::new();
+    BufReader::new(stdout).read_line(&mut line).map_err(failed)?;
+
+    let report: Report = serde_json::from_str(&line).map_err(|_| {
+        failed("the process that serves the backups has exited").with_hint("--foreground shows why")
+    })?;
+    report.map_err(failed)
+}
+
+fn announce(location: &Location, mountpoint: &Path, damaged: &[String], output: &Output) {
+    for id in damaged {
+        output.note(&format!("warning: backup {} is damaged, and is not shown", printable(id)));
+    }
+    let sentence = format!(
+        "Mounted the backups in {location} at {}. End it with {}.",
+        shown(mountpoint),
+        Suggestion::cairn("umount").path(mountpoint)
+    );
+    output
+        .sentence(&Mounted { mountpoint: shown(mountpoint), damaged_backups: damaged }, &sentence);
+}
+
+/// Runs `cairn backup mount`.
+pub(super) fn mount(arguments: MountArguments, output: &Output) -> Result<()> {
+    if arguments.serve {
+        return serve(arguments.directory);
     }
 
-    /// Returns why the daemon accepts no grafts. The first call probes it with an empty request. A
-    /// node that does not lead its cluster refuses grafts, and so does an earlier release.
-    fn obstacle(&self) -> Option<&str> {
-        let probe = || {
-            let sent = self.send_grafts(Vec::new(), Vec::new(), &mut |_| Ok(Bytes::new()));
-            sent.err().map(|error| error.to_string())
-        };
-        self.obstacle.get_or_init(probe).as_deref()
+    let selected = SelectedTarget::of(&arguments.target, arguments.mountpoint.as_deref())?;
+    let (target, credentials) = selected.open(&arguments.target.keys, output)?;
+    let mountpoint = prepare_mountpoint(&arguments.directory)?;
+    let location = selected.location;
+    let assignment =
+        Assignment { location: location.clone(), credentials, volumes: selected.volumes };
+    if arguments.foreground {
+        let mount = assignment.start(target, &mountpoint)?;
+        announce(&location, &mountpoint, &mount.damaged, output);
+        return serve_until_unmounted(mount, mountpoint);
     }
 
-    fn save_undo_point(&self) -> Result<String, BackupError> {
-        let target = self.target.as_ref().ok_or_else(|| failed(FOREIGN_MOUNT))?;
-        Ok(target.call(&SaveUndoPoint {}, &Output::new(true))?)
-    }
-
-    fn graft(
-        &self,
-        top: &Path,
-        grafts: Vec<Graft>,
-        load: &mut dyn FnMut(&Cid) -> Result<Bytes, BackupError>,
-    ) -> Result<Vec<Option<GraftFailure>>, BackupError> {
-        let top = path_in_volume(top).map_err(|error| BackupError::Failed(error.to_string()))?;
-        self.send_grafts(top, grafts, load)
-    }
+    drop(target);
+    let damaged = start_in_background(&assignment, &mountpoint)?;
+    announce(&location, &mountpoint, &damaged, output);
+    Ok(())
 }

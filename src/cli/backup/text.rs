@@ -12,7 +12,7 @@ use cairnfs_archive::backup::Location;
 use cairnfs_archive::backup::browse::{BackupFile, ListedBackups};
 use cairnfs_archive::backup::check::Verified;
 use cairnfs_archive::backup::create::Created;
-use cairnfs_archive::backup::manifest::{Manifest, Problems};
+use cairnfs_archive::backup::manifest::{Excludes, Manifest, Problems};
 use cairnfs_archive::backup::prune::Pruned;
 use cairnfs_archive::copy::directory::Restored;
 use cairnfs_base::types::input::time::{local_time, rfc3339};
@@ -53,8 +53,14 @@ pub(super) fn describe_listing(listed: &ListedBackups) -> Vec<String> {
             backup.held.then(|| "held".to_owned()),
             backup.schedule.as_ref().map(|name| format!("schedule {name}")),
             backup.backend.as_ref().map(|id| format!("backend {id}")),
+            backup.has_damaged_files.then(|| "damaged".to_owned()),
             unreadable.map(|count| format!("lacks {}", counted(count, "file", "files"))),
             backup.damage.as_ref().map(|reason| format!("damaged: {reason}")),
+            backup
+                .excludes
+                .as_ref()
+                .and_then(Excludes::describe)
+                .map(|list| format!("excludes {list}")),
         ];
 
         table.row(vec![
@@ -62,7 +68,7 @@ pub(super) fn describe_listing(listed: &ListedBackups) -> Vec<String> {
             or_dash(backup.created.as_deref().map(local_time)),
             or_dash(backup.files.map(grouped)),
             or_dash(backup.bytes.map(ByteSize)),
-            or_dash(backup.path.as_ref()),
+            or_dash(backup.folder.as_ref().or(backup.path.as_ref())),
             printable(&notes.into_iter().flatten().collect::<Vec<_>>().join(", ")),
         ]);
     }
@@ -90,7 +96,7 @@ pub(super) fn describe_creation(created: &Created, target: &Location) -> Vec<Str
     let mut lines = vec![
         format!(
             "Backed up {} ({}, {}) as {}.",
-            created.path,
+            printable(created.folder.as_ref().unwrap_or(&created.path)),
             counted(created.files, "file", "files"),
             ByteSize(created.bytes),
             created.id
@@ -178,7 +184,9 @@ fn parts_title(has_archived: bool) -> &'static str {
 
 fn add_restore_problems(lines: &mut Vec<String>, restored: &Restored, has_archived: bool) {
     add_problems(lines, "Kept as they are", &restored.skipped);
-    add_problems(lines, "Attributes not set", &restored.warnings);
+    let has_only_attributes = restored.warnings.count == restored.unset_attributes;
+    let title = if has_only_attributes { "Attributes not set" } else { "Warnings" };
+    add_problems(lines, title, &restored.warnings);
     add_problems(lines, "Not restored", &restored.failed);
     add_problems(lines, parts_title(has_archived), &restored.damaged_parts);
 
@@ -199,6 +207,8 @@ pub(super) fn describe_restore(
         shown(destination),
         local_time(&rfc3339(manifest.created))
     )];
+    let excluded = manifest.excludes.as_ref().and_then(Excludes::describe);
+    lines.extend(excluded.map(|list| format!("That backup excludes {list}.")));
     if restored.unchanged > 0 {
         lines.push(format!(
             "{} already right.",
@@ -230,7 +240,7 @@ pub(super) fn describe_restore(
 
 pub(super) fn describe_drill(drilled: &Restored, has_archived: bool) -> Vec<String> {
     let mut lines = vec![format!(
-        "Restored {} ({}) of {}, compared them with their CIDs and deleted them again.",
+        "Read {} ({}) of {} as a restore would, and compared them with their CIDs.",
         counted(drilled.files, "file", "files"),
         ByteSize(drilled.bytes),
         printable(&drilled.id)

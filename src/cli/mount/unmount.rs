@@ -22,6 +22,7 @@ use crate::cli::client::{
     MountEntry, Target, is_same_directory, mount_containing, mounts, volume_not_found,
 };
 use crate::cli::output::{Output, shown};
+use crate::daemon::backup_mount::BackupMount;
 
 /// Time that an unmount waits for the daemon to exit.
 const DAEMON_EXIT_TIMEOUT: Duration = Duration::from_mins(2);
@@ -41,6 +42,12 @@ enum UnmountOutcome {
         pending: u64,
         checkpoint: Option<u64>,
     },
+}
+
+/// The result of unmounting the backups of a target.
+#[derive(Serialize)]
+struct UnmountedBackups<'m> {
+    mountpoint: &'m str,
 }
 
 impl UnmountOutcome {
@@ -90,6 +97,17 @@ pub(crate) fn umount(
     force: bool,
     output: &Output,
 ) -> Result<()> {
+    if let Some(mountpoint) = target.as_deref().and_then(BackupMount::at) {
+        std::env::set_current_dir("/").map_err(failed)?;
+        cairnfs_vfs::fuse::unmount(&mountpoint, force).map_err(failed)?;
+        let mountpoint = shown(&mountpoint);
+        output.sentence(
+            &UnmountedBackups { mountpoint: &mountpoint },
+            &format!("Unmounted {mountpoint}."),
+        );
+        return Ok(());
+    }
+
     let dir = volume_to_unmount(target, volume)?;
     output.set_volume(&dir);
     // Otherwise this process itself could keep the mount busy.

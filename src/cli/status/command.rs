@@ -16,7 +16,8 @@ use cairnfs_base::types::input::time::local_time;
 use cairnfs_base::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
 use cairnfs_replication::BackendState;
 use cairnfs_volume::file_names::{paths_at_risk, printable_once};
-use cairnfs_volume::protocol::operations::backup::BackupRecord;
+use cairnfs_volume::protocol::operations::backup::{BackupRecord, TargetStatus};
+use cairnfs_volume::protocol::operations::status::history::SnapshotSaving;
 use cairnfs_volume::protocol::operations::status::report::{
     Alarm, VolumeState, suggests_new_backend,
 };
@@ -44,6 +45,10 @@ const WRAP_WIDTH: usize = 80;
 const MAX_BACKENDS: usize = 6;
 /// The maximum items of every other list without `--verbose`.
 const MAX_ITEMS: usize = 2;
+/// The maximum number of backup targets without `--verbose`.
+const MAX_TARGETS: usize = 4;
+/// A smaller history is not mentioned without `--verbose`.
+const MIN_SHOWN_HISTORY_BYTES: u64 = 1 << 20;
 /// A shorter replication lag is not mentioned.
 const MIN_SHOWN_LAG_MS: u64 = 100;
 
@@ -213,15 +218,60 @@ impl Report<'_> {
         format!("{heading} {files}").trim_end().to_owned()
     }
 
-    /// Prints the last backup, and the last test of restoring one.
+    /// Prints the state of each backup target. The last backup and drill get fields of their own
+    /// only with `--verbose`, or if they have failed.
     fn print_backups(&self) {
-        let VolumeStatus { last_backup, last_drill: last_restore_test, .. } = self.status;
-        if last_backup.is_none() && last_restore_test.is_none() && !self.verbose {
+        let VolumeStatus { last_backup, last_drill, backup_targets, .. } = self.status;
+        let shown_count = if self.verbose { usize::MAX } else { MAX_TARGETS };
+        for target in backup_targets.iter().take(shown_count) {
+            self.print_field("backups", &describe_target(target));
+        }
+        if backup_targets.len() > shown_count {
+            self.print_field(
+                "",
+                &format!("(+{} more: --verbose)", backup_targets.len() - shown_count),
+            );
+        }
+
+        let records = [("last backup", last_backup, "to"), ("last drill", last_drill, "from")];
+        for (label, record, preposition) in records {
+            let is_notable =
+                |record: &BackupRecord| record.problems > 0 || backup_targets.is_empty();
+            if self.verbose || record.as_ref().is_some_and(is_notable) {
+                self.print_field(label, &describe_backup(record.as_ref(), preposition));
+            }
+        }
+    }
+
+    /// Prints the space that history takes, and the snapshots whose removal would free the most.
+    fn print_history(&self) {
+        let Some(history) = &self.status.history else { return };
+        let min_bytes = if self.verbose { 1 } else { MIN_SHOWN_HISTORY_BYTES };
+        if history.bytes.values().all(|bytes| *bytes < min_bytes) {
             return;
         }
 
-        self.print_field("last backup", &describe_backup(last_backup.as_ref(), "to"));
-        self.print_field("last drill", &describe_backup(last_restore_test.as_ref(), "from"));
+        let size_at = |backend: &Location| {
+            let bytes = ByteSize(history.bytes.get(&backend.id).copied().unwrap_or(0));
+            if backend.id == "local" {
+                format!("{bytes} here")
+            } else {
+                format!("{bytes} on {}", backend.id)
+            }
+        };
+        let sizes: Vec<String> = self.status.backends.iter().map(size_at).collect();
+        let bound = if history.is_complete { "" } else { "at least " };
+        self.print_field("history", &format!("{bound}{}", sizes.join(", ")));
+
+        let savings = history.savings.iter().filter(|saving| saving.bytes >= min_bytes);
+        self.print_list(
+            "",
+            savings.map(|SnapshotSaving { snapshots, bytes }| {
+                let remove = Suggestion::cairn("snapshot rm").arg(snapshots.join(",")).on(self.dir);
+                let keepers = counted(snapshots.len() as u64, "snapshot keeps", "snapshots keep");
+                format!("{keepers} {} of it: {remove}", ByteSize(*bytes))
+            }),
+        );
     }
 
     /// Prints when a recovery from the backends was last checked: the oldest of their latest
@@ -307,6 +357,7 @@ impl Report<'_> {
             self.print_field("policy", policy);
         }
 
+        self.print_history();
         self.print_backups();
         self.print_recovery_check();
         self.print_restorable_states();
@@ -482,6 +533,22 @@ impl Report<'_> {
     }
 }
 
+fn describe_target(target: &TargetStatus) -> String {
+    let time_or_none =
+        |time: Option<&String>| time.map_or("none on record".to_owned(), |time| local_time(time));
+    let backup_time = target.last_good_backup.as_ref().map(|backup| &backup.time);
+    let mut facts = vec![
+        format!("last good backup {}", time_or_none(backup_time)),
+        format!("last verification {}", time_or_none(target.last_verification.as_ref())),
+    ];
+    facts.extend(target.last_drill.as_ref().map(|time| format!("drilled {}", local_time(time))));
+    if !target.damaged_backups.is_empty() {
+        let backups = counted(target.damaged_backups.len() as u64, "backup", "backups");
+        facts.push(format!("{backups} DAMAGED"));
+    }
+    format!("{} ({}): {}", target.name, target.target, facts.join("; "))
+}
+
 /// Describes a backup or a restore test. `preposition` joins the path to the target.
 fn describe_backup(record: Option<&BackupRecord>, preposition: &str) -> String {
     let Some(BackupRecord { time, path, target, problems, .. }) = record else {
@@ -490,7 +557,7 @@ fn describe_backup(record: Option<&BackupRecord>, preposition: &str) -> String {
 
     let text = format!("{}: {path} {preposition} {target}", local_time(time));
     if *problems > 0 {
-        format!("{text}; FAILED for {}", counted(*problems, "path", "paths"))
+        format!("{text}; FAILED for {}, so repeat it", counted(*problems, "path", "paths"))
     } else {
         text
     }

@@ -1,28 +1,23 @@
-//! `cairn events` and `cairn hooks`: read the event log and test alert hooks.
+//! `cairn events`, which reads the event log.
 //!
 //! `cairn events` converts its filters to an [`EventQuery`] and prints one event per line. A page
 //! can be read from an unmounted volume, whereas `--follow` streams from the daemon.
-//!
-//! A hook is an entry in `cairn.toml` that names a recipient of alerts.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::input::time::{local_time, parse_time};
 use cairnfs_base::types::input::word::keyword;
-use cairnfs_base::types::{Cid, Suggestion, Timestamp, counted, printable};
+use cairnfs_base::types::{Cid, Suggestion, Timestamp, printable};
 use cairnfs_metadata::{EventKind, EventQuery, Severity};
 use cairnfs_volume::file_names::printable_once;
-use cairnfs_volume::protocol::operations::status::events::{
-    Event, EventsResponse, ListEvents, TestHooks,
-};
-use clap::{Args, Subcommand};
+use cairnfs_volume::protocol::operations::status::events::{Event, EventsResponse, ListEvents};
+use clap::Args;
 
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::{Output, line, or_dash};
-use crate::cli::table::Table;
 
 /// Width of the backend column while following, when the ids to come are not known.
 const FOLLOW_BACKEND_WIDTH: usize = 10;
@@ -143,42 +138,6 @@ fn print_page(target: &Target, query: EventQuery, output: &Output) -> Result<()>
     Ok(())
 }
 
-/// Runs `cairn hooks test`. Fails if any hook fails.
-pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let target = Target::of_volume(volume)?;
-    let response = target.call(&TestHooks {}, output)?;
-    let hooks = &response.hooks;
-    let mut table = Table::new(&["RESULT", "HOOK", "TIME", "RESPONSE"]).right_align(&[2]);
-    for test in hooks {
-        table.row(vec![
-            printable(&test.outcome),
-            printable(&test.hook),
-            format!("{} ms", test.took_ms),
-            printable(&test.answer),
-        ]);
-    }
-
-    let config = cairnfs_base::types::named_path(target.volume()).join("cairn.toml");
-    if hooks.is_empty() {
-        output.printed_json(&response);
-        output.note(&format!("no hooks are configured; add [[hooks]] to {}", config.display()));
-    } else {
-        output.lines(&response, &table.lines());
-    }
-
-    let failed = hooks.iter().filter(|hook| hook.outcome != "ok").count();
-    if failed > 0 {
-        let total = counted(hooks.len() as u64, "hook", "hooks");
-        let text = format!("{failed} of {total} failed; correct {} and retry", config.display());
-        return Err(Error::new(ErrorCode::Failed, text));
-    }
-
-    if response.needs_remount {
-        output.note("the hooks have changed since the volume was mounted; remount to use them");
-    }
-    Ok(())
-}
-
 #[derive(Debug, Args)]
 #[command(after_help = "\
         Examples:\n  \
@@ -231,16 +190,6 @@ fn parse_severity(text: &str) -> Result<Severity> {
         let names = Severity::ALL.map(Severity::as_str).join(", ");
         usage(format!("expected one of: {names}"))
     })
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum HooksVerb {
-    /// Send a test alert to each hook in cairn.toml and show the responses.
-    #[command(after_help = "Example:\n  cairn hooks test ~/data     (exit code 1 if a hook fails)")]
-    Test {
-        #[arg(from_global)]
-        volume: Option<PathBuf>,
-    },
 }
 
 /// Prints an event as one line of text or one JSON object.

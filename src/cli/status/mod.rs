@@ -4,6 +4,7 @@ pub(super) mod command;
 pub(super) mod events;
 pub(super) mod folders;
 pub(super) mod history;
+pub(super) mod hooks;
 pub(super) mod info;
 mod query;
 pub(super) mod stats;

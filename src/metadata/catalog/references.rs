@@ -155,13 +155,14 @@ pub(crate) fn share_content(
 ) -> Result<()> {
     let key = keys::of_cid(keys::CONTENT, root);
     let before: Option<ContentRecord> = tx.get(&key)?;
-    if let Some(record) = before.as_ref().filter(|record| record.is_pin()) {
+    if let Some(record) = before.as_ref().filter(|record| record.is_pin() && !record.is_offloaded())
+    {
         let after = ContentRecord { refs: record.refs + 1, ..record.clone() };
         return put_content(tx, root, before.as_ref(), &after);
     }
 
-    // The last reference was dropped after the snapshot, or the content is written off. Queue it so
-    // that its replicas are checked again.
+    // The last reference was dropped after the snapshot, or the content is written off or
+    // offloaded. Queue it so that its replicas are checked again.
     let record = if let Some(record) = &before {
         record.clone()
     } else {
@@ -172,11 +173,13 @@ pub(crate) fn share_content(
     let refs = before.as_ref().map_or(0, |record| record.refs) + 1;
     let mut after = ContentRecord { refs, ..record };
     after.set_written_off(false);
+    after.recall();
+    let old_row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
     let row = QueueRecord::new(now);
     put_content(tx, root, before.as_ref(), &after)?;
-    set_queue_row(tx, root, None, Some(&row));
+    set_queue_row(tx, root, old_row.as_ref(), Some(&row));
     tx.delta.has_requeued = true;
-    let old_rows = IndexedRows { record: before.as_ref(), queue_row: None };
+    let old_rows = IndexedRows { record: before.as_ref(), queue_row: old_row.as_ref() };
     index_pin(tx, root, old_rows, IndexedRows::new(&after, Some(&row)));
     Ok(())
 }
@@ -241,6 +244,8 @@ pub(crate) fn take_content(
         // The file brings the data along, although a cache records no replica of it.
         after.forget_loss();
     }
+    let is_recalled = after.recall();
+    tx.delta.has_requeued |= is_recalled;
     if before.as_ref() != Some(&after) {
         put_content(tx, root, before.as_ref(), &after)?;
     }
@@ -253,7 +258,7 @@ pub(crate) fn take_content(
     let lacks_replicas = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
     // Writing a file requeues a cancelled replication.
     let needs_enqueue = row.as_ref().is_none_or(|row| row.cancelled);
-    let new_row = if commit.enqueue && lacks_replicas && needs_enqueue {
+    let new_row = if (commit.enqueue || is_recalled) && lacks_replicas && needs_enqueue {
         Some(QueueRecord::new(commit.queued_since()))
     } else {
         row.clone()

@@ -20,6 +20,7 @@ pub(super) mod census;
 pub(super) mod changes;
 mod clock;
 pub(super) mod deltas;
+pub(super) mod history_only;
 pub(super) mod manage;
 pub(super) mod needed;
 pub(super) mod reader;

@@ -207,7 +207,8 @@ impl Versions {
             }
 
             let ino = Ino(keys::number_in(key.row).unwrap_or(0));
-            visit(SeenVersion { ino, root, inode, seen_by: &seen_by })
+            let has_reference = version.has_reference;
+            visit(SeenVersion { ino, root, inode, has_reference, seen_by: &seen_by })
         })
     }
 
@@ -216,7 +217,7 @@ impl Versions {
         &self,
         visit: &mut dyn FnMut(FileVersion<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        self.each_seen_version(&mut |SeenVersion { ino, root, inode, seen_by }| {
+        self.each_seen_version(&mut |SeenVersion { ino, root, inode, seen_by, .. }| {
             let listed = seen_by.iter().filter(|point| !point.is_unlisted);
             let Some((index, newest)) = listed.enumerate().last() else { return Ok(()) };
             visit(FileVersion { ino, root, inode, newest, points: index + 1 })
@@ -265,6 +266,8 @@ pub(crate) struct SeenVersion<'p> {
     pub ino: Ino,
     pub root: Cid,
     pub inode: InodeRecord,
+    /// Whether the version holds a reference to its content.
+    pub has_reference: bool,
     pub seen_by: &'p [&'p RestorePoint],
 }
 

@@ -40,8 +40,10 @@ named_enum! {
         Cost = "cost",
         /// A test alarm sent by `cairn hooks test`.
         Test = "test",
+        /// Not a problem: the regular sign that the volume is mounted and `ok`.
+        Heartbeat = "heartbeat",
     }
-    pub const ALL: [Self; 6];
+    pub const ALL: [Self; 7];
 }
 
 impl AlarmKind {
@@ -70,6 +72,7 @@ impl AlarmKind {
             Self::Cost => {
                 "raise the ceiling with `cairn config set capacity.cost_ceiling=AMOUNT`, or use cheaper backends"
             }
+            Self::Heartbeat => "no action needed: the volume is ok",
             Self::Test => "no action needed: this is a test alert (`cairn hooks test`)",
         }
     }

@@ -691,7 +691,7 @@ impl Evictor {
 
     /// Asks the backends that `holders` selects for each content whether they have its root block.
     /// Returns, for each content, the backends that do.
-    fn confirm_replicas(
+    pub(crate) fn confirm_replicas(
         &self,
         roots: &HashSet<Cid>,
         holders: impl Fn(&Cid, &ContentRecord) -> Vec<BackendId>,

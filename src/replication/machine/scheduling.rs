@@ -318,13 +318,20 @@ impl Machine {
         let locations = self.locations();
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
-        let jobs: Vec<_> = content
-            .backends_to_verify_for_eviction(&self.moment(&locations))
-            .into_iter()
-            .map(|id| (id, Job::Verify))
-            .collect();
+        let backends = content.backends_to_verify_for_eviction(&self.moment(&locations));
+        self.verify_replicas(root, record, backends);
+    }
+
+    /// Queues a verification of the content on each of `backends`.
+    pub(crate) fn verify_replicas(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+        backends: Vec<BackendId>,
+    ) {
+        let jobs: Vec<_> = backends.into_iter().map(|id| (id, Job::Verify)).collect();
         if !jobs.is_empty() {
-            self.assign(root, record, Risk::of(record, None), jobs, &locations);
+            self.assign(root, record, Risk::of(record, None), jobs, &self.locations());
         }
     }
 

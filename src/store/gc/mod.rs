@@ -2,6 +2,7 @@
 //! rest and returns their space to the filesystem.
 
 mod compact;
+pub(super) mod demand;
 pub(super) mod mark_set;
 pub(super) mod recent;
 pub(super) mod retained;

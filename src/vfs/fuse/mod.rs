@@ -28,7 +28,8 @@ mod thread_pool;
 
 pub use self::owners::map::{FileOwner, OwnerMap};
 pub use self::rehearsal::rehearse_mount;
+pub use self::reply::{file_type, send_xattr};
 pub use self::restrictions::{restrictions_of, with_restrictions};
 pub use self::root_mount::remount;
 pub use self::session::{MountError, MountOptions, Session, clear_dead, mount, unmount};
-pub use self::session::{check_support, mount_active};
+pub use self::session::{check_prerequisites, check_support, mount_active};

@@ -61,7 +61,7 @@ pub(super) fn file_handle(HandleId(number): HandleId) -> FileHandle {
     FileHandle(number)
 }
 
-pub(super) fn file_type(kind: FileKind) -> FileType {
+pub fn file_type(kind: FileKind) -> FileType {
     match kind {
         FileKind::File => FileType::RegularFile,
         FileKind::Directory => FileType::Directory,
@@ -196,7 +196,7 @@ pub(super) fn send_empty(reply: ReplyEmpty, (): ()) {
 }
 
 /// Sends a value that fits in `size` bytes. A `size` of zero requests only its length.
-pub(super) fn send_xattr(reply: ReplyXattr, size: u32, value: &[u8]) {
+pub fn send_xattr(reply: ReplyXattr, size: u32, value: &[u8]) {
     match size {
         0 => reply.size(value.len() as u32),
         _ if value.len() > size as usize => reply.error(Errno::ERANGE),

@@ -154,7 +154,7 @@ pub fn clear_dead(mountpoint: &Path) -> Result<(), MountError> {
 }
 
 /// Checks the prerequisites of a mount, to give better errors than the kernel would.
-fn check_prerequisites(mountpoint: &Path) -> Result<(), MountError> {
+pub fn check_prerequisites(mountpoint: &Path) -> Result<(), MountError> {
     clear_dead(mountpoint)?;
     match std::fs::metadata(mountpoint) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {

@@ -7,6 +7,8 @@
 //! Writers therefore wait in *rounds*. A round commits the dirty files, and ends once the work that
 //! was queued at its start is done and the evictor has run again. Several rounds that free nothing
 //! are a *stall*, after which writes go on until the disk is full.
+//!
+//! A store that is a replica evicts nothing. Its writers wait for garbage collection instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -114,6 +116,11 @@ impl Backpressure {
     /// Returns whether a write of `bytes` should wait for eviction. The waiting writer polls this
     /// method, which also starts the next round when the current one has ended.
     pub fn awaits_eviction(&self, bytes: u64) -> Result<bool, VfsError> {
+        if self.store.budget().is_none() {
+            let owed = self.budget.owed_bytes();
+            return Ok(self.store.awaits_collection(bytes, owed, || self.db.released_bytes())?);
+        }
+
         if !self.is_short_of_disk(bytes)? {
             if bytes > 0 && self.is_waiting.swap(false, Ordering::Relaxed) {
                 self.state.lock().round = None;

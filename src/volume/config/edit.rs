@@ -104,7 +104,8 @@ impl Config {
     }
 
     /// Removes the `[[hooks]]` entry at `index`, counted from 0.
-    pub(crate) fn remove_hook(volume: &Path, index: usize) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn remove_hook(volume: &Path, index: usize) -> Result<(), ConfigError> {
         Self::edit(volume, |document| {
             let mut tables = take_hooks(document);
             if index < tables.len() {
@@ -115,7 +116,8 @@ impl Config {
     }
 
     /// Appends a `[[hooks]]` entry.
-    pub(crate) fn add_hook(volume: &Path, hook: &HookConfig) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn add_hook(volume: &Path, hook: &HookConfig) -> Result<(), ConfigError> {
         let invalid = |reason: String| ConfigError::Invalid { path: Self::path(volume), reason };
         let text = toml::to_string(hook).map_err(|error| invalid(error.to_string()))?;
         let entry = text.parse::<toml_edit::DocumentMut>().map_err(|e| invalid(e.to_string()))?;

@@ -102,6 +102,34 @@ impl HookConfig {
         self.smtp.as_ref().map(|url| EmailConfig::parse(url, self))
     }
 
+    /// Returns a hook for the alerts `on`, which still needs its destination.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_alerts(on: Vec<AlarmKind>) -> Self {
+        Self {
+            on,
+            command: Vec::new(),
+            webhook: String::new(),
+            headers: BTreeMap::new(),
+            smtp: None,
+            from: None,
+            to: None,
+            user: None,
+            password: None,
+            tls: None,
+            ca: None,
+            interval_s: default_interval_s(),
+            deadline_s: default_deadline_s(),
+        }
+    }
+
+    /// Returns whether the hook gets no alarms, but is called every `interval_s` while the volume
+    /// is `ok`.
+    #[must_use]
+    pub fn is_heartbeat(&self) -> bool {
+        self.on.contains(&AlarmKind::Heartbeat)
+    }
+
     /// Validates the hook.
     ///
     /// # Errors
@@ -116,6 +144,11 @@ impl HookConfig {
         }
 
         self.check_destination()?;
+        if self.is_heartbeat()
+            && (self.on.len() > 1 || self.webhook.is_empty() || self.interval_s == 0)
+        {
+            return Err("a heartbeat needs a `webhook`, an `interval_s` and no other alarm".into());
+        }
         if !self.command.is_empty() && !self.headers.is_empty() {
             return Err("a hook's `headers` require a webhook".into());
         }

@@ -19,7 +19,8 @@ const COUNT: Kind = Count(UNLIMITED);
 const U32: Kind = Count(u32::MAX as u64);
 
 /// The top-level tables whose keys are not in [`KEYS`].
-pub(super) const OTHER_SECTIONS: [&str; 4] = ["policies", "hooks", "backends", "schedules"];
+pub(super) const OTHER_SECTIONS: [&str; 5] =
+    ["policies", "hooks", "backends", "schedules", "backup_targets"];
 
 /// One `section.name` setting.
 #[derive(Debug)]

@@ -19,6 +19,7 @@ use serde::de::DeserializeOwned;
 
 use super::access::{self, AccessConfig};
 use super::backups::sections::{BACKUP, BackupConfig, RESTORE_POINTS, RestorePointsConfig};
+use super::backups::targets::{self, BackupTarget};
 use super::commit;
 use super::commit::CommitConfig;
 use super::error::{ConfigError, InvalidSetting};
@@ -137,6 +138,9 @@ impl Config {
             take_section(&mut table, access::SECTION).map_err(decode_error)?;
         access.check().map_err(invalid)?;
         let schedules = parse_schedules(&mut table, source)?;
+        let check_target =
+            |target: &BackupTarget| target.check().map_err(|error| error.to_string());
+        let backup_targets = parse_entries(&mut table, targets::SECTION, source, check_target)?;
         commit.check().map_err(invalid)?;
 
         let hooks = parse_entries(&mut table, "hooks", source, HookConfig::check)?;
@@ -151,7 +155,8 @@ impl Config {
         }
 
         config.check_values().map_err(invalid)?;
-        let settings = Settings { config, commit, restore_points, backup, access, schedules };
+        let settings =
+            Settings { config, commit, restore_points, backup, access, schedules, backup_targets };
         Ok(LoadedSettings { settings, origins })
     }
 
@@ -311,6 +316,8 @@ pub struct Settings {
     pub access: AccessConfig,
     #[serde(skip)]
     pub schedules: Vec<ScheduleSpec>,
+    #[serde(skip)]
+    pub backup_targets: Vec<BackupTarget>,
 }
 
 /// Gives direct access to the sections that are fields of [`Config`].

@@ -30,6 +30,7 @@ mod value;
 
 pub use self::access::{AccessConfig, FORMER_OWNER_KEY, MOUNT_FLAGS_KEY, RESTRICTIONS};
 pub use self::backups::sections::RestorePointsConfig;
+pub use self::backups::targets::{BackupTarget, BackupTargets};
 pub(crate) use self::email::{EmailConfig, SmtpTls};
 pub use self::error::ConfigError;
 pub use self::hooks::HookConfig;

@@ -27,7 +27,8 @@ pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), Co
             ("backends", Value::Array(entries)) => normalize_backends(entries, source)?,
             ("hooks", Value::Array(entries)) => normalize_hooks(entries, source)?,
             ("schedules", Value::Array(entries)) => normalize_schedules(entries),
-            ("backends" | "hooks" | "schedules", _) => {
+            ("backup_targets", Value::Array(_)) => {}
+            ("backends" | "hooks" | "schedules" | "backup_targets", _) => {
                 return fail(format!("start each entry with [[{section}]], in double brackets"));
             }
             ("policies", Value::Table(policies)) => normalize_policies(policies, source)?,

@@ -32,7 +32,8 @@ fn settable_key(name: &str) -> Result<&'static Key> {
         ("policies", _) => Err(usage("define a named policy with `cairn policy define`")),
         ("backends", _) => Err(usage("change a backend with `cairn backend set`")),
         ("schedules", _) => Err(usage("change a schedule with `cairn schedule add --replace`")),
-        ("hooks", _) => Err(usage("edit [[hooks]] in the file")),
+        ("hooks", _) => Err(usage("change hooks with `cairn hooks add` and `cairn hooks rm`")),
+        ("backup_targets", _) => Err(usage("`cairn backup create --to TARGET` adds a target")),
         _ if KEYS.iter().all(|setting| setting.section != section) => {
             Err(usage(unknown_section(section)))
         }

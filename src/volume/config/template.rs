@@ -141,8 +141,8 @@ level = \"info\"
 format = \"text\"
 
 # Alarm hooks. The alarms are below_min, corrupt, backend_down, capacity and cost. A command gets
-# JSON on standard input, a webhook gets a POST, and `smtp` sends e-mail. `cairn hooks test` sends
-# a test alert.
+# JSON on standard input, a webhook gets a POST, and `smtp` sends e-mail. Add them with
+# `cairn hooks add`.
 # [[hooks]]
 # on = [\"below_min\", \"corrupt\", \"backend_down\"]
 # command = [\"/usr/local/bin/send-alert\"]

@@ -199,7 +199,11 @@ fn capacity_advice(subject: &str) -> String {
         "local" => Suggestion::cairn("config set capacity.local_alarm_bytes=SIZE"),
         id => Suggestion::cairn("backend set").arg(id).words("alarm=SIZE"),
     };
-    format!("free space there ({gc}); if it has enough, raise the threshold with {raise}")
+    let status = Suggestion::cairn("status");
+    format!(
+        "free space there with {gc}, after removing the snapshots that {status} proposes, if any; \
+         if it has enough, raise the threshold with {raise}"
+    )
 }
 
 /// The alarm for an urgent notice of a backend. Its subject is `ID/TOPIC`.

@@ -1,5 +1,5 @@
-//! Carries a volume's *protections*, which are its schedules, hooks and API tokens, through its
-//! backends to a recovery.
+//! Carries a volume's *protections*, which are its backup targets, schedules, hooks and API tokens,
+//! through its backends to a recovery.
 //!
 //! They run programs, send data and grant access. So a recovery enables them only if they were
 //! authenticated. It keeps the others in `disabled.json`, until the owner confirms them.
@@ -15,16 +15,18 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::tokens::{Token, TokenFile};
-use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
+use crate::config::{BackupTarget, BackupTargets, Config, HookConfig, MAX_SCHEDULES, Settings};
 use crate::workers::hooks::hook_name;
 
 const DISABLED_FILE: &str = "disabled.json";
 const FILE_MODE: u32 = 0o600;
 
-/// A set of schedules, hooks and API tokens.
+/// A set of backup targets, schedules, hooks and API tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Protections {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub targets: Vec<BackupTarget>,
     pub schedules: Vec<ScheduleSpec>,
     pub hooks: Vec<HookConfig>,
     pub tokens: Vec<Token>,
@@ -73,7 +75,8 @@ impl Protections {
             Vec::new()
         });
         let hooks = settings.config.hooks.clone();
-        Self { schedules: settings.schedules.clone(), hooks, tokens, omitted }
+        let targets = settings.backup_targets.clone();
+        Self { targets, schedules: settings.schedules.clone(), hooks, tokens, omitted }
     }
 
     /// Returns the protections that await the owner's confirmation.
@@ -102,12 +105,13 @@ impl Protections {
         self.len() == 0 && self.omitted.is_empty()
     }
 
-    /// Returns the number of schedules, hooks and tokens, without the omitted ones.
+    /// Returns the number of protections, without the omitted ones.
     pub fn len(&self) -> usize {
-        self.schedules.len() + self.hooks.len() + self.tokens.len()
+        self.targets.len() + self.schedules.len() + self.hooks.len() + self.tokens.len()
     }
 
     pub fn append(&mut self, mut other: Self) {
+        self.targets.append(&mut other.targets);
         self.schedules.append(&mut other.schedules);
         self.hooks.append(&mut other.hooks);
         self.tokens.append(&mut other.tokens);
@@ -130,7 +134,9 @@ impl Protections {
             .iter()
             .map(|spec| format!("schedule {} ({})", spec.name, spec.summary()));
         let tokens = self.tokens.iter().map(|token| format!("token {}", token.name));
-        let names = schedules.chain(self.hooks.iter().map(describe_hook)).chain(tokens);
+        let targets = self.targets.iter().map(|target| format!("backup target {}", target.name));
+        let hooks = self.hooks.iter().map(describe_hook);
+        let names = targets.chain(schedules).chain(hooks).chain(tokens);
         names.map(|text| printable(&text)).collect()
     }
 
@@ -143,11 +149,12 @@ impl Protections {
 
         let schedules = self.schedules.iter().map(|spec| line("schedule", spec));
         let hooks = self.hooks.iter().map(|hook| line("hook", hook));
-        schedules.chain(hooks).chain(self.tokens.iter().map(|token| line("token", token))).collect()
+        let targets = self.targets.iter().map(|target| line("backup target", target));
+        let tokens = self.tokens.iter().map(|token| line("token", token));
+        targets.chain(schedules).chain(hooks).chain(tokens).collect()
     }
 
-    /// Returns how many schedules, hooks and tokens there are, in words, for each kind that has
-    /// any.
+    /// Returns how many protections there are, in words, for each kind that has any.
     pub(super) fn counts(&self) -> Vec<String> {
         let mut counts = Vec::new();
         let mut add = |count: usize, singular: &str, plural: &str| {
@@ -155,6 +162,7 @@ impl Protections {
                 counts.push(counted(count as u64, singular, plural));
             }
         };
+        add(self.targets.len(), "backup target", "backup targets");
         add(self.schedules.len(), "schedule", "schedules");
         add(self.hooks.len(), "hook", "hooks");
         add(self.tokens.len(), "token", "tokens");
@@ -186,6 +194,15 @@ impl Protections {
     pub fn enable(self, dir: &Path) -> Result<Self> {
         let mut settings = Settings::load(dir).map_err(failed)?;
         let mut added = Self { omitted: self.omitted, ..Self::default() };
+        for target in self.targets {
+            match BackupTargets::restore(dir, &target) {
+                Ok(()) => added.targets.push(target),
+                Err(error) => {
+                    added.omitted.push(format!("backup target {} ({error})", target.name));
+                }
+            }
+        }
+
         for spec in self.schedules {
             if let Err(reason) = check_new_schedule(&spec, &settings.schedules) {
                 added.omitted.push(format!("schedule {} ({reason})", spec.name));

@@ -73,6 +73,9 @@ pub fn hook_name(hook: &HookConfig) -> String {
         (Some(program), _) => format!("command {program}"),
         (None, Some(Ok(email))) => format!("e-mail via {}", email.server()),
         (None, Some(Err(_))) => "e-mail".to_owned(),
+        (None, None) if hook.is_heartbeat() => {
+            format!("heartbeat {}", webhook::redacted_url(&hook.webhook))
+        }
         (None, None) => format!("webhook {}", webhook::redacted_url(&hook.webhook)),
     }
 }
@@ -87,7 +90,8 @@ async fn run_hook(hook: &HookConfig, payload: &Payload) -> HookResult {
             return HookResult::failed(format!("cannot encode the alarm: {error}"));
         }
         (None, Ok(body)) if hook.command.is_empty() => {
-            ("webhook", webhook::post(hook, &body, deadline).await)
+            let message = (!hook.is_heartbeat()).then_some(&body);
+            ("webhook", webhook::call(hook, message, deadline).await)
         }
         (None, Ok(body)) => {
             ("command", run_command(hook, payload, format!("{body}\n"), deadline).await)
@@ -408,10 +412,8 @@ impl Hooks {
     }
 }
 
-/// Implements `cairn hooks test`: sends a test alarm to each hook and waits for the results.
-/// It tests the hooks that `cairn.toml` has now, so that they can be corrected without a remount.
-pub fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
-    let configured = Settings::load(&volume.dir)?.config.hooks;
+/// Sends a test alarm to a hook, or calls it if it is a heartbeat, and waits for the result.
+pub fn call_now(volume: &Volume, hook: &HookConfig) -> HookTest {
     let alarm = Alarm {
         kind: AlarmKind::Test,
         subject: "volume".into(),
@@ -419,26 +421,40 @@ pub fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
         since: Timestamp { nanoseconds: 0, ..volume.clock.now() },
         told: false,
     };
-
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
-    let payload = build_payload(
-        &volume.identity.id,
-        &cairnfs_base::types::named_path(&volume.dir).display().to_string(),
-        &notice,
-        &volume.paths,
-    );
+    let dir = cairnfs_base::types::named_path(&volume.dir).display().to_string();
+    let payload = build_payload(&volume.identity.id, &dir, &notice, &volume.paths);
 
-    let mut hooks = Vec::new();
-    for hook in &configured {
-        let start = Instant::now();
-        let result = volume.bridge.block_on(run_hook(hook, &payload));
-        hooks.push(HookTest {
-            hook: hook_name(hook),
-            on: hook.on.clone(),
-            outcome: result.outcome.as_str().to_owned(),
-            answer: result.response,
-            took_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
-        });
+    let start = Instant::now();
+    let result = volume.bridge.block_on(run_hook(hook, &payload));
+    HookTest {
+        hook: hook_name(hook),
+        on: hook.on.clone(),
+        outcome: result.outcome.as_str().to_owned(),
+        answer: result.response,
+        took_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
     }
+}
+
+/// Starts a call of a heartbeat. A failure is reported like that of any other hook.
+pub fn send_heartbeat(volume: &Volume, hook: HookConfig) {
+    let events = volume.events.clone();
+    volume.bridge.spawn(async move {
+        // A call ends before the next one starts.
+        let deadline = Duration::from_secs(hook.deadline_s.min(hook.interval_s));
+        let HookResult { outcome, response } = webhook::call(&hook, None, deadline).await;
+        metrics().hook_run("webhook", outcome.as_str());
+        if outcome != HookOutcome::Ok {
+            let detail = format!("heartbeat: {}: {response}", outcome.as_str());
+            events.emit(EventKind::HookFailed, &hook_name(&hook), &detail);
+        }
+    });
+}
+
+/// Implements `cairn hooks test`. It tests the hooks that `cairn.toml` has now, so that they can be
+/// corrected without a remount.
+pub fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
+    let configured = Settings::load(&volume.dir)?.config.hooks;
+    let hooks = configured.iter().map(|hook| call_now(volume, hook)).collect();
     Ok(HookTests { hooks, needs_remount: configured != volume.hooks.list() })
 }

@@ -1,4 +1,4 @@
-//! Posts JSON to a webhook URL, with retries.
+//! Calls a webhook URL, with retries.
 //!
 //! The URL's path and query and the header values may be secret, so messages identify a hook only
 //! by scheme, host and port. Redirects are not followed, because they would forward the headers to
@@ -105,21 +105,24 @@ fn is_transient(status: StatusCode) -> bool {
         || status == StatusCode::REQUEST_TIMEOUT
 }
 
-/// Posts `message`, retrying transient failures until the deadline.
-pub(super) async fn post(hook: &HookConfig, message: &Value, deadline: Duration) -> HookResult {
+/// Posts `message`, or without one sends a GET. Retries transient failures until the deadline.
+pub(super) async fn call(
+    hook: &HookConfig,
+    message: Option<&Value>,
+    deadline: Duration,
+) -> HookResult {
     let Endpoint { client, url, headers } = match prepare(hook) {
         Ok(prepared) => prepared,
         Err(reason) => return HookResult::failed(reason),
     };
 
-    let body = message.to_string();
     with_retries(deadline, || {
-        let sent = client
-            .post(url.clone())
-            .headers(headers.clone())
-            .header(reqwest::header::CONTENT_TYPE, "application/json")
-            .body(body.clone())
-            .send();
+        let request = match message {
+            Some(message) => (client.post(url.clone()).body(message.to_string()))
+                .header(reqwest::header::CONTENT_TYPE, "application/json"),
+            None => client.get(url.clone()),
+        };
+        let sent = request.headers(headers.clone()).send();
 
         async move {
             match sent.await.map(|response| response.status()) {

@@ -240,7 +240,7 @@ fn failed_schedule() {
     let target = world.text("usb");
     site.volume.cairn(&["schedule", "add", "usb", "backup", "--every", "1d", "--to", &target]).ok();
     wait_until("a run succeeds", || site.volume.cairn(&["schedule", "run", "usb"]).code == 0);
-    assert!(site.volume.cairn(&["status"]).ok().stdout.contains("last backup"));
+    assert!(site.volume.cairn(&["status"]).ok().stdout.contains("last good backup 2"));
 
     fs::rename(&target, world.path("unplugged")).unwrap();
     wait_until("a run fails", || {

@@ -240,7 +240,7 @@ fn hook_test_reports_responses() {
     let world = World::new();
     let volume = world.volume(&[], "min=1,target=1");
     let none = volume.cairn(&["hooks", "test"]).ok();
-    assert!(none.stderr.contains("[[hooks]]"), "{none:#?}");
+    assert!(none.stderr.contains("cairn hooks add"), "{none:#?}");
 
     let answers = ["HTTP/1.1 503 Busy\r\n", "HTTP/1.1 204 No Content\r\n", "HTTP/1.1 401 No\r\n"];
     let server = Server::start(&answers);

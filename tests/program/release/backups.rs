@@ -143,5 +143,6 @@ fn unnamed_backups_go_only_when_no_schedule_keeps_them() {
     };
     assert_eq!([count_after_run("one"), count_after_run("two")], [3, 3]);
     schedule("rm long".into());
-    assert_eq!(count_after_run("three"), 1);
+    // They record no excludes, so the newest of them stays as a series of its own.
+    assert_eq!(count_after_run("three"), 2);
 }

@@ -75,7 +75,7 @@ const WAYS: &[Way] = &[
     Way("cairn schedule add nightly backup --every 1d --to $BUCKET $SEALED", "encrypt=0", Bucket, Nothing),
     Way(r#"cairn backup create $SEALED --to "$BUCKET&encrypt=0" && echo stored"#, "stored", Bucket, Everything),
     Way("cairn backend add $PWD/usb $SEALED", "encrypt=0", Directory("usb"), Nothing),
-    Way("cairn backup create $SEALED --to usb", "encrypt=0", Directory("usb"), Nothing),
+    Way("cairn backup create $SEALED --to ./usb", "encrypt=0", Directory("usb"), Nothing),
     Way("api $SEALED_SITE $SEALED_TOKEN $PWD/usb", "encrypt=0", Directory("usb"), Nothing),
     Way("form $SEALED_SITE $SEALED_COOKIE kind=file place=$PWD/usb", "encrypt=0", Directory("usb"), Nothing),
 

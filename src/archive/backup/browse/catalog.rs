@@ -2,9 +2,12 @@
 //! each block is stored.
 //!
 //! With it, the history of a file is found without the target, and one file is restored without
-//! loading every index. It is a cache. It has a size limit, checks what it returns, and may be lost.
-//! A failure to use it is therefore logged, and counts as a miss.
+//! loading every index. A backup also learns from it what the previous one has stored.
+//!
+//! It is a cache. It has a size limit, checks what it returns, and may be lost. A failure to use it
+//! is therefore logged, and counts as a miss.
 
+use std::collections::HashMap;
 use std::io::{Cursor, Read};
 use std::path::Path;
 use std::time::Duration;
@@ -13,17 +16,24 @@ use cairnfs_base::runtime::{DiskSpace, if_exists};
 use cairnfs_base::types::{Cid, cid};
 use parking_lot::Mutex;
 use rusqlite::{Connection, ErrorCode, OptionalExtension, params};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::backup::error::{BackupError, Result};
 use crate::backup::manifest::Manifest;
 
 /// `checksum` is a hash of the row's data. A row of `facts` says that `heads` was once complete.
+/// `block_keys` has a hash of the CID of every block in the `keyed_parts`.
 const SCHEMA: &str = "
     PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA journal_size_limit = 0;
     CREATE TABLE IF NOT EXISTS heads (id TEXT PRIMARY KEY, manifest BLOB, checksum INTEGER);
     CREATE TABLE IF NOT EXISTS listings (cid BLOB UNIQUE, compressed BLOB, checksum INTEGER);
     CREATE TABLE IF NOT EXISTS parts (name TEXT, places BLOB);
+    CREATE TABLE IF NOT EXISTS notes (key BLOB UNIQUE, json BLOB, checksum INTEGER);
+    CREATE TABLE IF NOT EXISTS keyed_parts (id INTEGER PRIMARY KEY, name TEXT UNIQUE, blocks INTEGER);
+    CREATE TABLE IF NOT EXISTS block_keys (key INTEGER, part INTEGER, PRIMARY KEY (key, part))
+        WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY);";
 
 /// The size limit of a catalog. On a small disk, it is the capacity divided by [`DISK_DIVISOR`].
@@ -37,6 +47,9 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of an encoded [`BlockPlace`]: the hash of a CID, an offset and a length.
 const PLACE_BYTES: usize = 24;
 
+/// The space of a row of `block_keys`, all of which may take half of a catalog.
+const BLOCK_KEY_BYTES: u64 = 24;
+
 /// The position of a block's data in the CAR of a part.
 #[derive(Clone, Copy)]
 pub(in crate::backup) struct BlockPlace {
@@ -44,7 +57,10 @@ pub(in crate::backup) struct BlockPlace {
     pub len: u64,
 }
 
-fn key_of(id: &Cid) -> [u8; 8] {
+/// A hash of a CID. Two blocks may share one.
+pub(in crate::backup) type BlockKey = [u8; 8];
+
+pub(in crate::backup) fn key_of(id: &Cid) -> BlockKey {
     xxh3_64(&cid::bytes(id)).to_le_bytes()
 }
 
@@ -55,6 +71,10 @@ pub(in crate::backup) struct BlockPlaces(Vec<u8>);
 impl BlockPlaces {
     pub fn push(&mut self, id: &Cid, place: BlockPlace) {
         self.0.extend([key_of(id), place.offset.to_le_bytes(), place.len.to_le_bytes()].concat());
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = BlockKey> {
+        self.0.chunks_exact(PLACE_BYTES).filter_map(|record| record.first_chunk().copied())
     }
 
     /// Returns where the block is likely to be. The caller must verify what it finds there.
@@ -165,7 +185,7 @@ impl Catalog {
     }
 
     /// Returns the text of the listing with the CID `root`.
-    pub(super) fn listing(&self, root: &Cid) -> Option<impl Read + use<>> {
+    pub(in crate::backup) fn listing(&self, root: &Cid) -> Option<impl Read + use<>> {
         self.attempt(|db| {
             let sql = "SELECT compressed, checksum FROM listings WHERE cid = ?";
             let row: Option<(Vec<u8>, i64)> = (db.prepare_cached(sql)?)
@@ -218,6 +238,80 @@ impl Catalog {
         })
     }
 
+    pub(in crate::backup) fn note<T: DeserializeOwned>(&self, key: &[u8]) -> Option<T> {
+        self.attempt(|db| {
+            let row: Option<(Vec<u8>, i64)> = db
+                .prepare_cached("SELECT json, checksum FROM notes WHERE key = ?")?
+                .query_row([key], |row| Ok((row.get(0)?, row.get(1)?)))
+                .optional()?;
+            let intact = row.filter(|(json, expected)| checksum(json) == *expected);
+            Ok(intact.map(|(json, _)| serde_json::from_slice(&json)).transpose()?)
+        })
+    }
+
+    pub(in crate::backup) fn set_note(&self, key: &[u8], value: &impl Serialize) {
+        self.attempt(|db| {
+            let json = serde_json::to_vec(value)?;
+            let row = params![key, json, checksum(&json)];
+            db.prepare_cached("INSERT OR REPLACE INTO notes VALUES (?, ?, ?)")?.execute(row)?;
+            Ok(())
+        });
+    }
+
+    /// Records which blocks the part `name` has, unless the space for that is used up.
+    pub(in crate::backup) fn add_block_keys(&self, name: &str, keys: Vec<BlockKey>) {
+        let mut keys: Vec<i64> = keys.into_iter().map(i64::from_le_bytes).collect();
+        keys.sort_unstable();
+
+        self.attempt(|db| {
+            let sql = "SELECT coalesce(sum(blocks), 0) FROM keyed_parts";
+            let total = db.query_row(sql, [], |row| row.get::<_, i64>(0))?.cast_unsigned();
+            if total * BLOCK_KEY_BYTES > self.max_bytes / 2 {
+                return Ok(());
+            }
+
+            let transaction = db.unchecked_transaction()?;
+            let sql = "INSERT INTO keyed_parts (name, blocks) VALUES (?, ?)";
+            db.execute(sql, params![name, keys.len() as u32])?;
+            let part = db.last_insert_rowid();
+            let mut insert = db.prepare_cached("INSERT OR IGNORE INTO block_keys VALUES (?, ?)")?;
+            for key in keys {
+                insert.execute([key, part])?;
+            }
+            Ok(transaction.commit()?)
+        });
+    }
+
+    /// Returns the number of each part whose block keys are recorded, by its name. If most of them
+    /// are no longer `present`, all are forgotten instead.
+    pub(in crate::backup) fn keyed_parts(
+        &self,
+        is_present: &dyn Fn(&str) -> bool,
+    ) -> HashMap<String, i64> {
+        self.attempt(|db| {
+            let mut parts: HashMap<String, i64> = db
+                .prepare("SELECT name, id FROM keyed_parts")?
+                .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
+                .collect::<Result<_, _>>()?;
+            let total = parts.len();
+            parts.retain(|name, _| is_present(name));
+            if parts.len() * (TRIM_DIVISOR as usize) < total {
+                db.execute_batch("DELETE FROM keyed_parts; DELETE FROM block_keys;")?;
+                parts.clear();
+            }
+            Ok(parts)
+        })
+    }
+
+    /// Returns the numbers of the keyed parts that may have the block `id`.
+    pub(in crate::backup) fn keyed_parts_with(&self, id: &Cid) -> Vec<i64> {
+        self.attempt(|db| {
+            let mut select = db.prepare_cached("SELECT part FROM block_keys WHERE key = ?")?;
+            let parts = select.query_map([i64::from_le_bytes(key_of(id))], |row| row.get(0))?;
+            Ok(parts.collect::<Result<_, _>>()?)
+        })
+    }
+
     /// Drops the oldest listings and parts if the catalog has reached its limit.
     fn make_room(&self, db: &Connection) -> Result<()> {
         let pragma = |name: &str| -> Result<u64> {
@@ -229,7 +323,7 @@ impl Catalog {
             return Ok(());
         }
 
-        for table in ["listings", "parts"] {
+        for table in ["listings", "parts", "notes"] {
             let oldest = format!(
                 "SELECT rowid FROM {table} ORDER BY rowid
                  LIMIT (SELECT count(*) / {TRIM_DIVISOR} + 1 FROM {table})"

@@ -5,6 +5,7 @@
 //! backups and their files.
 
 pub mod catalog;
+pub mod random_access;
 pub mod tree;
 
 use cairnfs_base::types::input::time::rfc3339;
@@ -16,7 +17,7 @@ use super::error::{BackupError, Result, catch_damage};
 use super::heads::Head;
 use super::index::{Index, RebuiltIndexes};
 use super::lock::Lock;
-use super::manifest::{Entry, Manifest, join};
+use super::manifest::{Entry, Excludes, Manifest, join};
 use super::reader::blocks::OrderedBlocks;
 use super::reader::{Listing, Reader};
 use super::repository::Repository;
@@ -30,7 +31,17 @@ pub struct ListedBackup {
     /// The moment that it shows (RFC 3339).
     pub created: Option<String>,
     pub volume: Option<String>,
+    /// The directory that was backed up, from the volume's root.
     pub path: Option<String>,
+    /// The path of that directory on its machine, if the backup records it.
+    #[serde(default)]
+    pub folder: Option<String>,
+    /// What was left out on purpose. Null for a backup of release 0.3.0 or earlier.
+    #[serde(default)]
+    pub excludes: Option<Excludes>,
+    /// Whether a check has found that some of its files cannot be restored.
+    #[serde(default)]
+    pub has_damaged_files: bool,
     /// Set if it has only the files that this backend held.
     pub backend: Option<String>,
     pub cid: Option<String>,
@@ -54,6 +65,9 @@ impl ListedBackup {
                 created: Some(rfc3339(manifest.created)),
                 volume: Some(manifest.volume),
                 path: Some(manifest.path),
+                folder: manifest.folder,
+                excludes: manifest.excludes,
+                has_damaged_files: false,
                 backend: manifest.backend,
                 cid: manifest.root.cid,
                 files: Some(manifest.files),

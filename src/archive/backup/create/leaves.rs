@@ -11,10 +11,11 @@ use cairnfs_base::content::{Link, Node, inline_block, parse_node};
 use cairnfs_base::runtime::pipeline;
 use cairnfs_base::types::{Block, Cid, cid};
 
-use super::{BATCH_BYTES, BlockSink, PendingFile, Source, TreeSummary};
+use super::blocks::BlockSink;
+use super::tree::{PendingFile, TreeSummary};
+use super::{BATCH_BYTES, Source};
 use crate::backup::Progress;
 use crate::backup::error::{BackupError, Result};
-use crate::backup::index::PartKind;
 use crate::backup::manifest::Problems;
 use crate::backup::part_writer::PartWriter;
 
@@ -41,7 +42,7 @@ pub(super) fn store_leaves(
         unreadable: Problems::default(),
     };
 
-    let read = || leaves.next_batch(summary.bytes, progress);
+    let read = || leaves.next_batch(summary.totals.bytes, progress);
     let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data_writer.push(block));
     pipeline(read, write, BackupError::Io)?;
     Ok(leaves.unreadable)
@@ -111,7 +112,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         let Some(Subtree { cid: id, size }) = self.stack.pop() else {
             return self.start_next_file();
         };
-        if self.is_stored_leaf(&id)? {
+        if self.blocks.has_leaf(&id)? {
             self.done_bytes += size;
             return Ok(true);
         }
@@ -163,30 +164,11 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         upcoming.rev().try_for_each(|position| self.prefetch_leaf(position))
     }
 
-    /// Returns whether a block can be skipped without loading it. An interior node is always
-    /// entered, because the part that held its leaves may have been lost.
-    fn is_stored_leaf(&self, id: &Cid) -> Result<bool> {
-        if id.codec() == cid::RAW {
-            return self.blocks.has(id);
-        }
-        if self.blocks.ignores_target_blocks {
-            return Ok(false);
-        }
-
-        // Any other CID may name a leaf or an interior node. Only leaves are stored in data parts.
-        let index = &self.blocks.index;
-        let is_intact_data_part = |&number: &usize| {
-            let part = &index.parts[number];
-            part.kind == PartKind::Data && !part.suspect
-        };
-        Ok(index.holders(id)?.iter().any(is_intact_data_part))
-    }
-
     /// Prefetches the subtree at `position` in the stack, if it is small enough to be a leaf and is
     /// not stored yet.
-    fn prefetch_leaf(&self, position: usize) -> Result<()> {
+    fn prefetch_leaf(&mut self, position: usize) -> Result<()> {
         let Subtree { cid: id, size } = &self.stack[position];
-        if *size <= Block::MAX_LEN as u64 && !self.is_stored_leaf(id)? {
+        if *size <= Block::MAX_LEN as u64 && !self.blocks.has_leaf(id)? {
             (self.source.prefetch)(id, *size);
         }
         Ok(())

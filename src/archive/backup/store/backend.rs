@@ -18,7 +18,7 @@ use bytes::Bytes;
 use cairnfs_backends::{
     self as backends, Backend, BackendSpec, ErrorKind, Layout, NoMarker, Presence, Topic, wrap,
 };
-use cairnfs_base::content::{Profile, import_file, parse_node};
+use cairnfs_base::content::{Profile, import_file};
 use cairnfs_base::runtime::Bridge;
 use cairnfs_base::types::error::{Error, ErrorCode};
 use cairnfs_base::types::{Block, Cid, cid};
@@ -27,8 +27,9 @@ use tempfile::NamedTempFile;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::OpenMode;
+use super::backend_object::{BATCH_BLOCKS, BackendObject, fetch_block, object_blocks};
 use super::copied::CopiedStore;
-use super::object::{Store, temporary_file};
+use super::object::{Object, Store, temporary_file};
 use crate::backup::error::{BackupError, Message, Result, catch_damage};
 
 /// Prefix of the names of all objects.
@@ -39,9 +40,6 @@ const PREFIX: &str = "cairn-backup/";
 const GC_GUARD: &str = "volumes/00000000-0000-0000-0000-000000000000/backup-target";
 
 const CALL_DEADLINE: Duration = Duration::from_mins(5);
-
-/// Blocks uploaded per call, and downloaded concurrently.
-const BATCH_BLOCKS: usize = 16;
 
 /// A backend lists at most 100,000 names. The rest is left for concurrent backups.
 const MAX_PARTS: usize = 99_000;
@@ -147,16 +145,16 @@ impl BackendStore {
 
     /// Downloads an object into a temporary file.
     fn download(&self, name: &str, on_damage: DamagedLeaf) -> Result<File> {
-        let missing = || BackupError::Damaged("the object is missing".into());
-        let root = self.root_of(name)?.ok_or_else(missing)?;
-        let mut leaves = self.bridge.block_on(self.object_blocks(root))?;
+        let root = self.required_root_of(name)?;
+        let mut leaves = self.bridge.block_on(object_blocks(&*self.backend, root))?;
         leaves.retain(|id| id.codec() == cid::RAW);
 
         let mut file = self.stage()?.into_file();
         let leaf_size = Profile::UNIXFS_V1_2025.chunk_size as usize;
         self.bridge.block_on(async {
-            let mut downloads =
-                stream::iter(leaves).map(|id| self.fetch_block(id)).buffered(BATCH_BLOCKS);
+            let mut downloads = stream::iter(leaves)
+                .map(|id| fetch_block(&*self.backend, id))
+                .buffered(BATCH_BLOCKS);
             while let Some(data) = downloads.next().await {
                 match data {
                     Err(BackupError::Damaged(_)) if on_damage == DamagedLeaf::FillWithZeros => {
@@ -191,40 +189,13 @@ impl BackendStore {
         Ok(exact_match.map(|(_, root)| root))
     }
 
-    /// Downloads and verifies a block. One that is missing or corrupt is reported as `Damaged`.
-    async fn fetch_block(&self, cid: Cid) -> Result<Bytes> {
-        let block = match self.backend.get(&cid, None).await {
-            Err(error) if error.kind == ErrorKind::NotFound && self.has_encountered_archived() => {
-                return Err(BackupError::Damaged(format!("block {cid} is archived or missing")));
-            }
-            Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) => {
-                return Err(BackupError::Damaged(error.message));
-            }
-            result => Block { cid, data: result? },
-        };
-        if !block.is_intact() {
-            return Err(BackupError::Damaged(format!("block {cid} does not match its hash")));
-        }
-        Ok(block.data)
+    fn required_root_of(&self, name: &str) -> Result<Cid> {
+        self.root_of(name)?.ok_or_else(|| BackupError::Damaged("the object is missing".into()))
     }
 
-    /// Returns the blocks of an object: each node before its children, and the leaves in order.
-    async fn object_blocks(&self, root: Cid) -> Result<Vec<Cid>> {
-        let mut blocks = Vec::new();
-        let mut stack = vec![root];
-        while let Some(id) = stack.pop() {
-            blocks.push(id);
-            if id.codec() != cid::RAW {
-                let node = parse_node(&id, &self.fetch_block(id).await?)?;
-                stack.extend(node.children().into_iter().rev());
-            }
-        }
-        Ok(blocks)
-    }
-
-    /// Like [`Self::object_blocks`], but a damaged object yields only its root.
+    /// Like [`object_blocks`], but a damaged object yields only its root.
     fn known_blocks(&self, root: Cid) -> Result<Vec<Cid>> {
-        let blocks = catch_damage(self.bridge.block_on(self.object_blocks(root)))?;
+        let blocks = catch_damage(self.bridge.block_on(object_blocks(&*self.backend, root)))?;
         Ok(blocks.unwrap_or_else(|_| vec![root]))
     }
 
@@ -244,7 +215,9 @@ impl BackendStore {
     /// the deleted leaves. Only the first leaf is checked for being archived: the others have the
     /// same age and size, so a lifecycle rule treats them alike.
     async fn is_available(&self, root: Cid, listing: Option<&ListedBlocks>) -> Result<bool> {
-        let Ok(blocks) = catch_damage(self.object_blocks(root).await)? else { return Ok(false) };
+        let Ok(blocks) = catch_damage(object_blocks(&*self.backend, root).await)? else {
+            return Ok(false);
+        };
         let mut leaves = blocks.into_iter().filter(|id| id.codec() == cid::RAW);
 
         // A listing can be stale, so each leaf that it omits is checked with the backend.
@@ -290,6 +263,11 @@ impl Store for BackendStore {
 
     fn get(&self, name: &str) -> Result<File> {
         self.download(name, DamagedLeaf::Fail)
+    }
+
+    fn open(&self, name: &str) -> Result<Box<dyn Object>> {
+        let root = self.required_root_of(name)?;
+        Ok(Box::new(BackendObject::open(Arc::clone(&self.backend), self.bridge.clone(), root)?))
     }
 
     fn get_damaged(&self, name: &str) -> Result<File> {

@@ -5,14 +5,16 @@
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use cairnfs_backends::{BackendError, PlainFolder};
 use cairnfs_base::runtime::Bridge;
 use tempfile::NamedTempFile;
 
-use super::object::{Store, is_stray, temporary_file};
+use super::object::{Object, Store, is_stray, temporary_file};
 use crate::backup::error::{BackupError, Message, Result};
 
 /// Bytes per download request.
@@ -27,6 +29,7 @@ const MIN_BYTES_PER_SECOND: u64 = 8 << 10;
 const BRIDGE_THREADS: usize = 2;
 
 /// A [`Store`] over the plain files at a backend's address.
+#[derive(Clone)]
 pub(super) struct CopiedStore {
     folder: Arc<dyn PlainFolder>,
     bridge: Bridge,
@@ -59,6 +62,31 @@ impl CopiedStore {
     }
 }
 
+/// A file on the server.
+struct CopiedObject {
+    store: CopiedStore,
+    name: String,
+    len: u64,
+}
+
+impl Object for CopiedObject {
+    fn len(&self) -> u64 {
+        self.len
+    }
+
+    fn read_size(&self) -> u64 {
+        READ_BYTES
+    }
+
+    fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let range = range.start..range.end.min(self.len);
+        if range.is_empty() {
+            return Ok(Bytes::new());
+        }
+        self.store.call(range.end - range.start, self.store.folder.read(&self.name, range))
+    }
+}
+
 impl Store for CopiedStore {
     fn stage(&self) -> Result<NamedTempFile> {
         temporary_file()
@@ -77,13 +105,17 @@ impl Store for CopiedStore {
         self.call(len, self.folder.write(name, data.into()))
     }
 
-    fn get(&self, name: &str) -> Result<File> {
+    fn open(&self, name: &str) -> Result<Box<dyn Object>> {
         let missing = || BackupError::Damaged("the file is missing".into());
         let len = self.call(0, self.folder.length(name))?.ok_or_else(missing)?;
+        Ok(Box::new(CopiedObject { store: self.clone(), name: name.to_owned(), len }))
+    }
+
+    fn get(&self, name: &str) -> Result<File> {
+        let object = Store::open(self, name)?;
         let mut file = temporary_file()?.into_file();
-        for start in (0..len).step_by(READ_BYTES as usize) {
-            let range = start..len.min(start + READ_BYTES);
-            file.write_all(&self.call(READ_BYTES, self.folder.read(name, range))?)?;
+        for start in (0..object.len()).step_by(READ_BYTES as usize) {
+            file.write_all(&object.read(start..start + READ_BYTES)?)?;
         }
         file.rewind()?;
         Ok(file)

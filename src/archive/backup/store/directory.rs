@@ -5,15 +5,17 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use cairnfs_base::runtime::if_exists;
 use cairnfs_base::types::printable;
 use tempfile::NamedTempFile;
 
 use super::OpenMode;
-use super::object::{Store, is_stray};
+use super::object::{Object, Store, is_stray};
 use crate::backup::error::{BackupError, Message, Result};
 
 /// The folder of objects that are still being written.
@@ -28,6 +30,30 @@ const TOLERATED_ENTRIES: [&str; 5] = [STAGING, "config", "spare", "locks", "lost
 /// A [`Store`] whose objects are the files below `root`.
 pub(super) struct DirectoryStore {
     root: PathBuf,
+}
+
+/// The file of an object.
+struct FileObject {
+    file: File,
+    len: u64,
+}
+
+impl Object for FileObject {
+    fn len(&self) -> u64 {
+        self.len
+    }
+
+    fn read_size(&self) -> u64 {
+        256 << 10
+    }
+
+    fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let mut data = vec![0; range.end.min(self.len).saturating_sub(range.start) as usize];
+        // A bad sector is damage.
+        let read = self.file.read_exact_at(&mut data, range.start);
+        read.map_err(|error| BackupError::Damaged(error.to_string()))?;
+        Ok(data.into())
+    }
 }
 
 fn sync_directory(path: &Path) -> Result<()> {
@@ -103,6 +129,12 @@ impl Store for DirectoryStore {
             ErrorKind::NotFound => BackupError::Damaged("the file is missing".into()),
             _ => BackupError::at(&path)(error),
         })
+    }
+
+    fn open(&self, name: &str) -> Result<Box<dyn Object>> {
+        let file = self.get(name)?;
+        let len = file.metadata().map_err(BackupError::at(&self.root.join(name)))?.len();
+        Ok(Box::new(FileObject { file, len }))
     }
 
     fn list(&self, folder: &str) -> Result<Vec<String>> {

@@ -7,16 +7,19 @@
 //! - `copied` accesses a directory target whose files were copied to a server.
 
 mod backend;
+mod backend_object;
 mod copied;
 mod directory;
 mod object;
+mod stream;
 
 use std::fmt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-pub(super) use self::object::Store;
+pub(super) use self::object::{Object, Store};
+pub(super) use self::stream::{ObjectStream, StreamFailure};
 use cairnfs_backends::{BackendSpec, EncryptionChoice, UrlOptions};
 use cairnfs_base::types::printable;
 
@@ -69,6 +72,17 @@ impl Location {
             _ if has_keys => Ok(EncryptionChoice::Encrypted),
             Some(false) => Ok(EncryptionChoice::Plaintext),
             _ => Ok(EncryptionChoice::Unstated),
+        }
+    }
+
+    /// Returns whether both are one target. Their credentials and other settings may differ.
+    pub fn is_same_target(&self, other: &Self) -> bool {
+        let (Self::Backend(own_url), Self::Backend(other_url)) = (self, other) else {
+            return self == other;
+        };
+        match (BackendSpec::parse(own_url, &[]), BackendSpec::parse(other_url, &[])) {
+            (Ok(own), Ok(other)) => own.is_same_backend(&other) && own.has_servers_of(&other),
+            _ => own_url == other_url,
         }
     }
 

@@ -9,7 +9,9 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write;
+use std::ops::Range;
 
+use bytes::Bytes;
 use cairnfs_backends::Condition;
 use cairnfs_base::types::error::Error;
 use tempfile::NamedTempFile;
@@ -28,6 +30,17 @@ pub(super) fn temporary_file() -> Result<NamedTempFile> {
     NamedTempFile::with_prefix("cairn-backup-").map_err(BackupError::at(&std::env::temp_dir()))
 }
 
+/// An object of which any range can be read without the rest.
+pub(crate) trait Object: Send + Sync {
+    fn len(&self) -> u64;
+
+    /// Returns the number of bytes to request at a time when the whole object is read.
+    fn read_size(&self) -> u64;
+
+    /// Reads a range, which is cut at the end of the object. Errors are as for [`Store::get`].
+    fn read(&self, range: Range<u64>) -> Result<Bytes>;
+}
+
 /// A set of immutable objects named `FOLDER/NAME`.
 pub(crate) trait Store: Send + Sync {
     /// Returns a temporary file to fill and pass to [`Store::commit`].
@@ -38,6 +51,9 @@ pub(crate) trait Store: Send + Sync {
 
     /// Opens an object. A missing one is `Damaged`; an unreachable store is another error.
     fn get(&self, name: &str) -> Result<File>;
+
+    /// Like [`Store::get`], but downloads none of the object's data yet.
+    fn open(&self, name: &str) -> Result<Box<dyn Object>>;
 
     /// Like [`Store::get`], but returns as much as there is of an object that the store knows to
     /// be damaged.

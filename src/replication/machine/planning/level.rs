@@ -53,7 +53,7 @@ impl LevelProgress {
         let mut held = record
             .map(|record| locations.held(&record.copies, policy.distinct))
             .unwrap_or_default();
-        if record.is_none()
+        if record.is_none_or(ContentRecord::is_offloaded)
             && let Some(local) = local
         {
             held.insert(locations.domain(local, policy.distinct));

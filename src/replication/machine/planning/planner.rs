@@ -192,6 +192,19 @@ impl<'c> Content<'c> {
         classified
     }
 
+    /// Returns the number of `domains`, plus one for an offloaded local replica that is needed to
+    /// reach the target. A content is not short of a replica that was given up on purpose.
+    fn with_offloaded(&self, domains: &DomainSet, moment: &Moment<'_>) -> usize {
+        let mut counted = domains.clone();
+        if self.record.is_offloaded()
+            && (1..usize::from(self.policy.target)).contains(&domains.len())
+            && let Some(local) = moment.places.local_replica()
+        {
+            counted.insert(moment.places.domain(local, self.policy.distinct));
+        }
+        counted.len()
+    }
+
     /// Returns this content's migration, if one is in progress and both backends exist.
     fn migration(&self, moment: &Moment<'_>) -> Option<Migration> {
         let locations = moment.places;
@@ -251,7 +264,8 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let record = content.record;
     let classified = content.classify(moment);
     let copies = classified.held.len();
-    let pin = judge(policy.min, policy.target, policy.max, copies);
+    let counted = content.with_offloaded(&classified.held, moment);
+    let pin = judge(policy.min, policy.target, policy.max, counted);
 
     let mut builder = PlanBuilder::new(content, moment, &classified);
     builder.restore_local();
@@ -270,7 +284,9 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
             builder.fill_off_machine();
         }
         builder.repair_damaged();
-        builder.fill_beside_local();
+        if !record.is_offloaded() {
+            builder.fill_beside_local();
+        }
     }
 
     let jobs = std::mem::take(&mut builder.jobs);
@@ -358,6 +374,11 @@ impl<'w> PlanBuilder<'w> {
     /// verified again in case it is intact after all.
     fn restore_local(&mut self) {
         let Some(local) = self.moment.places.local_replica() else { return };
+        // An offloaded content returns only if its last backend is being drained.
+        if self.content.record.is_offloaded() && !self.classified.kept.is_empty() {
+            return;
+        }
+
         let has_source = !self.classified.held.is_empty();
         if !self.holding.contains(&local)
             && (has_source || self.classified.damaged.contains(&local))
@@ -596,7 +617,7 @@ impl<'w> PlanBuilder<'w> {
     fn is_below_attainable_target(&self) -> bool {
         let policy = self.content.policy;
         let locations = self.moment.places;
-        let have = self.classified.kept_domains.len();
+        let have = self.content.with_offloaded(&self.classified.kept_domains, self.moment);
         have < usize::from(policy.target)
             && have < locations.configured(&self.classified.kept_domains, policy)
     }

@@ -1,5 +1,5 @@
-//! Edits the parts of `cairn.toml` that concern backups: the `[[schedules]]` entries,
-//! `backup.folders`, and the `[restore_points]` section that a new volume gets.
+//! Edits the parts of `cairn.toml` that concern backups: the named entries of `[[schedules]]` and
+//! `[[backup_targets]]`, `backup.folders`, and the `[restore_points]` section that a new volume gets.
 
 use std::path::Path;
 
@@ -24,7 +24,7 @@ fn has_name(table: &toml_edit::Table, name: &str) -> bool {
     table.get("name").and_then(Item::as_str) == Some(name)
 }
 
-/// Gives the schedule `name` the keys of `entry`, and appends it to `tables` if it is missing.
+/// Gives the entry `name` the keys of `entry`, and appends it to `tables` if it is missing.
 fn insert_or_update(tables: &mut ArrayOfTables, name: &str, entry: &DocumentMut) {
     if !tables.iter().any(|table| has_name(table, name)) {
         tables.push(entry.iter().map(|(key, value)| (key, value.clone())).collect());
@@ -70,10 +70,21 @@ impl Config {
         name: &str,
         spec: Option<&ScheduleSpec>,
     ) -> Result<(), ConfigError> {
-        let text = spec.map(toml::to_string).transpose().map_err(|e| invalid_config(volume, &e))?;
+        Self::set_entry(volume, SECTION, name, spec)
+    }
+
+    /// Adds or replaces the entry `name` of `[[section]]`, or removes it if `value` is `None`.
+    pub(super) fn set_entry(
+        volume: &Path,
+        section: &str,
+        name: &str,
+        value: Option<&impl serde::Serialize>,
+    ) -> Result<(), ConfigError> {
+        let text =
+            value.map(toml::to_string).transpose().map_err(|e| invalid_config(volume, &e))?;
         let entry = text.map(|text| parse_document(volume, &text)).transpose()?;
         Self::edit_checked(volume, |document| {
-            let item = document.remove(SECTION).unwrap_or_else(|| ArrayOfTables::new().into());
+            let item = document.remove(section).unwrap_or_else(|| ArrayOfTables::new().into());
             let mut tables = match item.into_array_of_tables() {
                 Ok(tables) => tables,
                 // `schedules = []` is another way to write that there are none.
@@ -81,7 +92,10 @@ impl Config {
                     ArrayOfTables::new()
                 }
                 Err(_) => {
-                    return Err(invalid_config(volume, &"start each entry with [[schedules]]"));
+                    return Err(invalid_config(
+                        volume,
+                        &format!("start each entry with [[{section}]]"),
+                    ));
                 }
             };
 
@@ -92,7 +106,7 @@ impl Config {
             }
 
             if !tables.is_empty() {
-                document[SECTION] = Item::ArrayOfTables(tables);
+                document[section] = Item::ArrayOfTables(tables);
             }
             Ok(())
         })

@@ -39,6 +39,9 @@ pub struct CreateBackup {
     /// Whether the target was named with `encrypt=0`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_plaintext: bool,
+    /// Fail instead of starting a new target, if the volume has made backups to this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_exist: bool,
 }
 
 impl Request for CreateBackup {
@@ -108,7 +111,18 @@ pub struct AddBackupFolder {
     pub must_exist: bool,
 }
 
-request!(AddBackupFolder, "backup_add_folder", ());
+request!(AddBackupFolder, "backup_add_folder", AddedFolder);
+
+/// The response to [`AddBackupFolder`]. As a request, it undoes the addition.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddedFolder {
+    pub path: String,
+    /// Whether the directory was created. It is then removed again if it is still empty.
+    pub is_created: bool,
+}
+
+request!(AddedFolder, "backup_withdraw_folder", ());
 
 /// Describes a target without its keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -121,6 +135,7 @@ request!(DescribeTarget, "backup_describe", TargetDescription);
 
 /// The response to [`DescribeTarget`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct TargetDescription {
     /// Its path, or its URL without secrets.
     pub location: String,
@@ -128,6 +143,12 @@ pub struct TargetDescription {
     pub encryption: Option<Encryption>,
     /// Whether it needs a key for reading that no schedule supplies.
     pub needs_key: bool,
+    /// Whether the volume has made backups to it that are not there now, as on an unplugged disk.
+    #[serde(default)]
+    pub is_missing: bool,
+    /// Whether the volume knows the public keys that it is encrypted to.
+    #[serde(default)]
+    pub has_recipients: bool,
     pub is_on_volume_disk: bool,
     /// If the directory is not itself a target, the targets directly inside it.
     pub nested: Vec<String>,
@@ -196,7 +217,7 @@ pub struct VerifyBackups {
 
 request!(VerifyBackups, "backup_verify", Verified);
 
-/// Restores a backup into a temporary directory and checks it.
+/// Reads every file of a backup as a restore would, and checks it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DrillBackup {
@@ -330,6 +351,24 @@ pub struct BackupRecord {
     pub problems: u64,
 }
 
+/// What this machine knows about the volume's backups in one target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = BackupTargetStatus)]
+pub struct TargetStatus {
+    /// The name that `--to` and `--from` accept.
+    pub name: String,
+    /// Its path, or its URL without settings.
+    pub target: String,
+    /// The newest backup that is complete, and not known to be damaged.
+    pub last_good_backup: Option<BackupRecord>,
+    /// When the last verification ended (RFC 3339), whatever it found.
+    pub last_verification: Option<String>,
+    /// When the last drill ended (RFC 3339), whatever it found.
+    pub last_drill: Option<String>,
+    /// The IDs of the backups that are known to be damaged.
+    pub damaged_backups: Vec<String>,
+}
+
 impl BackupRecord {
     /// Describes the drill that has just restored the last of `manifests`.
     ///
@@ -338,11 +377,12 @@ impl BackupRecord {
     pub fn of_drill(manifests: &[Manifest], target: &Location, report: &Restored) -> Self {
         let latest = manifests.last();
         let volume = latest.map(|manifest| &manifest.volume);
-        let paths: Vec<&str> = manifests
+        let mut paths: Vec<&str> = manifests
             .iter()
             .filter(|manifest| Some(&manifest.volume) == volume)
-            .map(|manifest| manifest.path.as_str())
+            .map(Manifest::shown_path)
             .collect();
+        paths.dedup();
 
         Self {
             time: rfc3339(SystemClock.now()),

@@ -16,8 +16,10 @@
 //! A content's row in the metadata counts the files that refer to it, and lists its replicas.
 //!
 //! `versions` selects the unreferenced contents that stay because a restore point needs them. The
-//! row of a content stays for as long as any backend must keep it.
+//! row of a content stays for as long as any backend must keep it. If the disk is short of space,
+//! the contents that only snapshots refer to are first *offloaded*, and are then not marked.
 
+mod history;
 mod versions;
 
 use std::collections::HashSet;
@@ -33,11 +35,14 @@ use cairnfs_base::types::{BackendId, ByteSize, Cid, Timestamp, counted};
 use cairnfs_metadata::{ContentRecord, EventKind, MetadataError, Namespace, Note};
 use cairnfs_replication::machine::apart;
 use cairnfs_replication::{
-    Checkpointer, Events, Evictor, Mark, Replicator, Retention, SoleCopies, staged_files,
+    Checkpointer, Events, Evictor, Mark, Offloaded, Replicator, Retention, SoleCopies,
+    offload_history, staged_files,
 };
 use cairnfs_store::{CollectReport, LocalStore, MarkSet, StoreError, StoreUsage};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
+pub use self::history::HistoryMeter;
+use self::history::{AlarmLimits, missing_bytes};
 use self::versions::{Attempt, Selection, Selector, Space};
 use super::overdue;
 use crate::config::{ReplicationConfig, RuntimeSettings};
@@ -101,6 +106,26 @@ pub struct Collector {
     trigger_bytes: u64,
     runtime_settings: Arc<RwLock<RuntimeSettings>>,
     sole_copies: SoleCopies,
+    history: Arc<HistoryMeter>,
+    full_percent: u64,
+    /// When the present shortage of space was first seen.
+    short_since: Mutex<Option<Timestamp>>,
+}
+
+/// Makes the writers of a store wait for a collector for as long as that runs.
+struct DemandRegistration(Arc<LocalStore>);
+
+impl DemandRegistration {
+    fn new(store: &Arc<LocalStore>) -> Self {
+        store.space_demand.add_collector();
+        Self(Arc::clone(store))
+    }
+}
+
+impl Drop for DemandRegistration {
+    fn drop(&mut self) {
+        self.0.space_demand.remove_collector();
+    }
 }
 
 /// The state from which the collector's thread decides when the next pass is due.
@@ -179,6 +204,9 @@ impl Collector {
             trigger_bytes: u64::from(config.collect_bytes).max(1),
             runtime_settings: Arc::clone(&volume.runtime_settings),
             sole_copies: SoleCopies::new(&volume.replicator),
+            history: Arc::clone(&volume.history_meter),
+            full_percent: volume.config.events.full_percent,
+            short_since: Mutex::default(),
         }
     }
 
@@ -201,14 +229,16 @@ impl Collector {
             repeat_when_stuck: MIN_INTERVAL_WHEN_FULL,
         };
 
+        let registration = DemandRegistration::new(&self.store);
         Worker::new("cairn-collect").every(schedule, move || {
-            self.collect_if_due(&mut pacing);
+            let is_urgent = registration.0.space_demand.has_waiting_writer();
+            self.collect_if_due(&mut pacing, is_urgent);
             Next::Continue
         })
     }
 
-    /// Runs a pass if one is due, and updates the intervals for the next.
-    fn collect_if_due(&self, pacing: &mut Pacing) {
+    /// Runs a pass if one is due or a writer waits for it, and updates the intervals for the next.
+    fn collect_if_due(&self, pacing: &mut Pacing, is_urgent: bool) {
         // Garbage is content that no file references any more, and retired staging files.
         let released_bytes = self.namespace.released_bytes() + self.store.aside_bytes();
         let garbage_bytes = released_bytes - pacing.released_bytes;
@@ -219,7 +249,7 @@ impl Collector {
         if !is_stuck {
             pacing.repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
         }
-        if !self.is_due(pacing, garbage_bytes, is_unchanged, is_stuck) {
+        if !is_urgent && !self.is_due(pacing, garbage_bytes, is_unchanged, is_stuck) {
             return;
         }
 
@@ -232,8 +262,18 @@ impl Collector {
             MIN_INTERVAL_WHEN_FULL
         };
 
-        match self.collect() {
+        let collected = self.collect();
+        if is_urgent {
+            let has_progress = |report: &CollectReport| report.bytes_freed > 0 || report.more;
+            let report = collected.as_ref().ok().and_then(Option::as_ref);
+            self.store.space_demand.finish_pass(report.is_some_and(has_progress));
+        }
+
+        match collected {
             Ok(Some(report)) => {
+                if let Err(error) = self.history.refresh() {
+                    tracing::warn!(%error, "cannot measure the space that history takes");
+                }
                 self.report_pass(&report);
                 pacing.released_bytes = released_bytes;
                 pacing.has_more_work = report.more;
@@ -351,7 +391,12 @@ impl Collector {
     /// If the disk is too full to keep the sole copies, this tries to upload them, and then runs a
     /// second pass, which may drop them.
     pub fn collect(&self) -> Result<Option<CollectReport>> {
-        let Some(first) = self.run_pass(Attempt::First)? else { return Ok(None) };
+        let offloaded = self.offload_if_short().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot make history give way to new files");
+            Offloaded::default()
+        });
+        let Some(mut first) = self.run_pass(Attempt::First)? else { return Ok(None) };
+        first.report.more |= offloaded.is_pending;
         if !first.needs_second_pass {
             return Ok(Some(first.report));
         }
@@ -361,6 +406,49 @@ impl Collector {
             Some(second) => first.report.followed_by(second.report),
             None => CollectReport { more: true, ..first.report },
         }))
+    }
+
+    /// Returns when the present shortage of space began. One that lasts begins again each day.
+    fn shortage_start(&self) -> Timestamp {
+        let now = self.clock.now();
+        let mut since = self.short_since.lock();
+        since.take_if(|since| *since > now || apart(*since, now) > Duration::from_hours(24));
+        *since.get_or_insert(now)
+    }
+
+    /// Offloads the contents that only snapshots need, if the disk is short of space. A cache evicts
+    /// them instead.
+    fn offload_if_short(&self) -> Result<Offloaded> {
+        let usage = self.store.usage().map_err(failed)?;
+        let ByteSize(used_bytes) = self.runtime_settings.read().capacity.local_alarm_bytes;
+        let limits = AlarmLimits { full_percent: self.full_percent, used_bytes };
+        let margin_bytes = low_space_bytes(&usage);
+        let for_writer =
+            if self.store.space_demand.has_waiting_writer() { margin_bytes } else { 0 };
+        let wanted_bytes = missing_bytes(&usage, &limits, margin_bytes).max(for_writer);
+        if wanted_bytes == 0 || self.store.budget().is_some() {
+            *self.short_since.lock() = None;
+            return Ok(Offloaded::default());
+        }
+        let short_since = self.shortage_start();
+
+        let _reclaiming = self.namespace.engine().reclaiming();
+        let is_candidate = |record: &ContentRecord| record.is_pin() && !record.is_offloaded();
+        let found = self.namespace.history_only.search(u64::MAX, &is_candidate).map_err(failed)?;
+        let offloaded = offload_history(
+            &self.replicator,
+            &self.evictor,
+            found.contents,
+            wanted_bytes,
+            short_since,
+        )
+        .map_err(failed)?;
+        if offloaded.bytes > 0 {
+            let size = ByteSize(offloaded.bytes);
+            let detail = format!("{size} that only snapshots need are now on the backends alone");
+            self.events.emit_at(EventKind::BlockCollected, &BackendId::local(), "history", &detail);
+        }
+        Ok(offloaded)
     }
 
     /// Runs the four steps of a pass. Returns `None` under the same conditions as
@@ -457,7 +545,9 @@ impl Collector {
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
             if record.refs > 0 {
-                outcome = self.mark_content(&mut mark, root, Some(record));
+                if !(record.is_offloaded() && record.is_elsewhere()) {
+                    outcome = self.mark_content(&mut mark, root, Some(record));
+                }
             } else if let Some(candidates) = &mut droppable
                 && self.is_local(root, record)
             {

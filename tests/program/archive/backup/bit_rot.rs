@@ -77,7 +77,7 @@ fn next_backup_repairs_what_a_restore_found() {
     copies.iter().for_each(|path| flip(path, 60, 0));
     let part = site.objects("parts", "data").remove(0);
     fs::write(&part, &fs::read(&part).unwrap()[..200_000]).unwrap();
-    site.restore("partial", &[]).fails(6, &["everything else"]);
+    site.restore("partial", &[]).fails(6, &["all other paths are whole"]);
 
     site.create(&[]);
     assert!(copies.map(|path| fs::read(path).unwrap()) == sound);

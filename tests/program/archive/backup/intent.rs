@@ -126,7 +126,7 @@ fn drill_covers_each_directory_and_status_shows_it() {
     site.write("sub/file", &[2; 10]);
     site.create(&[]);
     site.backup(&["create", &site.mount.text("tree/sub"), "--to", &site.target]).ok();
-    let status = || world.cairn(&["status", &site.mount.text("")]).ok().stdout;
+    let status = || world.cairn(&["status", "--verbose", &site.mount.text("")]).ok().stdout;
     assert!(
         status().contains("/tree/sub to ") && status().contains("last drill  none"),
         "{}",

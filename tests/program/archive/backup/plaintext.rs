@@ -125,6 +125,8 @@ fn new_target_of_an_encrypted_volume_needs_a_key_or_encrypt_0() {
 
     let recipient = world.make_identity("backup.key");
     back_up(&volume, "encrypted", &["--encrypt-to", &recipient]).ok();
+    assert!(back_up(&volume, "encrypted", &[]).ok().stdout.contains(", encrypted."));
+    volume.cairn(&["backup", "verify", "--dismiss"]).ok();
     back_up(&volume, "encrypted", &[]).fails(2, &["is encrypted to"]);
 
     schedule(&volume, &format!("{path}?encrypt=0")).ok();

@@ -49,6 +49,7 @@ fn public_key_alone_makes_incremental_backups() {
     let cid = first["cid"].as_str().unwrap();
     world.run("grep", &["-rqa", "-e", "secret-", "-e", cid, "-e", &public, "target"]).fails(1, &[]);
 
+    site.run(&["verify", "--dismiss"]).ok();
     site.try_create(&[]).fails(2, &["--encrypt-to"]);
     site.try_create(&["--encrypt-to", &other]).fails(2, &["other age keys"]);
     let private = fs::read_to_string(world.path("key")).unwrap().lines().last().unwrap().to_owned();
@@ -77,6 +78,7 @@ fn passphrase_protects_a_target() {
     site.write("file", b"content");
     site.try_create(&["--passphrase-file", "empty"]).fails(2, &["is empty"]);
     site.create(&["--passphrase-file", "right", "--compress", "gzip"]);
+    site.run(&["verify", "--dismiss"]).ok();
     site.try_create(&[]).fails(2, &["encrypted with a passphrase"]);
     site.run(&["ls", "--passphrase-file", "wrong"]).fails(2, &["passphrase is wrong"]);
     fs::write(world.path("right"), "two words").unwrap();

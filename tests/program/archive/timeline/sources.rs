@@ -113,12 +113,11 @@ fn locked_target_is_named_with_the_option_that_opens_it() {
     history.back_up(&["--passphrase-file", &key]);
     fs::remove_file(history.mount.path("secret")).unwrap();
     history.empty_trash();
+    let moved = world.text("moved");
+    fs::rename(&key, &moved).unwrap();
 
-    history
-        .volume
-        .cairn(&["restore", "secret"])
-        .fails(DAMAGED, &["is locked", "--passphrase-file"]);
-    history.volume.cairn(&["restore", "secret", "--passphrase-file", &key]).ok();
+    history.volume.cairn(&["restore", "secret"]).fails(DAMAGED, &["--passphrase-file"]);
+    history.volume.cairn(&["restore", "secret", "--passphrase-file", &moved]).ok();
     assert_eq!(history.read("secret"), "text");
 }
 

@@ -10,7 +10,8 @@ use cairnfs_archive::backup::create::Options;
 use cairnfs_archive::backup::repository::Encryption;
 use cairnfs_base::types::input::path::parse_path;
 use cairnfs_volume::protocol::operations::backup::{
-    AddBackupFolder, DescribeTarget, ExportBackup, TargetDescription, TargetName, TypedKey,
+    AddBackupFolder, AddedFolder, DescribeTarget, ExportBackup, TargetDescription, TargetName,
+    TypedKey,
 };
 use cairnfs_volume::protocol::operations::files::ListFiles;
 use cairnfs_volume::protocol::operations::schedule::ListSchedules;
@@ -39,9 +40,12 @@ const PASSPHRASE: Input = Input::new(
 );
 const REPEATED_PASSPHRASE: Input =
     Input::new("repeated", "Passphrase again", "Only for the first backup in a folder.");
-const RECIPIENT: Input =
-    Input::new("recipient", "Public key", "From `age-keygen`. A restore needs its private key.")
-        .example("age1…");
+const RECIPIENT: Input = Input::new(
+    "recipient",
+    "Public key",
+    "From `age-keygen`; only for the first backup to a folder. A restore needs its private key.",
+)
+.example("age1…");
 const ENCRYPTION_CHOICES: [(&str, &str); 3] = [
     ("passphrase", "With a passphrase"),
     ("recipient", "With an age public key"),
@@ -80,6 +84,19 @@ pub(super) struct AdmittedFolder {
     /// The parsed form of the path that the user typed.
     pub path: String,
     description: TargetDescription,
+    /// Set if it has just become a backup folder.
+    added: Option<AddedFolder>,
+}
+
+impl AdmittedFolder {
+    /// Undoes the admission, for a form that is rejected after all.
+    pub async fn withdraw(self, view: &View) {
+        if let Some(added) = self.added
+            && let Err(problem) = view.call(added).await
+        {
+            tracing::warn!(error = problem.detail, "cannot withdraw a backup folder");
+        }
+    }
 }
 
 /// The paths that [`admit_folder`] accepts as a new backup folder.
@@ -105,10 +122,10 @@ pub(super) async fn admit_folder(
     match view.call(request.clone()).await {
         Err(problem) if problem.code == ProblemCode::Forbidden && is_owner(view) => {
             let must_exist = matches!(admit, Admit::ExistingTarget);
-            view.call(AddBackupFolder { path: path.clone(), must_exist }).await?;
-            Ok(AdmittedFolder { path, description: view.call(request).await? })
+            let added = Some(view.call(AddBackupFolder { path: path.clone(), must_exist }).await?);
+            Ok(AdmittedFolder { path, description: view.call(request).await?, added })
         }
-        description => Ok(AdmittedFolder { path, description: description? }),
+        description => Ok(AdmittedFolder { path, description: description?, added: None }),
     }
 }
 
@@ -172,10 +189,12 @@ pub(super) fn parse_recipient(fields: &mut Fields, name: &str) -> String {
     text
 }
 
-/// Returns the key that the form gives, or `None` for a backup without encryption.
+/// Returns the key that the form gives, or `None` if it gives none.
 fn parse_key(fields: &mut Fields) -> Option<TypedKey> {
     match fields.value("encryption") {
         "none" => None,
+        // The volume may remember the key.
+        "recipient" if fields.non_empty("recipient").is_none() => None,
         "recipient" => Some(TypedKey::Recipient(parse_recipient(fields, "recipient"))),
         _ => {
             if fields.non_empty("passphrase").is_none() {
@@ -226,13 +245,20 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
     };
     check_encryption(fields, folder.description.encryption.as_ref(), key.as_ref());
 
+    if fields.value("encryption") == "recipient"
+        && key.is_none()
+        && !folder.description.has_recipients
+    {
+        fields.reject("recipient", "enter an age public key, which starts with `age1`");
+    }
+    if !fields.is_valid() {
+        folder.withdraw(view).await;
+        return None;
+    }
+
     let mut target = TargetName::Path(folder.path);
     if let Some(key) = key {
         target = TargetName::WithKey(Box::new(target), key);
-    }
-
-    if !fields.is_valid() {
-        return None;
     }
     Some(ExportBackup { target, path, backend: None, options: Options::default() })
 }
@@ -245,8 +271,9 @@ pub(crate) async fn create(view: View, mut fields: Fields) -> FormResult {
     };
     let back = format!("/backups?{}", target_query(&request.target));
 
-    // A target without a key means that the user has chosen "None".
-    if let TargetName::Path(path) = &mut request.target {
+    if let TargetName::Path(path) = &mut request.target
+        && fields.value("encryption") == "none"
+    {
         path.push_str("?encrypt=0");
     }
     view.change(Action::CreateBackup, request, &back).await

@@ -13,7 +13,7 @@ use cairnfs_volume::protocol::operations::schedule::{
 };
 use maud::{Markup, html};
 
-use super::create::{Admit, admit_folder, is_owner, parse_recipient};
+use super::create::{Admit, AdmittedFolder, admit_folder, is_owner, parse_recipient};
 use super::unlock::{Target, folder_links, target_url};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
@@ -330,17 +330,17 @@ async fn admit_target(
     view: &View,
     spec: &ScheduleSpec,
     fields: &mut Fields,
-) -> Result<(), Problem> {
+) -> Result<Option<AdmittedFolder>, Problem> {
     let existing = view.call(ListSchedules {}).await?.schedules;
-    if let Some(target) = spec.target.as_ref().filter(|target| target.starts_with('/'))
-        && spec.task == ScheduleTask::Backup
-        && existing.iter().all(|other| other.schedule.location() != spec.location())
-        && let Err(problem) =
-            admit_folder(view, ScheduleSpec::split_settings(target).0, Admit::AnyFolder).await
-    {
-        fields.reject("target", problem.detail);
-    }
-    Ok(())
+    let is_new = existing.iter().all(|other| other.schedule.location() != spec.location());
+    let directory = spec.target.as_ref().filter(|target| target.starts_with('/'));
+    let Some(target) = directory.filter(|_| spec.task == ScheduleTask::Backup && is_new) else {
+        return Ok(None);
+    };
+
+    let admitted =
+        admit_folder(view, ScheduleSpec::split_settings(target).0, Admit::AnyFolder).await;
+    Ok(admitted.map_err(|problem| fields.reject("target", problem.detail)).ok())
 }
 
 /// Handles `POST /backups`.
@@ -372,8 +372,9 @@ async fn open_folder(view: &View, mut fields: Fields) -> FormResult {
 async fn add(view: &View, mut fields: Fields) -> FormResult {
     view.caller.need(Action::SetSchedule.role())?;
     let schedule = parse_form(&mut fields);
+    let mut admitted = None;
     if fields.is_valid() && is_owner(view) {
-        admit_target(view, &schedule, &mut fields).await?;
+        admitted = admit_target(view, &schedule, &mut fields).await?;
     }
 
     if fields.is_valid() {
@@ -382,6 +383,9 @@ async fn add(view: &View, mut fields: Fields) -> FormResult {
             return Ok(View::redirect("/backups", &[job]));
         };
         reject_field(&mut fields, problem);
+    }
+    if let Some(folder) = admitted {
+        folder.withdraw(view).await;
     }
 
     Ok(rejected(page(view, &fields, &html! {}).await?))

@@ -6,6 +6,7 @@
 
 use cairnfs_archive::backup::browse::ListedBackup;
 use cairnfs_archive::backup::create::Options;
+use cairnfs_archive::backup::manifest::Excludes;
 use cairnfs_archive::backup::repository::Encryption;
 use cairnfs_base::types::{grouped, path_in_url, printable_path};
 use cairnfs_volume::protocol::operations::backup::{
@@ -113,6 +114,8 @@ async fn list_page(view: &View, resolved: &Target) -> Page {
         }
         @if !description.nested.is_empty() {
             (folder_links(&description.nested))
+        } @else if description.is_missing {
+            p.notice.warn { "The backups that were made here are not there now. Connect their disk." }
         } @else if backups.is_empty() {
             p.empty { "No backups yet." }
         } @else {
@@ -137,7 +140,10 @@ fn row(view: &View, target: &TargetName, backup: &ListedBackup) -> Markup {
                 }
             }
             (cell("Folder", html! {
-                (backup.path.as_deref().unwrap_or("–"))
+                (backup.folder.as_deref().or(backup.path.as_deref()).unwrap_or("–"))
+                @if let Some(list) = backup.excludes.as_ref().and_then(Excludes::describe) {
+                    small.quiet { "Excludes " (list) }
+                }
                 @if let Some(id) = &backup.backend { small.quiet { "Files on " (id) } }
             }))
             (number("Files", backup.files.map_or_else(|| "–".into(), grouped)))
@@ -152,6 +158,8 @@ fn state_badges(backup: &ListedBackup) -> Markup {
     html! {
         @if let Some(reason) = &backup.damage {
             (badge("bad", "damaged")) " " (detail(reason))
+        } @else if backup.has_damaged_files {
+            (badge("bad", "damaged"))
         } @else if backup.unreadable_files > Some(0) {
             (badge("warn", "incomplete"))
         } @else {

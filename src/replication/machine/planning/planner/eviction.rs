@@ -1,4 +1,5 @@
-//! Decides whether the local cache may drop the blocks of a content.
+//! Decides whether the local store may drop the blocks of a content: a cache to evict it, and a
+//! replica to offload it.
 //!
 //! The cache may hold the only intact data, so eviction needs replicas in enough failure domains
 //! that are readable and recently verified. A content that does not meet this is called *dirty*.
@@ -14,15 +15,30 @@ impl Content<'_> {
     /// all will confirm.
     #[must_use]
     pub fn may_evict(&self, confirmed: Option<&[BackendId]>, moment: &Moment<'_>) -> bool {
-        let classified = self.classify(moment);
+        moment.places.is_local_cache() && self.is_safe_on_backends(confirmed, moment)
+    }
+
+    /// Like [`Self::classify`], without the local replica.
+    fn classify_backends(&self, moment: &Moment<'_>) -> ClassifiedCopies<'_> {
+        let mut classified = self.classify(moment);
+        classified.kept.retain(|kept| !kept.copy.backend.is_local());
+        classified
+    }
+
+    /// Like [`Self::may_evict`], whatever the role of the local store.
+    pub(crate) fn is_safe_on_backends(
+        &self,
+        confirmed: Option<&[BackendId]>,
+        moment: &Moment<'_>,
+    ) -> bool {
+        let classified = self.classify_backends(moment);
         let is_unconfirmed = |index: &usize| {
             let id = &moment.places.all[*index].id;
             confirmed.is_some_and(|confirmed| !confirmed.contains(id))
         };
         let ignored: Vec<usize> = (0..moment.places.all.len()).filter(is_unconfirmed).collect();
         let verified = self.verified_domains(&classified, &ignored, moment).len();
-        moment.places.is_local_cache()
-            && verified >= self.replicas_required_to_evict(&classified, moment.places)
+        verified >= self.replicas_required_to_evict(&classified, moment.places)
     }
 
     /// Returns the reason why this content cannot be evicted, if any.
@@ -40,7 +56,7 @@ impl Content<'_> {
     /// first.
     #[must_use]
     pub fn backends_to_verify_for_eviction(&self, moment: &Moment<'_>) -> Vec<BackendId> {
-        let classified = self.classify(moment);
+        let classified = self.classify_backends(moment);
         let required = self.replicas_required_to_evict(&classified, moment.places);
         let mut covered = self.verified_domains(&classified, &[], moment);
         let all = &moment.places.all;
@@ -102,6 +118,8 @@ impl Content<'_> {
         }
 
         let wanted = usize::from(self.policy.target).min(attached.len());
-        wanted.max(usize::from(self.policy.min)).max(1)
+        // The minimum of a volume with a local replica counts that one too.
+        let local_replicas = usize::from(!locations.is_local_cache());
+        wanted.max(usize::from(self.policy.min).saturating_sub(local_replicas)).max(1)
     }
 }

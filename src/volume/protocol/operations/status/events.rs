@@ -124,6 +124,25 @@ pub struct Event {
     pub detail: String,
 }
 
+/// Tests a hook, and adds it to `cairn.toml` and to the running volume if it works.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddHook {
+    pub hook: crate::config::HookConfig,
+}
+
+request!(AddHook, "hooks_add", HookTest, read_only);
+
+/// Removes a hook, and returns its name.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveHook {
+    /// Its position in `cairn.toml`, counted from 1.
+    pub number: usize,
+}
+
+request!(RemoveHook, "hooks_remove", String, read_only);
+
 /// The response to [`TestHooks`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HookTests {

@@ -81,3 +81,21 @@ pub struct MetricsText {
     /// All metrics in the Prometheus text format.
     pub text: String,
 }
+
+/// The space of the file versions that only snapshots and restore points have.
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct HistorySpace {
+    /// Their size by the id of each backend that has some, and by `local`.
+    pub bytes: std::collections::BTreeMap<String, u64>,
+    /// The sets of snapshots whose removal would free the most per snapshot, the best first.
+    pub savings: Vec<SnapshotSaving>,
+    /// False if there are so many versions that the sizes are lower bounds.
+    pub is_complete: bool,
+}
+
+/// The file data that only these snapshots keep.
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct SnapshotSaving {
+    pub snapshots: Vec<String>,
+    pub bytes: u64,
+}

@@ -7,11 +7,12 @@ use cairnfs_replication::BackendState;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::history::HistorySpace;
 use super::report::{
     Alarm, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts, QueueCounts, VolumeState,
 };
 use super::safety::Safety;
-use crate::protocol::operations::backup::BackupRecord;
+use crate::protocol::operations::backup::{BackupRecord, TargetStatus};
 
 /// The volume's status.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -63,6 +64,12 @@ pub struct VolumeStatus {
     /// The last drill of a backup of the volume on this machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_drill: Option<BackupRecord>,
+    /// The volume's backup targets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backup_targets: Vec<TargetStatus>,
+    /// The space that history takes. Absent until a large history has been measured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<HistorySpace>,
 }
 
 impl VolumeStatus {
