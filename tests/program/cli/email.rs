@@ -204,3 +204,23 @@ fn alarm_arrives_with_paths_that_add_no_header() {
     mount.umount().ok();
     assert!(!fs::read_to_string(volume.dir.join("daemon.log")).unwrap().contains(PASSWORD));
 }
+
+#[test]
+fn mailbox_is_added_by_a_command() {
+    let world = World::new();
+    let server = SmtpServer::start(&world);
+    let volume = world.volume(&[], "min=1,target=1");
+    let value = |setting: &str| setting.split('\'').nth(1).unwrap().to_owned();
+    let add = format!(
+        "hooks add --email a@example.org --smtp {} --ca {} --user cairn --password",
+        value(&server.starttls),
+        value(&server.ca)
+    );
+    let add = |password: &str| volume.cairn(&add.split(' ').chain([password]).collect::<Vec<_>>());
+
+    assert!(!add(PASSWORD).fails(2, &["file:"]).stderr.contains(PASSWORD));
+    add(&format!("file:{}", world.text("password"))).ok();
+    assert_eq!(server.messages().len(), 1);
+    volume.cairn(&["hooks", "test"]).ok();
+    assert_eq!(server.messages().len(), 2);
+}

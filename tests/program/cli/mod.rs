@@ -6,6 +6,7 @@ mod doctor;
 mod email;
 mod events;
 mod first_steps;
+mod hooks;
 mod replication_verbs;
 mod snapshots;
 mod status;

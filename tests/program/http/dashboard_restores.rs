@@ -358,3 +358,49 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
         "These backups are encrypted",
     );
 }
+
+#[test]
+fn backup_pages_show_damage_and_absence_and_keep_no_rejected_folder() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let owner = owner(&site, &volume);
+    fs::write(site.mount.path("letter"), "dear").unwrap();
+
+    let rejected = format!("encryption=recipient&recipient=typo&folder={}", world.text("rejected"));
+    assert_marked(&owner.post("/backups/new", &rejected), "recipient", "");
+    assert!(!world.path("rejected").exists() && !owner.page("/backups").contains("rejected"));
+
+    let folder = world.text("usb");
+    let page = || owner.page(&format!("/backups/target?folder={folder}"));
+    owner.after("/backups/new", &format!("encryption=none&folder={folder}"));
+    world.run_ok("sh", &["-c", "for part in usb/parts/*-data.*; do echo rot >$part; done"]);
+    let verified = owner.after("/backups/target", &format!("do=verify&folder={folder}"));
+    assert_has(&verified, "Damage found in 1 of 1");
+    assert_has(&page(), ">damaged<");
+
+    fs::rename(&folder, world.path("unplugged")).unwrap();
+    fs::create_dir(&folder).unwrap();
+    assert_has(&page(), "Connect their disk");
+    assert!(!page().contains("No backups yet"));
+}
+
+#[test]
+fn forms_use_the_remembered_key_or_refuse_a_schedule() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let owner = owner(&site, &volume);
+    let schedule = |folder: &str| format!("do=add&name=n&task=backup&every=1d&target={folder}");
+
+    let locked = world.text("locked");
+    let form = format!("folder={locked}&encryption=passphrase&passphrase=herons&repeated=herons");
+    owner.after("/backups/new", &form);
+    assert_marked(&owner.post("/backups", &schedule(&locked)), "target", &locked);
+
+    let folder = world.text("usb");
+    let form = format!("folder={folder}&encryption=recipient&recipient=");
+    owner.after("/backups/new", &format!("{form}{}", world.make_identity("key")));
+    assert_has(&owner.after("/backups/new", &form), ", encrypted.");
+    assert!(!owner.after("/backups", &schedule(&folder)).contains(">not encrypted<"));
+}

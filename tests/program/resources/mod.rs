@@ -2,6 +2,7 @@
 
 mod descriptors;
 pub(crate) mod full_disk;
+mod history;
 mod idle;
 mod memory;
 mod quota;

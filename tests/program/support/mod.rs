@@ -14,6 +14,7 @@ mod oracle;
 mod port;
 mod process;
 mod proxy;
+mod receiver;
 mod requirements;
 mod run;
 mod servers;
@@ -36,6 +37,7 @@ pub use self::oracle::{Ack, Stop, Writer};
 pub use self::port::free_port;
 pub use self::process::Process;
 pub use self::proxy::{Proxy, open_with_retries};
+pub use self::receiver::Receiver;
 pub use self::requirements::{
     cannot_run, faketime_library, installed, is_on_path, require_fuse, require_programs,
 };

@@ -8,8 +8,46 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{
-    Entry, PATIENCE, S3Server, Sshd, World, detach, difference, run, snapshot, wait_until,
+    Entry, PATIENCE, Receiver, S3Server, Sshd, World, detach, difference, run, snapshot, wait_until,
 };
+
+pub(super) const SERVER_GUIDE: &str = include_str!("../../../src/docs/guide/server.md");
+pub(super) const SERVER_BUCKET: &str =
+    "s3://my-bucket/data?region=eu-central-1&auth=file:/etc/cairn/s3.keys";
+
+/// Returns the `tested` blocks of a page, with the test's addresses in the place of the examples.
+pub(super) fn tested_blocks(
+    world: &World,
+    page: &str,
+    addresses: &[(&str, String)],
+) -> VecDeque<String> {
+    let mut page = page.replace("cairn adopt ", "cairn adopt --yes ");
+    // All of a test's directories are on one disk, so each needs a named failure domain.
+    for disk in ["usb", "disk-b", "disk-c", "disk-d"] {
+        world.make_dir(&format!("mnt/{disk}"));
+        page = page.replace(&format!("?id={disk}"), &format!("?domain={disk}&id={disk}"));
+    }
+
+    for top in ["mnt", "srv"] {
+        page = page.replace(&format!("/{top}/"), &format!("\0{top}/"));
+    }
+
+    page = page.replace(" /etc/cairn/", " \0etc/cairn/").replace('\0', &world.text(""));
+    for (example, actual) in addresses {
+        page = page.replace(example, actual);
+    }
+
+    let blocks: VecDeque<String> = page
+        .split("<!-- tested -->\n```sh\n")
+        .skip(1)
+        .map(|rest| rest.split_once("```").unwrap().0.to_owned())
+        .collect();
+    for line in blocks.iter().flat_map(|block| block.lines()) {
+        let is_local = line.contains("127.0.0.1") || line.contains("file://");
+        assert!(!line.contains("://") || is_local, "not replaced: {line}");
+    }
+    blocks
+}
 
 /// The `tested` blocks of a guide that have yet to run, and the folder that they protect.
 struct Guide<'w> {
@@ -19,7 +57,7 @@ struct Guide<'w> {
 }
 
 impl<'w> Guide<'w> {
-    /// Fills `folder` with files, and replaces the page's example addresses by those of the test.
+    /// Fills `folder` with files.
     fn new(
         world: &'w World,
         page: &str,
@@ -27,31 +65,7 @@ impl<'w> Guide<'w> {
         addresses: &[(&str, String)],
     ) -> Self {
         world.make_sample_tree(&world.path(folder).join("holiday"));
-        let mut page = page.replace("cairn adopt ", "cairn adopt --yes ");
-        // All of a test's directories are on one disk, so each needs a named failure domain.
-        for disk in ["usb", "disk-b", "disk-c", "disk-d"] {
-            world.make_dir(&format!("mnt/{disk}"));
-            page = page.replace(&format!("?id={disk}"), &format!("?domain={disk}&id={disk}"));
-        }
-
-        for top in ["mnt", "srv"] {
-            page = page.replace(&format!("/{top}/"), &format!("\0{top}/"));
-        }
-
-        page = page.replace('\0', &world.text(""));
-        for (example, actual) in addresses {
-            page = page.replace(example, actual);
-        }
-
-        let blocks: VecDeque<String> = page
-            .split("<!-- tested -->\n```sh\n")
-            .skip(1)
-            .map(|rest| rest.split_once("```").unwrap().0.to_owned())
-            .collect();
-        for line in blocks.iter().flat_map(|block| block.lines()) {
-            assert!(!line.contains("://") || line.contains("127.0.0.1"), "not replaced: {line}");
-        }
-        Self { world, blocks, folder }
+        Self { world, blocks: tested_blocks(world, page, addresses), folder }
     }
 
     fn path(&self) -> PathBuf {
@@ -172,11 +186,18 @@ fn laptop_guide_ends_in_a_recovery() {
 fn server_guide_ends_in_a_recovery() {
     let world = World::mountable();
     let server = S3Server::start(&world);
-    let page = include_str!("../../../src/docs/guide/server.md");
-    let example = "s3://my-bucket/data?region=eu-central-1&auth=file:/etc/cairn/s3.keys";
-    let mut guide = Guide::new(&world, page, "srv/data", &[(example, server.url("data", ""))]);
+    let monitor = Receiver::start();
+    let addresses = [
+        (SERVER_BUCKET, server.url("data", "")),
+        ("https://hc-ping.com/UUID", monitor.url.clone()),
+        ("https://ntfy.example.org/cairn", monitor.url.clone()),
+    ];
+    let mut guide = Guide::new(&world, SERVER_GUIDE, "srv/data", &addresses);
+    fs::write(world.make_dir("etc/cairn").join("backup.passphrase"), "seven herons").unwrap();
     let files = guide.files();
     guide.step("cairn adopt");
+    guide.step("cairn schedule add");
+    guide.step("cairn hooks add");
     fs::write(guide.path().join("later"), "later").unwrap();
     guide.wait_for_ok();
 

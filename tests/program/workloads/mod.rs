@@ -4,3 +4,4 @@ mod guides;
 mod packages;
 mod postgres;
 mod programs;
+mod server_life;

@@ -4,9 +4,12 @@ mod bit_rot;
 mod damage;
 mod intent;
 mod model;
+mod mounted;
 mod plaintext;
+mod remembered;
 mod restore;
 mod retention;
+mod series;
 mod targets;
 
 use std::fs;
