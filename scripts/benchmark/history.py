@@ -1,7 +1,7 @@
 """Times the commands that read a volume's history.
 
-`versions` and `find` search many backups, beside `restic find` on the same history. `diff` and the
-restore of one file have no peer, and are compared between a small and a large volume with the same
+`versions` and `find` search many backups, beside `restic find` on the same history. `diff`, the
+restore of one file and a second backup are compared between a small and a large volume with the same
 change. The page cache is warm.
 """
 
@@ -17,6 +17,7 @@ from .harness import Table, positive, run
 
 FILES_PER_FOLDER = 100
 CHANGED_FILES = 100
+ROWS = ["search", "sizes", "second-backup"]
 
 
 def relative_path(number: int) -> Path:
@@ -106,8 +107,27 @@ def measure_one_size(options: argparse.Namespace, work: Path, files: int, table:
         run(cairn, "umount", mount)
 
 
+def measure_second_backups(options: argparse.Namespace, work: Path, files: int, table: Table) -> None:
+    """Backs up again after changing the same number of files, chosen at random."""
+    cairn = options.cairn
+    mount = mount_new_volume(cairn, work)
+    try:
+        write_files(mount, list(range(files)), "saved")
+        run(cairn, "sync", mount)
+        run(cairn, "backup", "create", mount, "--to", work / "backups")
+        chooser, daemons = random.Random(1), [daemon_of(work / "volume")]
+        for round_number in range(options.rounds):
+            write_files(mount, chooser.sample(range(files), CHANGED_FILES), f"round {round_number}")
+            run(cairn, "sync", mount)
+            sample = cost(daemons, [cairn, "backup", "create", mount])
+            # The table compares the first figure.
+            table.add("second backup", f"{files} files", {"CPU s": sample["CPU s"]} | sample)
+    finally:
+        run(cairn, "umount", mount)
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--rows", nargs="+", choices=["search", "sizes"], default=["search", "sizes"])
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS)
     parser.add_argument("--files", type=positive, default=100_000, help="at least 1000")
     parser.add_argument("--backups", type=positive, default=100)
 
@@ -117,11 +137,12 @@ def programs(options: argparse.Namespace) -> set[str]:
 
 
 def main(options: argparse.Namespace) -> None:
-    if "sizes" in options.rows:
-        table = Table(f"{options.files // 10} files")
-        for files in (options.files // 10, options.files):
+    table = Table(f"{options.files // 10} files")
+    for row, measure_size in (("sizes", measure_one_size), ("second-backup", measure_second_backups)):
+        for files in (options.files // 10, options.files) if row in options.rows else ():
             with tempfile.TemporaryDirectory(prefix="cairn-bench.", dir=options.dir) as work:
-                measure_one_size(options, Path(work).resolve(), files, table)
+                measure_size(options, Path(work).resolve(), files, table)
+    if table.rows:
         table.report(options.json)
     if "search" in options.rows:
         with tempfile.TemporaryDirectory(prefix="cairn-bench.", dir=options.dir) as work:
