@@ -31,7 +31,7 @@ fn damaged_part_names_its_files_and_heals() {
         assert_eq!(verified["damaged_parts"]["count"], 1, "{verified}");
         assert_eq!(paths(&verified["backups"][0]["affected"]), [""; 0]);
         assert_eq!(paths(&verified["backups"][1]["affected"]), ["dir/new"]);
-        let restored = site.restore("partial", &[]).fails(6, &["everything else"]).json();
+        let restored = site.restore("partial", &[]).fails(6, &["all other paths"]).json();
         assert_eq!(paths(&restored["damaged"]), ["dir/new"]);
         assert!(
             fs::read(world.path("partial/old")).unwrap()
