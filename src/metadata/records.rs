@@ -354,7 +354,7 @@ impl CopyRecord {
 
     /// Returns whether this is the entry that [`ContentRecord::offload`] has left.
     fn is_offload_mark(&self) -> bool {
-        self.backend.is_local() && self.state == CopyState::Released && !self.is_loss_mark()
+        self.state == CopyState::Released && self.backend.is_local() && !self.is_loss_mark()
     }
 
     /// Returns whether this is the entry by which [`ContentRecord::mark_lost`] remembers a loss.

@@ -195,14 +195,16 @@ impl<'c> Content<'c> {
     /// Returns the number of `domains`, plus one for an offloaded local replica that is needed to
     /// reach the target. A content is not short of a replica that was given up on purpose.
     fn with_offloaded(&self, domains: &DomainSet, moment: &Moment<'_>) -> usize {
-        let mut counted = domains.clone();
-        if self.record.is_offloaded()
-            && (1..usize::from(self.policy.target)).contains(&domains.len())
+        let count = domains.len();
+        if (1..usize::from(self.policy.target)).contains(&count)
+            && self.record.is_offloaded()
             && let Some(local) = moment.places.local_replica()
         {
+            let mut counted = domains.clone();
             counted.insert(moment.places.domain(local, self.policy.distinct));
+            return counted.len();
         }
-        counted.len()
+        count
     }
 
     /// Returns this content's migration, if one is in progress and both backends exist.
