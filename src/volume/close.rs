@@ -105,33 +105,26 @@ impl Volume {
     /// Stops the background threads and closes the files without committing.
     #[doc(hidden)]
     pub fn stop(self) {
+        if !self.release_components() {
+            tracing::debug!("a background thread still uses the metadata of the closed volume");
+        }
+    }
+
+    /// Stops and drops every component. Returns whether the metadata was closed in time.
+    fn release_components(self) -> bool {
         self.vfs.stop_commit_timer();
         self.vfs.journal().stop();
         self.shutdown.trigger();
         self.reads_shutdown.trigger();
         self.events.hurry();
+        self.replicator.stop();
+        self.checkpointer.retire();
 
-        let Self {
-            namespace,
-            store,
-            registry,
-            replicator,
-            checkpointer,
-            collector,
-            whole_points,
-            evictor,
-            vfs,
-            paths,
-            events,
-            log,
-            follower,
-            ..
-        } = self;
-
-        replicator.stop();
-        checkpointer.retire();
-        drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
-        drop((paths, follower, whole_points));
+        // Exiting threads need the runtime, and the lock must outlast the metadata's files.
+        let _lock = Arc::clone(&self.lock);
+        let _bridge = self.bridge.clone();
+        let namespace = Arc::clone(&self.namespace);
+        drop(self);
 
         // The metadata engine closes its files when the last reference to `namespace` is dropped,
         // so wait for the background threads to drop theirs. Nothing triggers `pause`; it only
@@ -142,6 +135,22 @@ impl Volume {
                 break;
             }
         }
-        drop(namespace);
+        Arc::into_inner(namespace).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{CreateOptions, VolumeMode};
+
+    /// Otherwise every command and every unmount would wait out all the polls.
+    #[test]
+    fn no_component_keeps_the_metadata_of_a_stopped_volume_open() {
+        let scratch = tempfile::tempdir().unwrap();
+        let dir = scratch.path().join("volume");
+        Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
+        let volume = Volume::open(&dir, &VolumeMode::default()).unwrap();
+        assert!(volume.release_components());
     }
 }
