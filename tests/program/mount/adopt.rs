@@ -519,8 +519,14 @@ fn failed_schedule_stops_neither_adopt_nor_leave() {
     let site = Site::new(&world, "disk");
     site.sh("echo data >file");
     site.run("adopt", "", &["--yes"]).ok();
-    let target = world.text("absent/backups");
+    let target = world.text("usb");
     site.volume.cairn(&["schedule", "add", "usb", "backup", "--every", "1d", "--to", &target]).ok();
+    wait_until("the first backup exists", || {
+        let shown = site.volume.cairn(&["--json", "schedule", "history", "usb"]).ok().json();
+        !shown["history"][0].is_null() && shown["running"].is_null()
+    });
+    fs::rename(world.path("usb"), world.path("unplugged")).unwrap();
+    site.volume.cairn(&["schedule", "run", "usb"]).fails(3, &["no longer holds backups"]);
     wait_until("only the backup is wrong", || {
         site.volume.status()["safety"]["backups_only"] == true
     });
