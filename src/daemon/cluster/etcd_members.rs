@@ -27,6 +27,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which an unanswered request is sent to every member. While etcd's leader hangs, so
 /// do the requests that the others pass on to it, and only a new request reaches its successor.
 const HEDGE_ROUND: Duration = Duration::from_secs(1);
+/// How long a hedged request may run on after its caller has stopped waiting. Cancelling it would
+/// close its connection, and a slow etcd would then get a TLS handshake for each new request.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most addresses that are learned from the members, in addition to those in the URL.
 const MAX_ADVERTISED: usize = 9;
 const NO_GATEWAY: &str = "it has no JSON gateway; if it is started with --config-file, add \
@@ -166,6 +169,15 @@ async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
     Err(if is_refusal { EtcdError::Refused(text) } else { EtcdError::Unreachable(text) })
 }
 
+/// Like [`send`], but the request goes on if this times out or is dropped.
+async fn send_lingering(request: RequestBuilder) -> Result<Value, EtcdError> {
+    let task = tokio::spawn(send(request.timeout(LINGER_TIMEOUT)));
+    match tokio::time::timeout(TIMEOUT, task).await {
+        Ok(Ok(reply)) => reply,
+        _ => Err(EtcdError::Unreachable(TransportFailure::Late.hint().to_owned())),
+    }
+}
+
 /// The failures of the attempts of one call, reduced to the one that is reported.
 #[derive(Default)]
 struct Failures {
@@ -286,15 +298,16 @@ impl Members {
         Ok(())
     }
 
-    /// Sends a request to one member. Signs in first if there is no token or it has expired.
-    async fn call_member(
+    /// Sends a request to one member with `send`. Signs in first if there is no token or it has
+    /// expired.
+    async fn call_member<Sent: Future<Output = Result<Value, EtcdError>>>(
         &self,
         member: &Url,
-        timeout: Duration,
         path: &str,
         body: &Value,
+        send: impl Fn(RequestBuilder) -> Sent,
     ) -> Result<Value, EtcdError> {
-        let attempt = || send(self.with_token(self.request(member, path, body)).timeout(timeout));
+        let attempt = || send(self.with_token(self.request(member, path, body)));
         if !matches!(*self.login.lock(), Login::Pending) {
             match attempt().await {
                 // The token may have expired, so sign in again below.
@@ -355,7 +368,7 @@ impl Members {
         let count = endpoints.len();
         let first = self.preferred.load(Ordering::Relaxed);
         let attempt = |index: usize| async move {
-            (index, self.call_member(&endpoints[index], TIMEOUT, path, body).await)
+            (index, self.call_member(&endpoints[index], path, body, send_lingering).await)
         };
         let start = Instant::now();
 
@@ -375,7 +388,10 @@ impl Members {
                 attempts_sent += 1;
             }
 
-            let next = tokio::time::timeout(HEDGE_ROUND / count as u32, pending.next()).await;
+            // Each round takes longer than the one before.
+            let round = attempts_sent.div_ceil(count) as u32;
+            let interval = HEDGE_ROUND * round / count as u32;
+            let next = tokio::time::timeout(interval, pending.next()).await;
             is_overdue = next.is_err();
             let Ok(next) = next else { continue };
             // No attempt is pending any more, so all of them have failed.
@@ -406,7 +422,8 @@ impl Members {
         loop {
             let MemberReply { member, .. } = self.call("kv/range", probe).await?;
             let timeout = if is_repeated { TIMEOUT } else { HEDGE_ROUND };
-            match self.call_member(&member, timeout, "kv/txn", body).await {
+            let send_in_time = move |request: RequestBuilder| send(request.timeout(timeout));
+            match self.call_member(&member, "kv/txn", body, send_in_time).await {
                 Ok(value) => {
                     self.check_cluster(&member, &value, &mut HashMap::new())?;
                     return Ok(Reply { value, is_repeated });

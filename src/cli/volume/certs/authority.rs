@@ -32,6 +32,12 @@ pub(super) struct Authority {
     key: KeyPair,
 }
 
+/// Generates a P-256 key. Some builds of etcd compute other curves so slowly that a few handshakes
+/// stall them.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Returns the parameters of a certificate for the host `names`, valid from now for `lifetime`.
 fn certificate_params(
     names: Vec<String>,
@@ -52,7 +58,7 @@ fn certificate_params(
 impl Authority {
     /// Loads an authority from its `key` in PEM form, or creates a new one if there is no key.
     pub fn new(cluster: &str, key: Option<&str>) -> Result<Self> {
-        let key = key.map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
+        let key = key.map_or_else(new_key, KeyPair::from_pem).map_err(failed)?;
         let mut params =
             certificate_params(Vec::new(), &format!("Cairn cluster {cluster}"), LIFETIME)?;
         // A path length of zero forbids intermediate authorities.
@@ -88,9 +94,24 @@ impl Authority {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.use_authority_key_identifier_extension = true;
 
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key().map_err(failed)?;
         let issuer = Issuer::from_params(&self.params, &self.key);
         let certificate = params.signed_by(&key, &issuer).map_err(failed)?.pem();
         Ok(Identity { certificate, key: key.serialize_pem() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_authority_has_a_p256_key_and_an_older_one_still_loads() {
+        let new = Authority::new("c", None).unwrap();
+        assert_eq!(new.key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+
+        let old_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+        let old = Authority::new("c", Some(&old_key.serialize_pem())).unwrap();
+        assert_eq!(old.key.algorithm(), &rcgen::PKCS_ECDSA_P384_SHA384);
     }
 }
