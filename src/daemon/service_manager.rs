@@ -1,5 +1,7 @@
 //! Reports the state of a foreground mount to systemd (`Type=notify`), and feeds its watchdog.
 
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +27,17 @@ fn describe(volume: &Volume) -> String {
         Ok(status) => format!("{}: {}", status.state.as_str(), status.summary),
         Err(error) => format!("state unknown: {error}"),
     }
+}
+
+/// Sends a notification to `$NOTIFY_SOCKET`. `sd_notify` knows no abstract sockets (`@name`).
+fn send(state: &[NotifyState<'_>]) -> std::io::Result<()> {
+    let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+    let Some(name) = socket.as_encoded_bytes().strip_prefix(b"@") else {
+        return sd_notify::notify(state);
+    };
+    let lines: Vec<String> = state.iter().map(ToString::to_string).collect();
+    let address = SocketAddr::from_abstract_name(name)?;
+    UnixDatagram::unbound()?.send_to_addr(lines.join("\n").as_bytes(), &address).map(drop)
 }
 
 /// The service manager that started this process, if any.
@@ -111,7 +124,7 @@ impl ServiceManager {
 
     fn notify(self, state: &[NotifyState<'_>]) {
         if matches!(self, Self::FromEnvironment)
-            && let Err(error) = sd_notify::notify(state)
+            && let Err(error) = send(state)
         {
             tracing::warn!(%error, "cannot notify the service manager");
         }

@@ -27,7 +27,7 @@ use crate::cli::output::Output;
 /// For each URL scheme, the start of the variables in which its client looks for credentials.
 const CREDENTIAL_VARIABLES: [(&str, &str); 5] = [
     ("s3:", "AWS_"),
-    ("azure:", "AZURE_"),
+    ("azblob:", "AZURE_"),
     ("gcs:", "GOOGLE_"),
     ("sftp:", "SSH_AUTH_SOCK"),
     ("rclone:", "RCLONE_"),

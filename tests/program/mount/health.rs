@@ -1,7 +1,8 @@
 //! A mount that does not work fails the checks that a monitor runs.
 
 use std::fs;
-use std::os::unix::net::UnixDatagram;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::PathBuf;
 use std::process::Stdio;
 
@@ -84,6 +85,29 @@ fn threads_with(process: Pid, file: &str, text: &str) -> Vec<PathBuf> {
         fs::read_to_string(thread.join(file)).is_ok_and(|found| found.starts_with(text))
     };
     threads.flatten().map(|thread| thread.path()).filter(has_text).collect()
+}
+
+#[test]
+fn readiness_reaches_an_abstract_socket() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let name = format!("cairn-test-{}", std::process::id());
+    let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    manager.set_nonblocking(true).unwrap();
+
+    let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+    command.arg("mount").arg(world.make_dir("mnt")).args([
+        "--foreground",
+        "--volume",
+        &volume.text(),
+    ]);
+    let _daemon = Process::spawn(command.env("NOTIFY_SOCKET", format!("@{name}")));
+    wait_until("the daemon is ready", || {
+        let mut buffer = [0; 4096];
+        let length = manager.recv(&mut buffer).unwrap_or(0);
+        String::from_utf8_lossy(&buffer[..length]).contains("READY=1")
+    });
+    Mount::adopted(&volume, world.path("mnt")).umount().ok();
 }
 
 #[test]

@@ -9,6 +9,8 @@ const OBJECT: &str = "/org/freedesktop/Notifications";
 /// The D-Bus signature of the `Notify` call. Its arguments are the application, a notification to
 /// replace, the icon, summary, body, actions, hints and timeout.
 const SIGNATURE: &str = "susssasa{sv}i";
+const CRITICAL_URGENCY: &str = "2";
+const NEVER_EXPIRE: &str = "0";
 
 /// Returns whether this process was started in a session with a message bus.
 pub fn has_session_bus() -> bool {
@@ -26,7 +28,9 @@ pub fn notify(summary: &str, body: &str) -> io::Result<()> {
 
     let mut command = Command::new("busctl");
     command.args(["--user", "--timeout=10", "--", "call", SERVICE, OBJECT, SERVICE, "Notify"]);
-    command.args([SIGNATURE, "Cairn", "0", "dialog-warning", summary, &body, "0", "0", "-1"]);
+    command.args([SIGNATURE, "Cairn", "0", "dialog-warning", summary, &body, "0"]);
+    // Only a critical notification stays on the screen until the user has seen it.
+    command.args(["1", "urgency", "y", CRITICAL_URGENCY, NEVER_EXPIRE]);
     let output = command.env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()?;
 
     if output.status.success() {
