@@ -1,4 +1,4 @@
-//! Tests of the SFTP backend against `OpenSSH` on loopback.
+//! Tests of the SFTP backend against `OpenSSH` and `ProFTPD` on loopback.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,7 +18,8 @@ use cairnfs_base::runtime::Bridge;
 use cairnfs_base::types::{Block, Cid};
 
 use crate::support::{
-    Sshd, Volume, World, all_read, cannot_run, detach, open_with_retries, wait_until, write_files,
+    Proftpd, Sshd, Volume, World, all_read, cannot_run, detach, open_with_retries, wait_until,
+    write_files,
 };
 
 fn opened(url: &str, create: bool) -> Result<Arc<dyn Backend>, BackendError> {
@@ -291,6 +292,60 @@ fn login_failure_reports_cause() {
     says(&other.url("x"), "Subsystem sftp");
     let other = Sshd::start_with(&world, "sftp /bin/cat");
     says(&other.url("x"), "cannot reach");
+}
+
+#[test]
+fn proftpd_needs_durable_and_then_recovers_a_volume() {
+    let world = World::mountable();
+    let server = Proftpd::start(&world);
+    let refused = world.folder("refused");
+    refused.cairn(&["init", "--backend", &server.url]).fails(1, &["sync a directory", "durable=1"]);
+
+    let url = format!("{}&durable=1", server.url);
+    world.cairn(&["backend", "test", "--make", &url]).ok();
+    let volume = world.volume_on(std::slice::from_ref(&url), "min=2,target=2");
+    let mount = volume.mount();
+    write_files(&mount.at, 0..8);
+    mount.umount().ok();
+
+    fs::remove_dir_all(&volume.dir).unwrap();
+    volume.cairn(&["recover", "--from", &url]).ok();
+    all_read(&volume.mount().at, 8);
+}
+
+/// Starts a server that runs at most `limit` sessions, each of which holds a lock in `slots`.
+fn server_with_limit(world: &World, limit: usize) -> Sshd<'_> {
+    let slots = world.make_dir("slots").display().to_string();
+    let script = format!(
+        "for n in $(seq {limit}); do\n  exec 9>{slots}/$n\n  \
+         flock -n 9 && exec /usr/lib/openssh/sftp-server\ndone\necho >>{slots}/../refused\n"
+    );
+    fs::write(world.path("session"), script).unwrap();
+    Sshd::start_with(world, &format!("sftp /bin/sh {}", world.text("session")))
+}
+
+fn open_sessions(world: &World) -> usize {
+    let slots = fs::read_dir(world.path("slots")).unwrap();
+    let is_held = |path: &PathBuf| fs::File::open(path).unwrap().try_lock().is_err();
+    slots.map(|slot| slot.unwrap().path()).filter(is_held).count()
+}
+
+#[test]
+fn backend_does_without_refused_connections_and_closes_idle_ones() {
+    let world = World::new();
+    let server = server_with_limit(&world, 2);
+    let bridge = Bridge::start(2).unwrap();
+    let place = backend(&server.url("place"));
+
+    let mut seeds = 0..;
+    wait_until("a connection is refused", || {
+        let blocks: Vec<Block> = seeds.by_ref().take(32).map(|n| block(n, 1000)).collect();
+        wait(&bridge, place.put_many(&blocks)).unwrap();
+        world.path("refused").exists()
+    });
+
+    wait_until("one connection is left", || open_sessions(&world) == 1);
+    assert_eq!(fs::read_to_string(world.path("refused")).unwrap().lines().count(), 1);
 }
 
 /// A 6 MiB filesystem, unmounted on drop.

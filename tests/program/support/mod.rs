@@ -46,6 +46,7 @@ pub use self::servers::cloud::{CLOUD_KEY, Cloud, Kind as CloudKind};
 pub use self::servers::cluster::ClusterPeer;
 pub use self::servers::kubo::KuboDaemon;
 pub use self::servers::pinata::{Behaviour, FakePinata, JWT, is_public};
+pub use self::servers::proftpd::Proftpd;
 pub use self::servers::s3::{S3Implementation, S3Server, SECRET, write_keys as write_s3_keys};
 pub use self::servers::sshd::Sshd;
 pub use self::servers::tls::TlsFront;

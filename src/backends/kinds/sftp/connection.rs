@@ -1,5 +1,4 @@
-//! SFTP connections and their pool. Each connection runs `ssh` as a child process and speaks SFTP
-//! over its stdin and stdout.
+//! An SFTP connection, which runs `ssh` as a child process and speaks SFTP over its stdin and stdout.
 //!
 //! Using the system's client means that the user's keys, agents, aliases, jump hosts and
 //! certificates work as configured, and no secret passes through Cairn.
@@ -12,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStderr, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cairnfs_base::runtime::progress;
@@ -22,16 +21,12 @@ use russh_sftp::client::RawSftpSession;
 use russh_sftp::client::error::Error;
 use russh_sftp::client::rawsession::SftpResult;
 use russh_sftp::protocol::{FileAttributes, OpenFlags, Packet, StatusCode};
-use tokio::sync::Mutex as AsyncMutex;
 use uuid::Uuid;
 
 use super::error::Failure;
 use super::settings::SftpSettings;
 use crate::http::rejections::PAUSE_NOTE;
 
-/// Connections per backend. The server handles the requests of one connection serially, including
-/// the time that it waits for its disk.
-const POOL_SIZE: usize = 4;
 /// The time limit for a login, and for the silence of a busy connection. Callers apply shorter
 /// timeouts of their own.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -73,6 +68,10 @@ pub(super) struct Connection {
     /// Maximum bytes per read or write request.
     chunk_bytes: u64,
     pub extensions: Extensions,
+    /// The URL has `durable=1`, so the server may refuse to sync a directory.
+    is_declared_durable: bool,
+    /// Set once it has done so.
+    skips_directory_syncs: AtomicBool,
     is_broken: AtomicBool,
     /// The number of successful responses, which shows whether the server is still answering.
     responses: AtomicUsize,
@@ -130,7 +129,7 @@ impl Connection {
     }
 
     /// Starts `ssh`, opens the session and queries the server's extensions and limits.
-    async fn start(settings: &SftpSettings) -> Result<Self, Failure> {
+    pub async fn start(settings: &SftpSettings) -> Result<Self, Failure> {
         let mut connection = Self::spawn(settings)?;
         connection.negotiate().await?;
         Ok(connection)
@@ -169,6 +168,8 @@ impl Connection {
             stderr: Mutex::new(stderr),
             chunk_bytes: DEFAULT_CHUNK_BYTES,
             extensions: Extensions::default(),
+            is_declared_durable: settings.durable,
+            skips_directory_syncs: AtomicBool::new(false),
             is_broken: AtomicBool::new(false),
             responses: AtomicUsize::new(0),
         })
@@ -202,7 +203,7 @@ impl Connection {
     }
 
     /// Runs `work`, and breaks the connection if the server stops answering meanwhile.
-    async fn run_with_watchdog<T>(
+    pub async fn run_with_watchdog<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
@@ -218,7 +219,7 @@ impl Connection {
         }
     }
 
-    fn is_usable(&self) -> bool {
+    pub fn is_usable(&self) -> bool {
         !self.is_broken.load(Ordering::Relaxed)
     }
 
@@ -327,14 +328,36 @@ impl Connection {
         }
     }
 
-    /// Syncs a directory. `OpenSSH`'s server lets a directory be opened for reading like a file,
-    /// and supports fsync on that handle.
+    /// Syncs a directory. With `durable=1`, does nothing on a server that cannot.
     pub async fn sync_dir(self: &Arc<Self>, path: &str) -> Result<(), Failure> {
-        if !self.extensions.fsync {
+        if !self.extensions.fsync || self.skips_directory_syncs.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let folder = self.open(path, OpenFlags::READ).await?;
-        self.observe(self.session.fsync(folder.id()).await)?;
+        match self.sync_dir_as_file(path).await {
+            Err(Failure::NoDirectorySync) if self.is_declared_durable => {
+                self.skips_directory_syncs.store(true, Ordering::Relaxed);
+                Ok(())
+            }
+            synced => synced,
+        }
+    }
+
+    /// `OpenSSH`'s server lets a directory be opened like a file, and supports fsync on that handle.
+    /// The protocol does not require that, and `ProFTPD` refuses it.
+    async fn sync_dir_as_file(self: &Arc<Self>, path: &str) -> Result<(), Failure> {
+        let folder = match self.open(path, OpenFlags::READ).await {
+            // If the directory can be listed, neither its mode nor its absence is the cause.
+            Err(refusal @ Failure::Status(..)) if !refusal.is_missing() => {
+                let opened = self.observe(self.session.opendir(path).await)?;
+                self.observe(self.session.close(opened.handle).await)?;
+                return Err(Failure::NoDirectorySync);
+            }
+            opened => opened?,
+        };
+
+        let synced =
+            none_on_status(self.session.fsync(folder.id()).await, StatusCode::OpUnsupported);
+        self.observe(synced)?.ok_or(Failure::NoDirectorySync)?;
         folder.close().await
     }
 
@@ -574,91 +597,5 @@ impl Drop for Temporary {
                 tracing::debug!(%error, "cannot remove a temporary file; it expires after a day");
             }
         });
-    }
-}
-
-/// One slot of the connection pool.
-#[derive(Default)]
-struct PoolEntry {
-    connection: Option<Arc<Connection>>,
-    last_failure: Option<FailedAttempt>,
-}
-
-/// An attempt to connect that has failed.
-struct FailedAttempt {
-    ended_at: Instant,
-    failure: Failure,
-}
-
-/// A connection taken from the pool.
-struct Lease {
-    connection: Arc<Connection>,
-    /// Whether the connection was opened for this lease, and so cannot have broken while idle.
-    is_new: bool,
-}
-
-/// The connections of one backend, opened on demand and used round-robin.
-pub(super) struct ConnectionPool {
-    settings: SftpSettings,
-    slots: [AsyncMutex<PoolEntry>; POOL_SIZE],
-    next: AtomicUsize,
-}
-
-impl ConnectionPool {
-    pub fn new(settings: SftpSettings) -> Self {
-        Self { settings, slots: Default::default(), next: AtomicUsize::new(0) }
-    }
-
-    /// Runs `work` on a pooled connection. `work` must be idempotent.
-    ///
-    /// If a reused connection turns out to be broken, retries on the next one. After a server
-    /// outage, every idle connection is in that state.
-    pub async fn run<T, Work>(&self, work: impl Fn(Arc<Connection>) -> Work) -> Result<T, Failure>
-    where
-        Work: Future<Output = Result<T, Failure>>,
-    {
-        for _ in 0..POOL_SIZE {
-            let Lease { connection, is_new } = self.lease().await?;
-            match connection.run_with_watchdog(work(Arc::clone(&connection))).await {
-                Err(Failure::Broken(_)) if !is_new => {}
-                other => return other,
-            }
-        }
-        let Lease { connection, .. } = self.lease().await?;
-        connection.run_with_watchdog(work(Arc::clone(&connection))).await
-    }
-
-    /// Returns the connection of the next slot, opening it if necessary.
-    async fn lease(&self) -> Result<Lease, Failure> {
-        let requested_at = Instant::now();
-        let index = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
-        let mut slot = progress::paused(self.slots[index].lock()).await;
-        if let Some(connection) =
-            slot.connection.as_ref().filter(|connection| connection.is_usable())
-        {
-            return Ok(Lease { connection: Arc::clone(connection), is_new: false });
-        }
-
-        // Callers that waited for a failed attempt share its error instead of reconnecting.
-        if let Some(attempt) = &slot.last_failure
-            && attempt.ended_at >= requested_at
-        {
-            return Err(attempt.failure.clone());
-        }
-
-        // Drop the old connection first, so that the pool never exceeds its size.
-        slot.connection = None;
-        match Connection::connect(&self.settings).await {
-            Ok(connection) => {
-                let connection = Arc::new(connection);
-                slot.connection = Some(Arc::clone(&connection));
-                Ok(Lease { connection, is_new: true })
-            }
-            Err(failure) => {
-                slot.last_failure =
-                    Some(FailedAttempt { ended_at: Instant::now(), failure: failure.clone() });
-                Err(failure)
-            }
-        }
     }
 }

@@ -29,6 +29,9 @@ pub(super) enum Failure {
     /// A directory has more entries than the listing limit.
     #[error("a folder there has more than a million entries")]
     TooManyEntries,
+    /// The server offers fsync, but not for a directory.
+    #[error("the server cannot sync a directory, so a power failure may lose the last writes")]
+    NoDirectorySync,
     /// The `ssh` program is not installed.
     #[error("there is no `ssh` on this machine")]
     NoSsh,
@@ -162,6 +165,11 @@ impl Failure {
                 Diagnosis::new(ErrorKind::Corrupt, "the copy will be verified and repaired")
             }
             Self::TooManyEntries => Diagnosis::new(ErrorKind::Invalid, "use a dedicated folder"),
+            Self::NoDirectorySync => Diagnosis::new(
+                ErrorKind::Unsupported,
+                "use OpenSSH's server (port 23 of a Storage Box), or set durable=1 in the URL to \
+                 count its copies anyway",
+            ),
             Self::NoSsh => {
                 Diagnosis::new(ErrorKind::Invalid, "install OpenSSH's client (openssh-client)")
             }

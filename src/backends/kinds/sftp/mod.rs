@@ -5,8 +5,9 @@
 //! block is written to `tmp`, synced (fsync@openssh.com) and renamed (posix-rename@openssh.com),
 //! and then its directory is synced.
 //!
-//! `settings` builds the `ssh` command, `connection` speaks the protocol through it, `root` opens
-//! the directory and syncs it, and `objects` presents it as an object store.
+//! `settings` builds the `ssh` command, `connection` speaks the protocol through it, and `pool`
+//! keeps as many connections as are needed. `root` opens the directory and syncs it, and `objects`
+//! presents it as an object store.
 //!
 //! The protocol is draft-ietf-secsh-filexfer-02 (version 3), with the extensions in section 4 of
 //! `OpenSSH`'s PROTOCOL.
@@ -15,6 +16,7 @@ mod connection;
 pub(crate) mod descriptor;
 mod error;
 mod objects;
+mod pool;
 mod root;
 mod settings;
 #[cfg(test)]

@@ -55,8 +55,8 @@ impl Objects for RemoteDir {
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
-        let (folder, _) = split_key(key);
-        let limit = match folder {
+        let top_folder = key.split('/').next().unwrap_or_default();
+        let limit = match top_folder {
             _ if self.is_plain_folder => u64::MAX,
             "packs" | "journal" => MAX_FILE_BYTES,
             _ => Block::MAX_LEN as u64,

@@ -12,8 +12,9 @@ use cairnfs_base::types::{Timestamp, printable};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::connection::{Connection, ConnectionPool, DirEntry, MoveError, Temporary};
+use super::connection::{Connection, DirEntry, MoveError, Temporary};
 use super::error::{Failure, explain};
+use super::pool::ConnectionPool;
 use super::settings::SftpSettings;
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::marker::{
@@ -175,6 +176,8 @@ async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) ->
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
 
+    // A server that cannot sync a directory is refused before it gets a marker.
+    connection.sync_dir(root).await.map_err(fail)?;
     let tmp = format!("{root}/tmp");
     connection.make_dir(&tmp).await.map_err(fail)?;
     let file = connection.write(&tmp, &Marker::new().encode()?).await.map_err(fail)?;
