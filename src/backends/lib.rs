@@ -103,9 +103,9 @@ pub use self::layout::pack::encoded::age_stream;
 #[cfg(any(test, fuzzing))]
 pub use self::layout::pack::fuzz::fuzz_pack;
 pub use self::layout::pack::index::copy_indexes;
+pub use self::layout::pack_layout::PackHealth;
 pub use self::layout::page_header::PageHeader;
 pub use self::layout::plain_folder::PlainFolder;
-pub use self::layout::second_copies::ScrubStep;
 pub use self::leaves::{Leaves, Source};
 pub use self::marker::{MARKER, NoMarker};
 pub use self::notice::{Notice, Topic};

@@ -14,8 +14,12 @@ use super::error::{BackendError, ErrorKind};
 pub const MARKER: &str = "cairn-backend.json";
 /// The name of its second copy, which is read only if the first is missing or damaged.
 pub(crate) const SECOND_MARKER: &str = "cairn-backend-2.json";
-/// Version of the backend's storage layout.
-const FORMAT: u32 = 1;
+/// The version of the storage layout with which a backend is created.
+pub(crate) const FIRST_FORMAT: u32 = 1;
+/// The version of a backend that may have packs in subfolders. A release that would not find those
+/// refuses it.
+pub(crate) const SUBFOLDER_FORMAT: u32 = 2;
+const NEWEST_FORMAT: u32 = SUBFOLDER_FORMAT;
 /// The number of bytes of the SHA-256 digest that form the checksum.
 const CHECKSUM_BYTES: usize = 8;
 /// Size limit in bytes. A real marker has about 120 bytes.
@@ -38,8 +42,8 @@ pub(super) struct Marker {
 /// The result of reading one copy of the marker, which is `None` if it does not exist.
 pub(super) type MarkerCopy = Result<Option<Marker>, BackendError>;
 
-fn checksum_of(id: Uuid) -> String {
-    hex(&cid::sha256(format!("{FORMAT} {id}").as_bytes())[..CHECKSUM_BYTES])
+fn checksum_of(format: u32, id: Uuid) -> String {
+    hex(&cid::sha256(format!("{format} {id}").as_bytes())[..CHECKSUM_BYTES])
 }
 
 /// Returns whether a copy is known to be missing or damaged. A failed request proves neither.
@@ -63,22 +67,27 @@ pub(super) struct MarkerRepair {
 }
 
 impl MarkerRepair {
-    /// Plans to rewrite each copy that is lost, has another ID or lacks a checksum.
+    /// Plans to rewrite each copy that is lost, has another ID or lacks a checksum. The same goes
+    /// for a format below `min_format`, or below that of the other copy.
     ///
     /// Fails unless the copies identify the backend `id`, since another disk may be at `location`.
     pub fn plan(
         id: Uuid,
+        min_format: u32,
         location: &str,
         first: MarkerCopy,
         second: MarkerCopy,
     ) -> Result<Self, BackendError> {
         let first = if is_lost(&first) { None } else { first? };
         let second = if is_lost(&second) { None } else { second? };
+        let own_copies = first.iter().chain(&second).filter(|copy| copy.id == id);
+        let format = own_copies.map(|copy| copy.format).fold(min_format, u32::max);
 
         let mut names = Vec::new();
         for (name, copy) in [(SECOND_MARKER, &second), (MARKER, &first)] {
-            let is_intact =
-                copy.as_ref().is_some_and(|copy| copy.id == id && copy.checksum.is_some());
+            let is_intact = copy.as_ref().is_some_and(|copy| {
+                copy.id == id && copy.format == format && copy.checksum.is_some()
+            });
             if !is_intact {
                 names.push(name);
             }
@@ -88,7 +97,7 @@ impl MarkerRepair {
             let message = format!("{location} has lost its {MARKER}, or is another backend now");
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         };
-        let marker = Marker { format: FORMAT, checksum: Some(checksum_of(id)), ..marker };
+        let marker = Marker { format, checksum: Some(checksum_of(format, id)), ..marker };
         Ok(Self { names, text: marker.encode()? })
     }
 }
@@ -98,7 +107,7 @@ impl Marker {
     pub fn new() -> Self {
         let created = Timestamp::from_system(std::time::SystemTime::now()).seconds;
         let id = Uuid::new_v4();
-        Self { format: FORMAT, id, created, checksum: Some(checksum_of(id)) }
+        Self { format: FIRST_FORMAT, id, created, checksum: Some(checksum_of(FIRST_FORMAT, id)) }
     }
 
     /// Serialises the marker.
@@ -134,20 +143,22 @@ impl Marker {
             serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
         let marker = serde_json::from_value::<Self>(value);
-        let is_verified =
-            marker.as_ref().is_ok_and(|parsed| parsed.checksum == Some(checksum_of(parsed.id)));
-        // The checksum covers this release's format number. If it matches, a higher number in the
-        // file is damage, and not the work of a newer release.
-        if format > u64::from(FORMAT) && !is_verified {
+        let verified_format = marker.as_ref().ok().and_then(|parsed| {
+            (FIRST_FORMAT..=NEWEST_FORMAT)
+                .find(|known| parsed.checksum == Some(checksum_of(*known, parsed.id)))
+        });
+        // The checksum covers the format. If it matches one that this release knows, a higher number
+        // in the file is damage, and not the work of a newer release.
+        if format > u64::from(NEWEST_FORMAT) && verified_format.is_none() {
             let message = format!(
-                "{location} has format {format}, but this version supports up to {FORMAT}: use a \
-                 newer cairn"
+                "{location} has format {format}, but this version supports up to {NEWEST_FORMAT}: \
+                 use a newer cairn"
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         }
 
         let marker = marker.map_err(|error| damaged(error.to_string()))?;
-        if marker.checksum.is_some() && !(is_verified && marker.format == FORMAT) {
+        if marker.checksum.is_some() && verified_format != Some(marker.format) {
             return Err(damaged("it fails its checksum".to_owned()));
         }
         Ok(marker)
@@ -194,7 +205,9 @@ mod tests {
         let marker = Marker::new();
         let text = marker.encode().unwrap();
         let plan = |first, second| {
-            MarkerRepair::plan(marker.id, "here", first, second).ok().map(|repair| repair.names)
+            MarkerRepair::plan(marker.id, FIRST_FORMAT, "here", first, second)
+                .ok()
+                .map(|repair| repair.names)
         };
         let released = format!("{{\"format\":1,\"id\":\"{}\"}}", marker.id);
         let timeout = Err(BackendError::new(ErrorKind::Timeout, "no response"));
@@ -205,6 +218,24 @@ mod tests {
         assert_eq!(plan(Ok(Some(Marker::new())), read(&text)), None);
         assert_eq!(plan(Ok(None), Ok(None)), None);
         assert_eq!(plan(timeout, read(&text)), None);
+    }
+
+    #[test]
+    fn raised_format_reaches_both_copies_and_stays() {
+        let marker = Marker::new();
+        let old = marker.encode().unwrap();
+        let plan = |format, first: &[u8], second: &[u8]| {
+            MarkerRepair::plan(marker.id, format, "here", read(first), read(second)).unwrap()
+        };
+
+        let raised = plan(SUBFOLDER_FORMAT, &old, &old);
+        assert_eq!(raised.names, [SECOND_MARKER, MARKER]);
+        assert_eq!(read(&raised.text).unwrap().unwrap().format, SUBFOLDER_FORMAT);
+
+        for first in [&old[..], b"damaged"] {
+            let repair = plan(FIRST_FORMAT, first, &raised.text);
+            assert_eq!((repair.names, &repair.text), (vec![MARKER], &raised.text));
+        }
     }
 
     #[test]
@@ -221,7 +252,7 @@ mod tests {
             ("", ErrorKind::Invalid, "remove it"),
             ("{\"format\":1}", ErrorKind::Invalid, "`id`"),
             (&" ".repeat(MARKER_MAX + 1), ErrorKind::Invalid, "65536 bytes"),
-            ("{\"format\":2,\"place\":7}", ErrorKind::Unsupported, "newer cairn"),
+            ("{\"format\":3,\"place\":7}", ErrorKind::Unsupported, "newer cairn"),
         ] {
             let error = refused(text);
             assert_eq!(error.kind, kind, "{error}");

@@ -152,6 +152,13 @@ pub(super) fn request_rate() -> Option<Arc<RequestRate>> {
     REQUEST_RATE.try_with(Clone::clone).ok().flatten()
 }
 
+/// Makes a future that is spawned count towards the usage and the limits of the current call.
+pub(super) fn inherit_in_task<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let usage = USAGE.try_with(Arc::clone).unwrap_or_default();
+    let download_rate = DOWNLOAD_RATE.try_with(Arc::clone).unwrap_or_default();
+    with_request_rate(request_rate(), with_usage(usage, with_download_rate(download_rate, work)))
+}
+
 /// Counts an HTTP request, and waits until the current call may send it.
 pub(super) async fn admit_request() {
     if let Ok(usage) = USAGE.try_with(Arc::clone) {

@@ -150,7 +150,7 @@ pub enum Scrub {
     /// Every byte is read back.
     #[default]
     Full,
-    /// Checks that every block is present, and reads the DAG nodes and a random sample of leaves.
+    /// Checks that every block is present, and reads back only as much as a monthly budget allows.
     /// Intended for backends that charge for downloads.
     Audit,
 }

@@ -47,12 +47,13 @@ const CREDENTIAL_KEYS: [&str; 9] = [
 /// several times.
 const CREATE_DEADLINE: Duration = Duration::from_mins(1);
 
-/// The URL key for the bytes that may be downloaded in a month before the scrub stops reading data.
+/// The URL key for the bytes that the scrub may download in a month.
 const SCRUB_BUDGET: &str = "scrub_budget";
 const DEFAULT_SCRUB_BUDGET: u64 = 10 << 30;
 
 /// The backend kinds that have a scrub budget by default.
-const CLOUD_KINDS: [&str; 6] = ["s3", "azblob", "gcs", "rclone", "gdrive", "filecoin"];
+const CLOUD_KINDS: [&str; 8] =
+    ["s3", "azblob", "gcs", "rclone", "gdrive", "filecoin", "pinata", "pinning"];
 
 /// A backend's entry in the volume configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -361,20 +362,17 @@ impl BackendSpec {
         self.options().scrub_is_full == Some(true)
     }
 
-    /// Returns the monthly egress budget of the scrub, unless `scrub=` selects a mode. Cloud object
-    /// stores have one by default.
+    /// Returns the bytes that the scrub may download in a month. Hosted kinds have such a budget by
+    /// default, `scrub=audit` gives one to any kind, and only `scrub=full` lifts it.
     #[doc(hidden)]
     pub fn scrub_budget(&self) -> Option<u64> {
         let options = self.options();
-        let has_scrub_mode = options.scrub_is_full.is_some();
-        if has_scrub_mode {
-            return None;
-        }
-
-        match options.scrub_budget {
-            Some(size) => Some(u64::from(size)),
-            None => self.is_cloud().then_some(DEFAULT_SCRUB_BUDGET),
-        }
+        let has_default = match options.scrub_is_full {
+            Some(true) => return None,
+            Some(false) => true,
+            None => self.is_cloud(),
+        };
+        options.scrub_budget.map(u64::from).or(has_default.then_some(DEFAULT_SCRUB_BUDGET))
     }
 
     fn is_cloud(&self) -> bool {

@@ -133,6 +133,7 @@ pub use self::report::pins::{
 };
 pub use self::report::queue::{ShownItem, ShownQueue, ShownWork};
 pub use self::report::status::ReplicationStatus;
+pub use self::scrub::bulk::BulkVerification;
 pub use self::scrub::suspects::Damage;
 
 #[cfg(test)]

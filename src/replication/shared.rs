@@ -26,6 +26,7 @@ use super::notifier::{Notifier, WorkerNotifiers};
 use super::options::ReplicatorOptions;
 use super::policy::Policy;
 use super::policy::book::PolicyBook;
+use super::scrub::read_log::ScrubState;
 use super::send::complete_nodes::CompleteNodes;
 use super::send::evidence::Evidence;
 use super::send::memory_budget::{MemoryBudget, Share};
@@ -64,6 +65,7 @@ pub(super) struct Shared {
     pub complete_nodes: CompleteNodes,
     /// The recent uploads and edits, which can spare a replica its verification.
     pub evidence: Arc<Evidence>,
+    pub scrub: ScrubState,
     /// Limits the upload bytes in flight.
     pub memory_budget: MemoryBudget,
     /// Limits the uploads of files that are still being written.
@@ -110,6 +112,7 @@ impl Shared {
             bytes_sent: AtomicU64::new(0),
             complete_nodes: CompleteNodes::default(),
             evidence: Arc::default(),
+            scrub: ScrubState::default(),
             memory_budget,
             streaming_uploads: StreamingUploads::default(),
             unqueued_uploads: Mutex::default(),

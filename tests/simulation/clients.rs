@@ -6,7 +6,7 @@ use cairnfs_metadata::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, NewNode, PinState, VerifyMethod,
 };
 use cairnfs_replication::machine::{
-    Decision, DomainSet, LevelProgress, Locations, Requirement, Waiter, is_aged,
+    Decision, DomainSet, LevelProgress, Locations, Requirement, Waiter,
 };
 use cairnfs_replication::{Level, OnDegraded, Policy};
 
@@ -164,12 +164,10 @@ impl World {
     pub fn acknowledge(&mut self) {
         let places = self.machine.locations();
         let mut acked = Vec::new();
-        let age = self.machine.options().dedup_proof;
-        let now = self.clock.now();
         for (root, known) in self.contents.iter().filter(|(_, known)| known.acked.is_none()) {
             let Some(record) = self.content(root) else { continue };
             let mut record = (*record).clone();
-            record.copies.retain(|copy| !is_aged(copy, age, now));
+            record.copies.retain(|copy| !self.machine.needs_audit(root, copy));
             let policy = self.machine.policy_of(&record);
             let progress = LevelProgress::of(Some(&record), &policy, &places);
 

@@ -396,7 +396,8 @@ impl World {
         let most = self.random.usize(0..20);
         for (id, root) in self.machine.take_verifications(most) {
             let Some(place) = self.places.iter().position(|place| place.id == id) else { continue };
-            let looked = if self.places[place].audits {
+            // A backend with a budget can afford only some of the reads.
+            let looked = if self.places[place].audits && self.random.bool() {
                 self.audit(place, &root)
             } else {
                 self.read_back(place, &root)

@@ -14,7 +14,7 @@ use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usag
 use cairnfs_base::types::{BackendId, Cid, Timestamp, counted, grouped};
 use cairnfs_metadata::{ContentRecord, CopyState};
 use cairnfs_replication::machine::{Job, Outcome, since};
-use cairnfs_replication::{ReplicationError, Replicator};
+use cairnfs_replication::{BulkVerification, ReplicationError, Replicator};
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::known_backend;
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
@@ -30,6 +30,8 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<VerifyPins>()];
 /// Maximum number of pins without `--wait`, because the per-backend queues hold only a few thousand
 /// jobs.
 const MAX_WITHOUT_WAIT: u64 = 4096;
+/// From this many pins on, a request reads whole packs. For fewer, most of a pack would be of no use.
+const MIN_BULK_PINS: u64 = 64;
 
 /// A pin whose replicas are being verified. The replicator keeps their outcomes until this is
 /// dropped.
@@ -99,6 +101,12 @@ struct ReplicaFilter<'f> {
 }
 
 impl ReplicaFilter<'_> {
+    /// Returns the time after which a read is recent enough for the request.
+    fn recent_since(&self) -> Timestamp {
+        let age_s = i64::try_from(self.min_age.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
+        Timestamp { seconds: self.now.seconds.saturating_sub(age_s), ..self.now }
+    }
+
     /// Returns the locations whose replicas of a pin are selected and can be read now. Counts the
     /// recently verified and the unreadable replicas in `tally`.
     fn replicas_to_read(
@@ -118,7 +126,7 @@ impl ReplicaFilter<'_> {
             }
 
             let is_recent = self.min_age.is_some_and(|age| since(copy.at, self.now) < age);
-            if is_recent && copy.state == CopyState::Verified {
+            if is_recent && copy.is_fully_verified() && copy.at >= location.trusted_since {
                 tally.skipped_recent += 1;
                 continue;
             }
@@ -161,6 +169,8 @@ struct Verification<'v> {
     tally: VerificationTally,
     /// The pins whose results are outstanding.
     window: VecDeque<PendingVerification>,
+    /// Set once the request reads whole packs.
+    bulk: Option<BulkVerification>,
 }
 
 impl Verification<'_> {
@@ -192,6 +202,9 @@ impl Verification<'_> {
             return Ok(());
         }
 
+        if self.wait && self.bulk.is_none() && self.tally.contents >= MIN_BULK_PINS {
+            self.bulk = Some(BulkVerification::begin(&volume.replicator));
+        }
         let machine = volume.replicator.machine();
         while !machine.request_jobs(&backends, self.job, (&root, record), self.wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
@@ -279,6 +292,8 @@ fn verify(
         None => None,
     };
 
+    let start = volume.clock.now();
+    let includes_metadata = wait && !request.audit && selectors.iter().any(is_whole_volume);
     let mut verification = Verification {
         volume,
         client,
@@ -287,21 +302,22 @@ fn verify(
         filter: ReplicaFilter {
             backend: only_backend.as_ref(),
             min_age: request.older_s.map(Duration::from_secs),
-            now: volume.clock.now(),
+            now: start,
         },
         meter: Meter::start(volume, selectors, "files verified".into())?,
         tally: VerificationTally::default(),
         window: VecDeque::new(),
+        bulk: includes_metadata.then(|| BulkVerification::begin(&volume.replicator)),
     };
     let files = each_pin(volume, selectors, &mut |label, root, record| {
         verification.submit(label, root, &record, progress)
     })?;
     verification.await_remaining(progress)?;
 
+    let filter = verification.filter;
     let mut tally = verification.tally;
-    let includes_metadata = wait && !request.audit && selectors.iter().any(is_whole_volume);
     let metadata_repaired = if includes_metadata {
-        verify_metadata(volume, client, only_backend.as_ref(), &mut tally.unreadable, progress)?
+        verify_metadata(volume, client, &filter, &mut tally.unreadable, progress)?
     } else {
         0
     };
@@ -325,19 +341,19 @@ fn is_whole_volume(selector: &What) -> bool {
     matches!(selector, What::Path(path) if path.iter().all(|byte| *byte == b'/'))
 }
 
-/// Verifies the newest checkpoint and the structure of the packs on each backend, or on
-/// `only_backend`. Returns the number of blocks and packs repaired.
+/// Verifies the newest checkpoint and the structure of the packs on each backend that `filter`
+/// selects. Returns the number of blocks and packs repaired.
 fn verify_metadata(
     volume: &Volume,
     client: i32,
-    only_backend: Option<&BackendId>,
+    filter: &ReplicaFilter<'_>,
     unreadable: &mut Failures,
     progress: Progress<'_>,
 ) -> Result<u64> {
     let mut repaired = 0;
     let locations = volume.registry.backend_table().read().locations();
     let is_selected =
-        |id: &BackendId| !id.is_local() && only_backend.is_none_or(|selected| selected == id);
+        |id: &BackendId| !id.is_local() && filter.backend.is_none_or(|selected| selected == id);
     for location in &locations.all {
         // A repair needs a backend that currently accepts writes, which `takes(0)` tests.
         if !is_selected(&location.id) || !location.takes(0) {
@@ -346,7 +362,7 @@ fn verify_metadata(
 
         let label = format!("metadata at {} verified", location.id);
         progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
-        match verify_backend_metadata(volume, &location.id) {
+        match verify_backend_metadata(volume, &location.id, filter.recent_since()) {
             Ok(count) => repaired += count,
             Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume, client)?,
             Err(error) => {
@@ -359,19 +375,17 @@ fn verify_metadata(
     Ok(repaired)
 }
 
-/// Verifies the checkpoint and then the packs on one backend, and returns the number of repairs.
-fn verify_backend_metadata(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError> {
-    let repaired_blocks = volume.checkpointer.verify_and_repair(id)?;
-    let repaired_packs = scrub_packs(volume, id)?;
-    Ok(repaired_blocks + repaired_packs)
-}
-
-/// Checks the structure of all packs on a backend, and returns the number repaired.
-fn scrub_packs(volume: &Volume, id: &BackendId) -> Result<u64, ReplicationError> {
-    let mut repaired = 0;
+/// Verifies the checkpoint on one backend, and then the structure of the packs that were not read
+/// after the time `since`. Returns the number of repairs.
+fn verify_backend_metadata(
+    volume: &Volume,
+    id: &BackendId,
+    since: Timestamp,
+) -> Result<u64, ReplicationError> {
+    let mut repaired = volume.checkpointer.verify_and_repair(id)?;
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let step = volume.collector.scrub_packs(id, &after)?;
+        let step = volume.collector.scrub_packs(id, &after, since)?;
         repaired += step.repaired;
         next = step.next;
     }
@@ -413,7 +427,9 @@ fn tally_if_finished(
             Some(Outcome::Bad(_) | Outcome::Stored(..)) if is_good(id) => tally.repaired += 1,
             Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&subject, &cause),
             Some(Outcome::Failed(reason)) => tally.unreadable.add(&subject, reason),
-            Some(Outcome::Verified(_) | Outcome::Released(_)) => tally.verified += 1,
+            Some(Outcome::Verified(_) | Outcome::Scrubbed(_) | Outcome::Released(_)) => {
+                tally.verified += 1;
+            }
             Some(Outcome::Audited) => tally.audited += 1,
             None => {
                 tally

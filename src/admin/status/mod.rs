@@ -9,6 +9,7 @@ pub mod hooks;
 pub(crate) mod memory;
 pub mod open_cluster;
 pub mod report;
+mod scrub;
 mod shared_disks;
 pub(crate) mod stats;
 pub mod summary;

@@ -191,6 +191,11 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         None
     });
 
+    let scrub = super::scrub::scrub_statuses(volume).unwrap_or_else(|error| {
+        safety.warnings.push(format!("cannot find the oldest unread copies: {error}"));
+        Vec::new()
+    });
+
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
 
@@ -239,6 +244,7 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         last_drill: backups.last_drill(),
         backup_targets: super::backups::target_statuses(volume),
         history,
+        scrub,
         files: stats.files,
         directories: stats.directories,
         bytes: stats.bytes,

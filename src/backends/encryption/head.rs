@@ -182,8 +182,8 @@ impl PackStore for AuthenticatedStore {
         Ok(swapped)
     }
 
-    async fn repair_marker(&self) -> Result<bool> {
-        self.inner().repair_marker().await
+    async fn repair_marker(&self, min_format: u32) -> Result<bool> {
+        self.inner().repair_marker(min_format).await
     }
 
     fn hold(&self, bytes: u64) {

@@ -281,7 +281,7 @@ async fn released_compressed_pack_gains_a_checked_table() {
 
     let scrub = || async {
         let backend = fixture.open_as("b", "compress=zstd");
-        backend.second_copies().unwrap().scrub_packs("").await.unwrap().repaired
+        repair_structures(&*backend).await
     };
     assert_eq!(scrub().await, 0);
 
@@ -295,6 +295,16 @@ async fn released_compressed_pack_gains_a_checked_table() {
     flip_bit(&pack, 16 + 2 * 12);
     assert_eq!(scrub().await, 1);
     assert_readable(&*fixture.open_as("b", ""), &written).await;
+}
+
+/// Checks the structure of every pack, and returns the number that were rewritten.
+async fn repair_structures(backend: &dyn Backend) -> usize {
+    let copies = backend.second_copies().unwrap();
+    let mut repaired = 0;
+    for pack in copies.packs_after("", usize::MAX).await.unwrap() {
+        repaired += usize::from(copies.repair_structure(&pack).await.unwrap());
+    }
+    repaired
 }
 
 #[tokio::test]
@@ -311,9 +321,9 @@ async fn released_pack_gains_a_spare_start_that_goes_with_it() {
         objects.retain(|path| path.to_string_lossy().contains("/start-"));
         objects
     };
-    backend.second_copies().unwrap().scrub_packs("").await.unwrap();
+    repair_structures(&*backend).await;
     flip_bit(&spares()[0], 40);
-    backend.second_copies().unwrap().scrub_packs("").await.unwrap();
+    repair_structures(&*backend).await;
 
     flip_bit(&pack, 40);
     assert_readable(&*fixture.open_with_recovery_key().await, &written).await;
@@ -333,7 +343,7 @@ async fn scrub_rewrites_a_pack_with_one_damaged_header() {
     let written = random_blocks(0..8, 1 << 20);
     let backend = fixture.create().await;
     backend.put_many(&written).await.unwrap();
-    let scrub = async || backend.second_copies().unwrap().scrub_packs("").await.unwrap().repaired;
+    let scrub = async || repair_structures(&*backend).await;
 
     for is_copy in [false, true] {
         assert_eq!(scrub().await, 0);

@@ -5,9 +5,21 @@ use std::any::Any;
 use async_trait::async_trait;
 use bytes::Bytes;
 use cairnfs_base::types::{Block, Cid};
+use serde::{Deserialize, Serialize};
 
 use super::second_copies::SecondCopies;
 use crate::error::Result;
+
+/// The result of reading a whole pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PackHealth {
+    Intact,
+    /// Its blocks are intact, but [`SecondCopies::repair_structure`] has work to do.
+    WeakStructure,
+    /// It is missing, or some of its blocks may be damaged. Only reading each block tells which.
+    Damaged,
+}
 
 /// The index, grouped reads and maintenance of a backend that stores blocks in packs.
 ///
@@ -17,6 +29,13 @@ use crate::error::Result;
 pub trait PackLayout: Any + Send + Sync {
     /// Returns the name of the pack that holds a block, if it is known. Makes no request.
     fn pack_of(&self, cid: &Cid) -> Option<String>;
+
+    /// Returns the stored length of a pack, if it is known. Makes no request.
+    fn pack_len(&self, pack: &str) -> Option<u64>;
+
+    /// Downloads a pack once, and checks its structure and the hash of each block that is not
+    /// deleted.
+    async fn verify_pack(&self, pack: &str) -> Result<PackHealth>;
 
     /// Makes a newly opened handle index only this pack, or none, instead of every pack.
     fn index_only(&self, pack: Option<String>);

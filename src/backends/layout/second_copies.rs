@@ -18,15 +18,6 @@ pub struct Copies {
     pub needs_repair: bool,
 }
 
-/// The result of [`SecondCopies::scrub_packs`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ScrubStep {
-    /// The number of packs that were rewritten.
-    pub repaired: u64,
-    /// The name after which to continue, unless no pack is left.
-    pub next: Option<String>,
-}
-
 /// Keeps a second copy of a block in another object. A deletion removes both.
 #[async_trait]
 pub trait SecondCopies: Send + Sync {
@@ -46,7 +37,10 @@ pub trait SecondCopies: Send + Sync {
     /// Returns whether any copy needed that.
     async fn repair_marker(&self) -> Result<bool>;
 
-    /// Verifies the labels, indexes and headers of a few packs whose names sort after `after`, and
-    /// rewrites the damaged ones.
-    async fn scrub_packs(&self, after: &str) -> Result<ScrubStep>;
+    /// Returns up to `limit` packs that are in use and whose names sort after `after`.
+    async fn packs_after(&self, after: &str, limit: usize) -> Result<Vec<String>>;
+
+    /// Verifies the label, the index and the headers of a pack, and rewrites it if one is damaged.
+    /// Returns whether it did.
+    async fn repair_structure(&self, pack: &str) -> Result<bool>;
 }

@@ -189,7 +189,7 @@ pub(crate) const POLICY: &[Setting] = &[
     Setting::new("collect", "Garbage collection", "0")
         .with_help("Set to 0 if other writers share the storage."),
     Setting::new("scrub", "Scrub mode", "audit")
-        .with_help("Either full, which reads everything, or audit, which reads a sample."),
+        .with_help("Either full, which reads everything, or audit, which keeps to the budget."),
     Setting::new("scrub_budget", "Scrub budget", "10GiB")
-        .with_help("Downloads per month after which the scrub reads no file data."),
+        .with_help("The most that the scrub downloads in a month."),
 ];

@@ -51,8 +51,12 @@ pub trait Around: Send + Sync + 'static {
         true
     }
 
+    /// Observes that a call has read this many bytes, whether or not it returns them.
+    fn consumed(&self, _bytes: u64) {}
+
     /// Observes the data returned by `get`. Fault injection may alter it.
     fn received(&self, bytes: Bytes) -> Bytes {
+        self.consumed(bytes.len() as u64);
         bytes
     }
 

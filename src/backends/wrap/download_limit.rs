@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use cairnfs_base::runtime::progress;
 use cairnfs_base::types::input::timetable::Timetable;
 use tokio::sync::Semaphore;
@@ -59,16 +58,15 @@ impl Around for DownloadLimit {
         // Waiting for a permit does not count as a stall, because the reads that hold the permits
         // have timeouts of their own.
         let _permit = progress::paused(self.reads.acquire()).await.ok();
-        // Acquiring no bytes waits for the charges of earlier reads. `received` charges this one.
+        // Acquiring no bytes waits for the charges of earlier reads. `consumed` charges this one.
         rate.acquire(0).await;
         call().await
     }
 
-    fn received(&self, bytes: Bytes) -> Bytes {
+    fn consumed(&self, bytes: u64) {
         if let Some(rate) = self.per_call_rate() {
-            rate.reserve(bytes.len() as u64);
+            rate.reserve(bytes);
         }
-        bytes
     }
 }
 

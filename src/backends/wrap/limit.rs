@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use cairnfs_base::runtime::progress;
 use tokio::sync::Semaphore;
 
@@ -94,11 +93,10 @@ impl Around for Limit {
         self.byte_rate.is_none()
     }
 
-    fn received(&self, bytes: Bytes) -> Bytes {
+    fn consumed(&self, bytes: u64) {
         if let Some(rate) = &self.byte_rate {
-            rate.reserve(bytes.len() as u64);
+            rate.reserve(bytes);
         }
-        bytes
     }
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use cairnfs_base::telemetry;
 use parking_lot::Mutex;
 
@@ -110,9 +109,8 @@ impl Around for Metered {
         result
     }
 
-    fn received(&self, bytes: Bytes) -> Bytes {
-        telemetry::metrics().backend_received(self.kind, bytes.len() as u64);
-        self.stats.lock().entry(Operation::Get).or_default().bytes += bytes.len() as u64;
-        bytes
+    fn consumed(&self, bytes: u64) {
+        telemetry::metrics().backend_received(self.kind, bytes);
+        self.stats.lock().entry(Operation::Get).or_default().bytes += bytes;
     }
 }

@@ -8,7 +8,7 @@ use cairnfs_base::types::{Block, Cid};
 
 use super::around::{Around, NO_DATA, Wrapped};
 use crate::error::{BackendError, ErrorKind, Result};
-use crate::layout::pack_layout::PackLayout;
+use crate::layout::pack_layout::{PackHealth, PackLayout};
 use crate::layout::second_copies::SecondCopies;
 use crate::operation::Operation;
 
@@ -26,6 +26,18 @@ impl<A> Wrapped<A> {
 impl<A: Around> PackLayout for Wrapped<A> {
     fn pack_of(&self, cid: &Cid) -> Option<String> {
         self.inner.pack_layout()?.pack_of(cid)
+    }
+
+    fn pack_len(&self, pack: &str) -> Option<u64> {
+        self.inner.pack_layout()?.pack_len(pack)
+    }
+
+    async fn verify_pack(&self, pack: &str) -> Result<PackHealth> {
+        let inner = self.inner_layout()?;
+        let len = inner.pack_len(pack).unwrap_or(0);
+        let health = self.around.around(Operation::Get, len, &|| inner.verify_pack(pack)).await?;
+        self.around.consumed(len);
+        Ok(health)
     }
 
     fn index_only(&self, pack: Option<String>) {

@@ -8,7 +8,7 @@ use cairnfs_base::types::{Block, Cid};
 
 use super::around::{Around, Wrapped};
 use crate::error::{BackendError, ErrorKind, Result};
-use crate::layout::second_copies::{Copies, ScrubStep, SecondCopies};
+use crate::layout::second_copies::{Copies, SecondCopies};
 use crate::operation::Operation;
 
 impl<A> Wrapped<A> {
@@ -51,8 +51,13 @@ impl<A: Around> SecondCopies for Wrapped<A> {
         self.around.around(Operation::PutName, 0, &|| inner.repair_marker()).await
     }
 
-    async fn scrub_packs(&self, after: &str) -> Result<ScrubStep> {
+    async fn packs_after(&self, after: &str, limit: usize) -> Result<Vec<String>> {
         let inner = self.inner_copies()?;
-        self.around.around(Operation::Compact, 0, &|| inner.scrub_packs(after)).await
+        self.around.around(Operation::Compact, 0, &|| inner.packs_after(after, limit)).await
+    }
+
+    async fn repair_structure(&self, pack: &str) -> Result<bool> {
+        let inner = self.inner_copies()?;
+        self.around.around(Operation::Compact, 0, &|| inner.repair_structure(pack)).await
     }
 }

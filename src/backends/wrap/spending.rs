@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use cairnfs_base::types::Cid;
 
 use super::around::{Around, Attempt};
@@ -66,9 +65,8 @@ impl Around for Spending {
         Ok(())
     }
 
-    fn received(&self, bytes: Bytes) -> Bytes {
-        self.0.estimate(&self.0.usage.bytes_out, bytes.len());
-        bytes
+    fn consumed(&self, bytes: u64) {
+        self.0.estimate(&self.0.usage.bytes_out, bytes as usize);
     }
 }
 

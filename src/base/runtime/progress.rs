@@ -35,6 +35,12 @@ pub struct SharedProgress {
     latest: Mutex<Option<Instant>>,
 }
 
+impl SharedProgress {
+    pub fn latest(&self) -> Option<Instant> {
+        *self.latest.lock()
+    }
+}
+
 /// The state of one watch's timeout.
 struct Timer {
     /// The time from which the timeout counts.
@@ -83,7 +89,7 @@ impl Watch {
         // Work that has no transfer of its own may be queued behind another call's.
         let has_no_transfer = self.timer.lock().transfers == 0;
         if has_no_transfer
-            && let Some(latest) = self.shared.as_ref().and_then(|shared| *shared.latest.lock())
+            && let Some(latest) = self.shared.as_ref().and_then(|shared| shared.latest())
         {
             self.restart(latest);
         }

@@ -10,6 +10,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
+use cairnfs_base::runtime::{Clock, SystemClock};
 use cairnfs_base::types::error::{Error, ErrorCode, Result};
 use cairnfs_base::types::input::duration::format_duration;
 use cairnfs_base::types::input::time::local_time;
@@ -27,6 +28,7 @@ use cairnfs_volume::safety::alarm_title;
 
 use super::folders::{has_folders, status_of_all};
 use super::query::{check_failure_code, query, state_label};
+use super::scrub::describe_scrub;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::backend::table::{
     encryption_label, encryption_state, is_at_stop_limit, is_draining, is_paused, is_set_read_only,
@@ -243,6 +245,14 @@ impl Report<'_> {
         }
     }
 
+    /// Prints how far the scrub is behind. By default, that is only where it has a budget.
+    fn print_scrub(&self) {
+        let now_s = SystemClock.now().seconds;
+        let shown =
+            self.status.scrub.iter().filter(|scrub| self.verbose || scrub.budget_bytes.is_some());
+        self.print_list("scrub", shown.map(|scrub| describe_scrub(scrub, now_s)));
+    }
+
     /// Prints the space that history takes, and the snapshots whose removal would free the most.
     fn print_history(&self) {
         let Some(history) = &self.status.history else { return };
@@ -358,6 +368,7 @@ impl Report<'_> {
         }
 
         self.print_history();
+        self.print_scrub();
         self.print_backups();
         self.print_recovery_check();
         self.print_restorable_states();

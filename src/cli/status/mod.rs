@@ -7,4 +7,5 @@ pub(super) mod history;
 pub(super) mod hooks;
 pub(super) mod info;
 mod query;
+mod scrub;
 pub(super) mod stats;

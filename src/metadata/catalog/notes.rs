@@ -13,9 +13,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::database::{Database, Tx};
+use crate::engine::scan::Scan;
 use crate::error::Result;
 use crate::keys;
 use crate::records::{Stored, damaged, encode};
+
+/// The start of the key of every [`Note::ObjectRead`].
+const OBJECT_READS: &str = "Fread:";
+const NOTES_PER_PAGE: usize = 1024;
 
 /// The key of a note.
 #[derive(Debug, Clone, Copy)]
@@ -54,6 +59,12 @@ pub enum Note<'a> {
     RecoveryCheck(&'a BackendId),
     /// The progress of the scrub through a backend's packs.
     PackScrub(&'a BackendId),
+    /// What the scrub has used of a backend's download budget.
+    ScrubBudget(&'a BackendId),
+    /// When a listing of a backend was last compared with its replicas.
+    PresenceCheck(&'a BackendId),
+    /// The scrub's last read of a pack, or of a separate block, on a backend.
+    ObjectRead(&'a BackendId, &'a str),
     /// The inodes whose files this machine's cache never evicts.
     KeptPaths,
     /// The names that the files among them had when the list was stored.
@@ -80,6 +91,9 @@ impl Note<'_> {
             Self::BlockCheck => b"Fblockcheck".to_vec(),
             Self::RecoveryCheck(id) => format!("Frecoverable:{id}").into_bytes(),
             Self::PackScrub(id) => format!("Fpackscrub:{id}").into_bytes(),
+            Self::ScrubBudget(id) => format!("Fscrubbudget:{id}").into_bytes(),
+            Self::PresenceCheck(id) => format!("Fpresence:{id}").into_bytes(),
+            Self::ObjectRead(id, object) => format!("{OBJECT_READS}{id}:{object}").into_bytes(),
             Self::KeptPaths => b"Fkept".to_vec(),
             Self::KeptNames => b"Fkeptnames".to_vec(),
             Self::LocalCollection => b"Fcollected".to_vec(),
@@ -137,6 +151,39 @@ impl Notes {
     /// Writes a note. It becomes durable with the next sync of the engine.
     pub fn write(&self, note: &Note<'_>, value: &impl Serialize) -> Result<()> {
         self.db.run(|tx| write_note(tx, note, value))
+    }
+
+    /// Like [`Self::write`], for several notes in one transaction.
+    pub fn write_all<T: Serialize>(&self, notes: &[(Note<'_>, T)]) -> Result<()> {
+        self.db.run(|tx| notes.iter().try_for_each(|(note, value)| write_note(tx, note, value)))
+    }
+
+    /// Deletes each [`Note::ObjectRead`] that is unreadable, or for which `keep` returns false.
+    /// That gets the backend's ID and the value.
+    pub fn retain_object_reads<T: DeserializeOwned>(
+        &self,
+        keep: impl Fn(&str, T) -> bool,
+    ) -> Result<()> {
+        let mut start = OBJECT_READS.as_bytes().to_vec();
+        let end = keys::end_of(OBJECT_READS.as_bytes());
+        loop {
+            let mut page = self.db.snapshot()?.key_page(&start, &end, NOTES_PER_PAGE)?;
+            let Some(last) = page.last() else { return Ok(()) };
+            start = keys::successor(last);
+
+            page.retain(|key| {
+                let text = String::from_utf8_lossy(&key[OBJECT_READS.len()..]);
+                let backend = text.split(':').next().unwrap_or_default();
+                let value = self.db.row(key).and_then(|row| decode_note(key, row));
+                !value.ok().flatten().is_some_and(|value| keep(backend, value))
+            });
+            if !page.is_empty() {
+                self.db.run(|tx| {
+                    page.iter().for_each(|key| tx.inner.delete(key));
+                    Ok(())
+                })?;
+            }
+        }
     }
 
     /// Deletes notes in one transaction.

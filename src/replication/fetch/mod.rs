@@ -12,7 +12,7 @@ mod hedged_read;
 mod local_writer;
 mod neighbours;
 mod own_store;
-mod pack_locks;
+pub(crate) mod pack_locks;
 pub(super) mod prefetch;
 pub(super) mod replica_locations;
 mod unstored;

@@ -18,7 +18,7 @@ pub(crate) struct PackLocks {
 }
 
 impl PackLocks {
-    pub(super) fn lock(&self, pack: impl Hash) -> MutexGuard<'_, ()> {
+    pub fn lock(&self, pack: impl Hash) -> MutexGuard<'_, ()> {
         self.locks[self.hasher.hash_one(pack) as usize % LOCKS].lock()
     }
 }

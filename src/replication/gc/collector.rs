@@ -36,6 +36,7 @@ use crate::history::volume_of;
 use crate::history_data::whole::is_recorded;
 use crate::machine::{Content, Member};
 use crate::replicator::Replicator;
+use crate::scrub::presence::{self, ListedBlocks};
 use crate::send::deadline::LevelDeadline;
 use crate::send::executor;
 use crate::shared::Shared;
@@ -55,6 +56,10 @@ const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Polling interval for those waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The least interval at which the scrub compares a listing with the replicas. It is less than a
+/// day, so that each daily pass qualifies.
+const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_hours(20);
 
 /// The result of a GC pass over one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,6 +155,8 @@ struct Garbage {
     due: Vec<Condemned>,
     /// The blocks that are still within their grace period.
     in_grace: Vec<Condemned>,
+    /// The whole listing, live blocks included, if the scrub needs it.
+    listed: Option<ListedBlocks>,
 }
 
 impl BackendCollector {
@@ -271,7 +278,7 @@ impl BackendCollector {
         sweep.delete_released(&released, &mut report)?;
 
         let condemned_since = self.condemned_since(id);
-        let Garbage { due, in_grace } =
+        let Garbage { due, in_grace, listed } =
             pass.list_garbage(sweep.mark, &condemned_since, grace, &mut report)?;
         pass.mark_unlisted_pins(sweep.mark, &due)?;
         failpoint::reach("collect.listed");
@@ -297,6 +304,10 @@ impl BackendCollector {
         pass.compact()?;
         if report.deleted_blocks > 0 {
             pass.update_usage();
+        }
+
+        if let Some(listed) = listed {
+            presence::check(&self.shared, id, &listed)?;
         }
 
         if live.is_full() {
@@ -537,7 +548,9 @@ impl Pass<'_> {
     ) -> Result<Garbage> {
         let now_s = self.shared.clock.now().seconds;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
-        let mut garbage = Garbage::default();
+        let is_check_due = presence::is_check_due(self.shared, self.id, PRESENCE_CHECK_INTERVAL)?;
+        let listed = is_check_due.then(|| ListedBlocks::new(self.shared));
+        let mut garbage = Garbage { listed, ..Garbage::default() };
         let mut cursor: Option<String> = None;
         loop {
             self.check_running()?;
@@ -546,6 +559,9 @@ impl Pass<'_> {
             for (cid, bytes) in page.blocks {
                 report.listed_blocks += 1;
                 report.listed_bytes += bytes;
+                if let Some(listed) = &garbage.listed {
+                    listed.insert(&cid, bytes);
+                }
                 if self.is_needed(live, &cid)? {
                     continue;
                 }

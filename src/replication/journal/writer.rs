@@ -29,9 +29,7 @@ use crate::backend::registry::WaitProgress;
 use crate::checkpoint::checkpointer::Checkpointer;
 use crate::error::{ReplicationError, Result};
 use crate::follow::peers::{Peers, Watermark};
-use crate::machine::{
-    Candidate, Decision, LONG_DELAY, LevelProgress, Requirement, domains_of, is_aged,
-};
+use crate::machine::{Candidate, Decision, LONG_DELAY, LevelProgress, Requirement, domains_of};
 use crate::policy::{Domain, Level, Policy};
 use crate::replicator::Replicator;
 use crate::send::deadline::{LevelDeadline, UploadState};
@@ -379,10 +377,8 @@ impl Journal {
     /// members of the in-sync set have the content.
     pub fn progress(&self, root: &Cid, policy: &Policy) -> Result<Option<LevelProgress>> {
         let shared = &self.shared;
-        let max_check_age = shared.machine.options().dedup_proof;
-        let now = shared.clock.now();
         let Some(mut record) = shared.namespace.content(root)? else { return Ok(None) };
-        record.copies.retain(|copy| !is_aged(copy, max_check_age, now));
+        record.copies.retain(|copy| !shared.machine.needs_audit(root, copy));
 
         let locations = shared.registry.locations();
         let progress = LevelProgress::of_write(&record, policy, &locations);

@@ -31,11 +31,13 @@ mod placement_rules;
 mod planning;
 mod queue;
 mod queue_control;
+mod recent_audits;
 mod scheduling;
 mod state;
 mod survey;
 mod sweep;
 mod time;
+mod unread;
 mod verification;
 
 pub use self::backend::health::{BUCKETS, Health, HealthChange, MAX_PROBES_TO_RECOVER};
@@ -61,7 +63,7 @@ pub use self::planning::migration_stage::plain_reason;
 pub use self::planning::outcome::{Outcome, apply};
 pub use self::planning::placement::{Choice, Rank, Ranking, Wanted, certain, choose, judge};
 pub use self::planning::planner::copy_count;
-pub use self::planning::planner::{Content, Dirty, Moment, Verdict, is_aged, passed_over, plan};
+pub use self::planning::planner::{Content, Dirty, Moment, Verdict, passed_over, plan};
 pub(crate) use self::queue::backend_queues::EXPRESS_WORKER;
 pub use self::queue::backend_queues::{BackendQueues, Taken, Work};
 pub(crate) use self::queue::batching::LONG_DELAY;
@@ -72,6 +74,7 @@ pub(super) use self::queue_control::CANCELLED;
 pub use self::state::{Machine, MachineOptions, Tick};
 pub use self::survey::{Stuck, SurveyCounts, VerificationCounts};
 pub use self::time::{apart, plus, since};
+pub use self::unread::ScrubLag;
 
 #[cfg(test)]
 mod tests;

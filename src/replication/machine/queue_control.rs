@@ -160,6 +160,10 @@ impl Machine {
         self.watched.lock().get(root).cloned().unwrap_or_default()
     }
 
+    pub(crate) fn is_watched(&self, root: &Cid) -> bool {
+        self.watched.lock().contains_key(root)
+    }
+
     /// Stops watching a content and discards its outcomes.
     pub fn unwatch(&self, root: &Cid) {
         self.watched.lock().remove(root);

@@ -11,22 +11,19 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use cairnfs_backends::Scrub;
 use cairnfs_base::types::{BackendId, Cid, Timestamp};
-use cairnfs_metadata::{
-    ContentRecord, CopyRecord, CopyState, MetadataError, QueueRecord, Risk, TryRecord,
-};
+use cairnfs_metadata::{ContentRecord, CopyState, MetadataError, QueueRecord, Risk, TryRecord};
 
 use super::backend::table::BackendAccess;
 use super::planning::job::{Job, Plan};
-use super::planning::locations::{Candidate, Locations, Standing};
+use super::planning::locations::{Candidate, Locations};
 use super::planning::outcome::{Outcome, apply};
 use super::planning::planner::{Content, Moment, Verdict, plan};
 use super::queue::scans::{Scan, ScanResult};
 use super::queue::task::Task;
 use super::state::Machine;
 use super::sweep::Sweep;
-use super::time::{apart, plus, since};
+use super::time::{plus, since};
 
 /// Maximum submitted roots planned per scheduler tick.
 const PLAN_BATCH: usize = 512;
@@ -57,6 +54,7 @@ impl<'t> Attempt<'t> {
             }
             Outcome::Stored(..)
             | Outcome::Verified(_)
+            | Outcome::Scrubbed(_)
             | Outcome::Audited
             | Outcome::Released(_) => None,
         };
@@ -65,19 +63,9 @@ impl<'t> Attempt<'t> {
         let still_bad = matches!(outcome, Outcome::Bad(_))
             && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
         let backs_off = refused || still_bad || matches!(outcome, Outcome::Failed(_));
-        Self { id, error, backs_off, verified: matches!(outcome, Outcome::Verified(_)) }
+        let verified = matches!(outcome, Outcome::Verified(_) | Outcome::Scrubbed(_));
+        Self { id, error, backs_off, verified }
     }
-}
-
-/// Returns whether a replica counts, and was verified in full less than `max_verification_age` ago.
-fn is_recently_verified(
-    copy: &CopyRecord,
-    max_verification_age: Duration,
-    moment: &Moment<'_>,
-) -> bool {
-    matches!(moment.places.standing(copy), Some((_, Standing::Good)))
-        && copy.is_fully_verified()
-        && apart(copy.at, moment.now) < max_verification_age
 }
 
 /// Returns whether the row's cancellation is in effect. Setting the clock back also ends it.
@@ -216,7 +204,7 @@ impl Machine {
             let policy = self.policy_of(record);
             let content = Content { root, record, policy: &policy };
             for id in content.aged(self.options().dedup_proof, moment) {
-                if jobs.iter().all(|(backend, _)| *backend != id) {
+                if !self.was_audited(root, &id) && jobs.iter().all(|(backend, _)| *backend != id) {
                     jobs.push((id, Job::Audit));
                 }
             }
@@ -472,12 +460,15 @@ impl Machine {
             self.queues.lock().request_regular_scan();
         }
 
+        let period = self.options().scrub_period;
         let mut sweep = self.sweep.lock();
+        sweep.unread.add(&page, &moment, period);
         let is_full_page = page.len() == CONTENTS_PER_PAGE;
         sweep.after = if is_full_page { page.last().map(|(root, _)| *root) } else { None };
         if sweep.after.is_none() {
             sweep.running = false;
             sweep.ended = Some(now);
+            self.queue_unread(std::mem::take(&mut sweep.unread));
         }
         Ok(sweep.running || has_due_work)
     }
@@ -556,8 +547,6 @@ impl Machine {
         let mut earliest_retry: Option<Timestamp> = None;
         // Whether each content has more work that is due at once.
         let mut is_due: HashMap<Cid, bool> = HashMap::new();
-        let mut superseded_audits: HashSet<Cid> = HashSet::new();
-        let max_verification_age = self.options().dedup_proof.min(self.options().scrub_period);
         {
             let _recording = self.recording.lock();
             self.namespace.update_contents(&roots, &mut |root, record, row| {
@@ -566,19 +555,8 @@ impl Machine {
                 let copy = record.copies.iter().find(|copy| copy.backend == *id);
                 let before = copy.map(|copy| copy.state);
 
-                // A recent full verification is stronger evidence than an audit.
-                let is_superseded = **outcome == Outcome::Audited
-                    && copy.is_some_and(|copy| {
-                        is_recently_verified(copy, max_verification_age, &moment)
-                    });
-                if is_superseded {
-                    superseded_audits.insert(*root);
-                } else {
-                    superseded_audits.remove(root);
-                }
-
                 let mut refused = false;
-                if holds_copies && !is_superseded {
+                if holds_copies {
                     let applied = apply(root, record, &policy, (id, outcome), &moment);
                     refused = !applied && matches!(outcome, Outcome::Released(_));
                 }
@@ -605,7 +583,7 @@ impl Machine {
 
         self.notify_watchers(id, outcomes);
         self.update_health(id, outcomes, moment.now);
-        self.queue_follow_up_verifications(id, outcomes, &superseded_audits, &locations);
+        self.follow_up(id, outcomes, moment.now);
 
         let mut queues = self.queues.lock();
         if let Some(due) = earliest_retry {
@@ -620,34 +598,24 @@ impl Machine {
         let mut backend_table = self.backend_table.write();
         backend_table.record_verification(id, now);
         let was_read = |(_, outcome): &(Cid, Outcome)| {
-            matches!(outcome, Outcome::Verified(_) | Outcome::Audited | Outcome::Bad(_))
+            matches!(
+                outcome,
+                Outcome::Verified(_) | Outcome::Scrubbed(_) | Outcome::Audited | Outcome::Bad(_)
+            )
         };
         if outcomes.iter().any(was_read) {
             backend_table.read(id);
         }
     }
 
-    /// Queues a full verification of the replicas on `id` that were only acknowledged or audited.
-    /// An audit needs none on a backend that is scrubbed by audits alone, or if a recent
-    /// verification has superseded it.
-    fn queue_follow_up_verifications(
-        &self,
-        id: &BackendId,
-        outcomes: &[(Cid, Outcome)],
-        superseded_audits: &HashSet<Cid>,
-        locations: &Locations,
-    ) {
-        let is_audit_only =
-            locations.get(id).is_some_and(|location| location.settings.scrub == Scrub::Audit);
-        let mut verifications = self.verifications.lock();
+    /// Queues a verification of the replicas on `id` that were only acknowledged, and remembers
+    /// those that were audited.
+    fn follow_up(&self, id: &BackendId, outcomes: &[(Cid, Outcome)], now: Timestamp) {
         for (root, outcome) in outcomes {
-            let needs_verification = match outcome {
-                Outcome::Stored(CopyState::Claimed, _) => true,
-                Outcome::Audited => !is_audit_only && !superseded_audits.contains(root),
-                _ => false,
-            };
-            if needs_verification {
-                verifications.add(id, root);
+            match outcome {
+                Outcome::Stored(CopyState::Claimed, _) => self.verifications.lock().add(id, root),
+                Outcome::Audited => self.recent_audits.lock().insert(root, id, now),
+                _ => {}
             }
         }
     }

@@ -7,7 +7,7 @@
 //! takes tasks with [`Machine::take`], and reports their outcomes with [`Machine::record`]. The
 //! sibling modules add the operations on the queue, on verification and on migrations.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -25,7 +25,9 @@ use super::planning::outcome::Outcome;
 use super::planning::planner::Moment;
 use super::queue::backend_queues::{BackendQueues, Taken};
 use super::queue::verifications::{SampleSchedule, VerificationQueue};
+use super::recent_audits::RecentAudits;
 use super::sweep::Sweep;
+use super::unread::ScrubLag;
 use crate::policy::Policy;
 use crate::policy::book::PolicyBook;
 
@@ -121,6 +123,11 @@ pub struct Machine {
     pub(super) queues: Mutex<BackendQueues>,
     pub(super) sweep: Mutex<Sweep>,
     pub(super) verifications: Mutex<VerificationQueue>,
+    pub(super) recent_audits: Mutex<RecentAudits>,
+    /// How far the scrub of each backend was behind at the last sweep.
+    pub(super) scrub_lags: Mutex<BTreeMap<BackendId, ScrubLag>>,
+    /// Whether a sweep has ended since [`Machine::take_new_scrub_lags`] was last called.
+    pub(super) has_new_scrub_lags: AtomicBool,
     pub(super) migrations: Mutex<ActiveMigrations>,
     /// The reports of the most recently finished migration jobs.
     pub(super) ended: Mutex<FinishedMigrations>,
@@ -177,6 +184,9 @@ impl Machine {
             queues: Mutex::new(queues),
             sweep: Mutex::default(),
             verifications: Mutex::default(),
+            recent_audits: Mutex::default(),
+            scrub_lags: Mutex::default(),
+            has_new_scrub_lags: AtomicBool::new(false),
             migrations: Mutex::default(),
             ended: Mutex::default(),
             stepping: Mutex::default(),

@@ -4,6 +4,8 @@
 
 use cairnfs_base::types::{Cid, Timestamp};
 
+use super::unread::UnreadReplicas;
+
 /// State of the sweep, which runs page by page between other work.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
@@ -12,6 +14,8 @@ pub(super) struct Sweep {
     pub(super) running: bool,
     /// The last content that the running sweep has visited.
     pub(super) after: Option<Cid>,
+    /// What the running sweep has found for the scrub.
+    pub(super) unread: UnreadReplicas,
     /// End time of the last sweep.
     pub(super) ended: Option<Timestamp>,
 }

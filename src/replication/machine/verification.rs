@@ -2,11 +2,15 @@
 //!
 //! A replica is due if it was only acknowledged by its backend, if its backend was unreachable for
 //! too long, or if its last verification is older than the scrub period. Such replicas are queued
-//! after an upload, and by the sweep.
+//! after an upload, and by the sweep. On a backend with a scrub budget, the sweep queues only the
+//! oldest of those that are due because of their age.
 //!
 //! The queue is bounded. If it overflows, a search of the content records later finds the replicas
-//! that were dropped. A daily random sample of each location detects widespread damage early.
+//! that were dropped. A daily random sample of each location without a budget detects widespread
+//! damage early.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairnfs_backends::Scrub;
@@ -14,13 +18,17 @@ use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
 use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, MetadataError, VerifyMethod};
 
 use super::planning::locations::{Candidate, Locations, Standing};
-use super::planning::planner::Moment;
+use super::planning::planner::{Moment, is_aged};
 use super::queue::verifications::MAX_QUEUED;
 use super::state::Machine;
 use super::time::{apart, plus, since};
+use super::unread::{ScrubLag, UnreadReplicas};
 
 /// Contents per page of the search for replicas that did not fit in the queue.
 const SEARCH_PAGE_LEN: usize = 256;
+
+/// Up to this many pins, [`Machine::scrub_lags`] reads the present records.
+const MAX_PINS_READ_ON_DEMAND: usize = 2000;
 
 /// Interval between samples of a location.
 const SAMPLE_INTERVAL: Duration = Duration::from_hours(24);
@@ -31,16 +39,21 @@ const SAMPLE_PAGE_LEN: usize = 256;
 /// Maximum pages read for one half of a sample.
 const MAX_SAMPLE_PAGES: usize = 16;
 
-/// Returns whether a replica lacks the kind of check that its location is configured for: a full
-/// read, or an *audit*, which checks that all blocks exist and reads only some. A `Claimed` replica
-/// is one that the backend reports, but that has not been read in full.
-fn is_unverified(copy: &CopyRecord, location: &Candidate) -> bool {
-    let is_claimed = copy.state == CopyState::Claimed;
-    let is_audited = copy.method == VerifyMethod::Audit;
-    match location.settings.scrub {
-        Scrub::Full => is_claimed || is_audited,
-        Scrub::Audit => is_claimed && !is_audited,
-    }
+/// Returns whether a replica has no verification that counts and is younger than `period`.
+pub(super) fn needs_reading(
+    copy: &CopyRecord,
+    location: &Candidate,
+    now: Timestamp,
+    period: Duration,
+) -> bool {
+    !copy.is_fully_verified() || copy.at < location.trusted_since || apart(copy.at, now) >= period
+}
+
+/// Returns whether a replica must be checked even if the budget does not allow reading it: nothing
+/// but its upload says that it exists, or it has stopped counting.
+fn needs_presence_check(copy: &CopyRecord, location: &Candidate) -> bool {
+    let is_unchecked = copy.state == CopyState::Claimed && copy.method != VerifyMethod::Audit;
+    is_unchecked || copy.at < location.trusted_since
 }
 
 /// Returns the locations whose replica of the content is due for verification.
@@ -53,8 +66,10 @@ pub(crate) fn due<'r>(
         let (index, standing) = moment.places.standing(copy)?;
         let location = &moment.places.all[index];
         let is_due = match standing {
-            Standing::Stale => true,
-            Standing::Good => is_unverified(copy, location) || apart(copy.at, moment.now) >= period,
+            Standing::Good | Standing::Stale => match location.settings.scrub {
+                Scrub::Full => needs_reading(copy, location, moment.now, period),
+                Scrub::Audit => needs_presence_check(copy, location),
+            },
             Standing::Uncounted | Standing::Bad | Standing::Released => false,
         };
         (location.readable && is_due).then_some(&copy.backend)
@@ -62,6 +77,64 @@ pub(crate) fn due<'r>(
 }
 
 impl Machine {
+    /// Returns whether the scrub should read a replica, budget permitting.
+    pub(crate) fn needs_reading(&self, copy: &CopyRecord) -> bool {
+        let period = self.options().scrub_period;
+        let is_due = |location| needs_reading(copy, location, self.clock.now(), period);
+        self.locations().get(&copy.backend).is_some_and(is_due)
+    }
+
+    /// Returns whether a replica that the budget leaves unread must at least be found present.
+    pub(crate) fn needs_presence_check(&self, copy: &CopyRecord) -> bool {
+        self.locations()
+            .get(&copy.backend)
+            .is_some_and(|location| needs_presence_check(copy, location))
+    }
+
+    /// Returns whether a replica of `root` was last checked too long ago for a new write of that
+    /// content to rely on it.
+    pub fn needs_audit(&self, root: &Cid, copy: &CopyRecord) -> bool {
+        is_aged(copy, self.options().dedup_proof, self.clock.now())
+            && !self.was_audited(root, &copy.backend)
+    }
+
+    pub(super) fn was_audited(&self, root: &Cid, id: &BackendId) -> bool {
+        let audited_at = self.recent_audits.lock().get(root, id);
+        audited_at.is_some_and(|time| apart(time, self.clock.now()) <= self.options().dedup_proof)
+    }
+
+    /// Returns how far the scrub of each backend is behind. For a large volume, that is as of the
+    /// last sweep.
+    pub fn scrub_lags(&self) -> Result<BTreeMap<BackendId, ScrubLag>, MetadataError> {
+        if self.namespace.stats().pins <= MAX_PINS_READ_ON_DEMAND as u64 {
+            // Rows that only history needs are no pins, so there may be more rows.
+            let page = self.namespace.contents_page(None, 2 * MAX_PINS_READ_ON_DEMAND)?;
+            if page.len() < 2 * MAX_PINS_READ_ON_DEMAND {
+                let mut unread = UnreadReplicas::default();
+                unread.add(&page, &self.moment(&self.locations()), Duration::MAX);
+                return Ok(unread.lags);
+            }
+        }
+        Ok(self.scrub_lags.lock().clone())
+    }
+
+    /// Returns the result of the last sweep, but only once.
+    pub(crate) fn take_new_scrub_lags(&self) -> Option<BTreeMap<BackendId, ScrubLag>> {
+        self.has_new_scrub_lags
+            .swap(false, Ordering::AcqRel)
+            .then(|| self.scrub_lags.lock().clone())
+    }
+
+    /// Queues the replicas that a finished sweep has selected, and keeps its other findings.
+    pub(super) fn queue_unread(&self, mut unread: UnreadReplicas) {
+        let mut verifications = self.verifications.lock();
+        unread.take_selected().for_each(|(id, root)| verifications.add(&id, &root));
+        drop(verifications);
+
+        *self.scrub_lags.lock() = unread.lags;
+        self.has_new_scrub_lags.store(true, Ordering::Release);
+    }
+
     /// Takes up to `limit` replicas from the verification queue.
     #[must_use]
     pub fn take_verifications(&self, limit: usize) -> Vec<(BackendId, Cid)> {
@@ -161,7 +234,9 @@ impl Machine {
         samples.next.retain(|id, _| locations.get(id).is_some());
 
         let mut due = Vec::new();
-        for location in locations.all.iter().filter(|location| location.readable) {
+        let is_sampled =
+            |location: &&Candidate| location.readable && location.settings.scrub == Scrub::Full;
+        for location in locations.all.iter().filter(is_sampled) {
             let next = samples
                 .next
                 .entry(location.id.clone())

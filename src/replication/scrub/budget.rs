@@ -1,103 +1,109 @@
-//! Decides how much of a replica the scrub reads from a backend with an egress budget.
+//! The download budget of a backend's scrub.
 //!
-//! An *egress budget* limits the bytes that the scrub downloads per month from a backend that
-//! charges for them. The scrub reads a random selection of replicas in full, as far as the budget
-//! allows, and for the others mostly checks that their blocks exist.
+//! A backend that charges for downloads gets a number of bytes for each calendar month. What is left
+//! at the end of a month lapses, unless it was too little for the next object. Then it is carried
+//! over, so that an object of any size is read in the end.
 
-use cairnfs_backends::Scrub;
-use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_base::types::BackendId;
+use cairnfs_metadata::Note;
+use serde::{Deserialize, Serialize};
 
-use super::audit::SAMPLE_LEAVES;
-use crate::error::ReplicationError;
+use crate::error::Result;
+use crate::machine::month_of;
 use crate::shared::Shared;
 
-/// The assumed size of a sampled leaf.
-const LEAF_BYTES: u64 = 1 << 20;
-
-/// The thoroughness of a replica's verification.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Depth {
-    /// Read and hash every block.
-    Full,
-    /// Check that every block exists, and read this many leaves.
-    Sample(usize),
+/// The stored state of a budget. Amounts are in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Account {
+    /// Months since the year 0.
+    month: i64,
+    carried: u64,
+    spent: u64,
+    /// The size of the first object that did not fit, or 0. Smaller ones may not overtake it.
+    awaited: u64,
 }
 
-/// A backend's egress budget for the scrub, in bytes.
-struct Budget {
-    /// The bytes that may be downloaded per month.
+/// What the scrub may still download from one backend.
+#[derive(Debug)]
+pub(super) struct Budget {
     monthly: u64,
-    /// The bytes of all downloads in this month.
-    spent: u64,
-    /// The bytes of all replicas on the backend.
-    stored: u64,
+    account: Account,
+    /// The account as it was loaded.
+    loaded: Account,
 }
 
 impl Budget {
-    /// Chooses the depth for a replica of `bytes`. Replicas are selected at random, so that each
-    /// has the same chance in every scrub period.
-    fn depth(&self, bytes: u64, random: &mut fastrand::Rng) -> Depth {
-        let remaining = self.monthly.saturating_sub(self.spent);
-        // The chance is the share of the stored bytes that one month's budget can read.
-        let is_selected = random.u64(..self.stored.max(1)) < self.monthly;
-        if is_selected && bytes <= remaining {
-            Depth::Full
-        } else if is_selected || bytes > self.monthly {
-            // The replica is too large for a full read, so sample as many leaves as the budget
-            // covers.
-            let affordable_leaves = (remaining / LEAF_BYTES) as usize;
-            Depth::Sample(SAMPLE_LEAVES.min(affordable_leaves))
-        } else {
-            Depth::Sample(0)
+    /// Returns the budget of a backend, if it has one.
+    pub fn load(shared: &Shared, id: &BackendId) -> Result<Option<Self>> {
+        let monthly = shared.registry.spec_of(id).and_then(|spec| spec.scrub_budget());
+        let Some(monthly) = monthly else { return Ok(None) };
+        let account = shared.namespace.notes.read(&Note::ScrubBudget(id))?.unwrap_or_default();
+        let mut budget = Self { monthly, account, loaded: account };
+        budget.enter_month(month_of(shared.clock.now()));
+        Ok(Some(budget))
+    }
+
+    pub fn save(&self, shared: &Shared, id: &BackendId) -> Result<()> {
+        if self.account != self.loaded {
+            shared.namespace.notes.write(&Note::ScrubBudget(id), &self.account)?;
+        }
+        Ok(())
+    }
+
+    fn available(&self) -> u64 {
+        self.monthly.saturating_add(self.account.carried).saturating_sub(self.account.spent)
+    }
+
+    fn enter_month(&mut self, month: i64) {
+        if month != self.account.month {
+            let awaited = self.account.awaited;
+            self.account =
+                Account { month, carried: self.available().min(awaited), spent: 0, awaited };
         }
     }
-}
 
-/// Returns how thoroughly to verify the replica of `root` on backend `id`.
-pub(super) fn choose_depth(
-    shared: &Shared,
-    id: &BackendId,
-    root: &Cid,
-) -> Result<Depth, ReplicationError> {
-    let registry = &shared.registry;
-    if registry.locations().get(id).is_none_or(|location| location.settings.scrub == Scrub::Full) {
-        return Ok(Depth::Full);
+    /// Returns whether an object of `bytes` may be read now. If not, the budget is saved up for it.
+    pub fn admits(&mut self, bytes: u64) -> bool {
+        if self.available() >= bytes.max(self.account.awaited) {
+            self.account.awaited = 0;
+            return true;
+        }
+        if self.account.awaited == 0 {
+            self.account.awaited = bytes;
+        }
+        false
     }
-    let Some(monthly) = registry.spec_of(id).and_then(|spec| spec.scrub_budget()) else {
-        return Ok(Depth::Sample(SAMPLE_LEAVES));
-    };
 
-    // Bring this month's usage up to date before reading it.
-    registry.settle_spending();
-    let spent = registry.backend_table().read().spent().get(id).map_or(0, |spent| spent.bytes_out);
-    let stored = shared.namespace.stats().backends.get(id).map_or(0, |(_, bytes)| *bytes);
-    let bytes = shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
-    Ok(Budget { monthly, spent, stored }.depth(bytes, &mut fastrand::Rng::new()))
+    pub fn spend(&mut self, bytes: u64) {
+        self.account.spent = self.account.spent.saturating_add(bytes);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn budget(monthly: u64) -> Budget {
+        Budget { monthly, account: Account::default(), loaded: Account::default() }
+    }
+
     #[test]
-    fn scrub_spreads_the_budget_over_all_replicas() {
-        let mut random = fastrand::Rng::with_seed(1);
-        let mut budget = Budget { monthly: 1000 << 20, spent: 0, stored: 10_000 << 20 };
-        assert_eq!(budget.depth(2000 << 20, &mut random), Depth::Sample(SAMPLE_LEAVES));
+    fn budget_is_saved_up_for_a_larger_object() {
+        let mut budget = budget(10);
+        assert!(!budget.admits(25));
+        budget.enter_month(1);
+        assert!(!budget.admits(25) && !budget.admits(1));
 
-        let mut halves = [0, 0];
-        for replica in 0..10_000 {
-            if budget.depth(1 << 20, &mut random) == Depth::Full {
-                budget.spent += 1 << 20;
-                halves[replica / 5000] += 1;
-            }
-        }
-        assert!(
-            budget.spent <= budget.monthly && halves.iter().all(|read| *read > 400),
-            "{halves:?}"
-        );
+        budget.enter_month(2);
+        assert!(budget.admits(25));
+        budget.spend(25);
+        assert!(budget.admits(5) && !budget.admits(6));
+    }
 
-        budget.spent = budget.monthly;
-        assert_eq!(budget.depth(2000 << 20, &mut random), Depth::Sample(0));
+    #[test]
+    fn unused_budget_lapses() {
+        let mut budget = budget(10);
+        (1..12).for_each(|month| budget.enter_month(month));
+        assert!(budget.admits(10) && !budget.admits(11));
     }
 }

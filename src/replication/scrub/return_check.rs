@@ -8,27 +8,18 @@
 use std::sync::Arc;
 
 use cairnfs_backends::{Backend, ErrorKind};
-use cairnfs_base::content::{is_self_contained, parse_node};
+use cairnfs_base::content::is_self_contained;
 use cairnfs_base::types::{BackendId, Cid, cid};
-use cairnfs_metadata::{ContentRecord, EventKind};
-use cairnfs_store::MarkSet;
+use cairnfs_metadata::EventKind;
 
 use super::audit::audit_sample;
+use super::presence::{ListedBlocks, PAGE_LEN};
 use super::read_back::Found;
 use super::verifier::current_copy;
 use crate::backend::calls::BackendCalls;
-use crate::dag_walk::{Child, VisitedBlocks, children};
 use crate::error::{ReplicationError, Result};
 use crate::shared::Shared;
 
-/// The number of blocks per listing page, and of contents per metadata page.
-const PAGE_LEN: usize = 1000;
-/// The Bloom filter of listed blocks is sized for this many times the expected number of blocks,
-/// because a false positive hides a missing block.
-const FILTER_FACTOR: u64 = 4;
-const FILTER_MAX_BYTES: u64 = 64 << 20;
-/// The least number of blocks that is expected.
-const FILTER_MIN_BLOCKS: u64 = 1 << 18;
 /// The check reads one in this many of the bytes on the backend, if the sample has that many.
 const SAMPLE_DIVISOR: u64 = 2000;
 /// The least limit on the bytes of the sample that are read.
@@ -120,11 +111,6 @@ struct ReturnCheck<'c> {
     sample: Sample,
 }
 
-/// Returns the key of a block in the filter. It includes the length, to notice a truncated block.
-fn filter_key(block: &Cid, len: u64) -> Cid {
-    cid::of_raw(&[block.to_bytes().as_slice(), &len.to_le_bytes()].concat())
-}
-
 impl ReturnCheck<'_> {
     /// Runs the check. Returns the reason to distrust the backend's replicas, if there is one.
     fn find_problem(&mut self) -> Result<Option<&'static str>> {
@@ -132,7 +118,7 @@ impl ReturnCheck<'_> {
             return Ok(Some("it was unreachable for a long time, and cannot be listed"));
         }
 
-        let listed = self.list_blocks()?;
+        let listed = ListedBlocks::of(self.shared, &self.backend, &self.calls)?;
         if self.has_incomplete_content(&listed)? {
             return Ok(Some("it has lost blocks while it was unreachable"));
         }
@@ -143,25 +129,8 @@ impl ReturnCheck<'_> {
         Ok(None)
     }
 
-    /// Lists the backend's blocks into a Bloom filter of their [`filter_key`]s.
-    fn list_blocks(&self) -> Result<MarkSet> {
-        let blocks = self.shared.namespace.stats().blocks_estimate().max(FILTER_MIN_BLOCKS);
-        let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_MAX_BYTES);
-        let mut cursor: Option<String> = None;
-        loop {
-            let page = self.calls.wait(self.backend.list(cursor.as_deref(), PAGE_LEN))?;
-            for (block, len) in &page.blocks {
-                listed.insert(&filter_key(block, *len));
-            }
-            cursor = page.next;
-            if cursor.is_none() {
-                return Ok(listed);
-            }
-        }
-    }
-
     /// Returns whether a replica lacks a block, according to the listing and then to an audit.
-    fn has_incomplete_content(&mut self, listed: &MarkSet) -> Result<bool> {
+    fn has_incomplete_content(&mut self, listed: &ListedBlocks) -> Result<bool> {
         let mut after = None;
         loop {
             let page = self.shared.namespace.contents_page(after.as_ref(), PAGE_LEN)?;
@@ -174,49 +143,14 @@ impl ReturnCheck<'_> {
                 }
 
                 // The listing may be stale, or older than the upload, so an audit must confirm it.
-                if !self.is_fully_listed(root, record, listed)? && self.is_damaged(root)? {
+                let offer = &mut |block, len| self.sample.offer(root, block, len);
+                if !listed.has_content(self.shared, root, record, offer)?
+                    && self.is_damaged(root)?
+                {
                     return Ok(true);
                 }
             }
         }
-    }
-
-    /// Returns whether every block of a content is in `listed`, and offers those that it finds to
-    /// the sample. A content with a block that cannot be loaded counts as not listed.
-    fn is_fully_listed(
-        &mut self,
-        root: &Cid,
-        record: &ContentRecord,
-        listed: &MarkSet,
-    ) -> Result<bool> {
-        let mut stack = vec![Child::with_file_size(*root, record.size)];
-        let mut visited = VisitedBlocks::default();
-        while let Some(Child { cid: block, len }) = stack.pop() {
-            if self.shared.is_stopped() {
-                return Err(ReplicationError::ShuttingDown);
-            }
-            if !visited.insert(&block) {
-                continue;
-            }
-
-            // A parent records the length of a raw leaf. Any other block must be loaded.
-            let len = if let Some(len) = len {
-                len
-            } else {
-                let data = match self.shared.fetcher.block(&block) {
-                    Err(ReplicationError::NoGoodCopy { .. }) => return Ok(false),
-                    loaded => loaded?,
-                };
-                stack.extend(children(&parse_node(&block, &data)?));
-                data.len() as u64
-            };
-            if !listed.contains(&filter_key(&block, len)) {
-                return Ok(false);
-            }
-            self.sample.offer(root, block, len);
-        }
-
-        Ok(true)
     }
 
     /// Audits a replica that the listing suggests is incomplete, and returns whether it really is

@@ -19,14 +19,17 @@ use cairnfs_base::types::{BackendId, Cid};
 use cairnfs_metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 
 use super::audit::audit_sample;
-use super::budget::{Depth, choose_depth};
+use super::budget::Budget;
+use super::by_pack::{Finding, PackReader, Scrubbed};
 use super::edits::verified_blocks;
 use super::read_back::{Found, Inspection, read_back};
 use super::return_check::check_returned_backends;
 use super::summary::ScrubSummary;
+use super::{presence, read_log};
+use crate::backend::calls::BackendCalls;
 use crate::error::{ReplicationError, Result};
 use crate::fetch::fetcher::LocalReplica;
-use crate::machine::Outcome;
+use crate::machine::{Outcome, apart};
 use crate::shared::Shared;
 
 /// Number of replicas taken from the machine at a time.
@@ -43,6 +46,8 @@ const ASSUMED_BYTES_PER_SECOND: u64 = 256 << 20;
 /// Delay when there is nothing to verify. `LONG_PAUSE` applies after an error or a deferral.
 const PAUSE: Duration = Duration::from_millis(50);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// The interval at which useless entries are dropped from the log of reads.
+const PRUNE_INTERVAL: Duration = Duration::from_hours(24);
 
 /// Starts the verifier thread.
 pub(crate) fn start(shared: &Arc<Shared>) -> Result<()> {
@@ -76,8 +81,15 @@ fn run(shared: &Shared) {
     let mut pacing = LargeReadPacing { last_large_read: Instant::now(), deferred: false };
     let mut rest = PAUSE;
     let mut last_slice_bytes = 0;
+    let mut pruned_at = None;
     while pause(shared, rest, last_slice_bytes) {
         last_slice_bytes = 0;
+        if let Err(error) = follow_sweep(shared, &mut pruned_at)
+            && !shared.is_stopped()
+        {
+            tracing::warn!(%error, "the scrub cannot check which copies exist; retrying later");
+        }
+
         let start = Instant::now();
         let verification = check_returned_backends(shared)
             .and_then(|()| verify_slice(shared, &mut summary, &mut pacing));
@@ -105,6 +117,28 @@ fn run(shared: &Shared) {
             }
         };
     }
+}
+
+/// After a sweep, prunes the log of reads, and lists the backends with a budget on which nothing
+/// else has checked for a whole period that the replicas exist.
+fn follow_sweep(shared: &Shared, pruned_at: &mut Option<Instant>) -> Result<()> {
+    let Some(lags) = shared.machine.take_new_scrub_lags() else { return Ok(()) };
+    if pruned_at.is_none_or(|time| time.elapsed() >= PRUNE_INTERVAL) {
+        *pruned_at = Some(Instant::now());
+        read_log::prune(shared, &lags)?;
+    }
+
+    // A backend that fails must not keep the others from being checked.
+    let period = shared.machine.options().scrub_period;
+    let mut result = Ok(());
+    for (id, lag) in &lags {
+        let is_paused = shared.machine.locations().get(id).is_none_or(|location| location.paused);
+        let is_behind = apart(lag.oldest, shared.clock.now()) >= period;
+        if is_behind && !is_paused && presence::is_check_due(shared, id, period)? {
+            result = result.and(presence::list_and_check(shared, id));
+        }
+    }
+    result
 }
 
 /// Sleeps for at least `min_duration`, and long enough that `bytes` stays within the scrub rate
@@ -248,27 +282,13 @@ fn verify_remote(
     let Some(copy_before) = current_copy(shared, id, root)? else {
         return Ok(Some(Verification::default()));
     };
-    let verification = match choose_depth(shared, id, root)? {
-        Depth::Full => read_back(
-            shared,
-            backend,
-            &shared.calls,
-            root,
-            &verified_blocks(shared, root, &copy_before),
-        ),
-        Depth::Sample(leaves) => {
-            audit_sample(backend, &shared.calls, root, leaves, &mut fastrand::Rng::new())
-        }
-    };
-
-    match verification {
-        Ok(Inspection { found, bytes_read }) => {
-            let mut outcomes = Vec::new();
+    match scrub_replica(shared, backend, root, &copy_before) {
+        Ok(Scrubbed { finding, bytes_read }) => {
             // Discard the result if the replica's record has changed during the read.
-            if current_copy(shared, id, root)?.as_ref() == Some(&copy_before) {
-                outcomes.push((*root, outcome_of(id, root, found)));
-            }
-            Ok(Some(Verification { outcomes, bytes_read }))
+            let is_current = current_copy(shared, id, root)?.as_ref() == Some(&copy_before);
+            let outcomes =
+                finding.filter(|_| is_current).map(|finding| (*root, finding.outcome(id, root)));
+            Ok(Some(Verification { outcomes: Vec::from_iter(outcomes), bytes_read }))
         }
         Err(ReplicationError::Backend(error)) => {
             shared.registry.verification_failed(id, &error);
@@ -280,6 +300,46 @@ fn verify_remote(
             Ok(Some(Verification::default()))
         }
     }
+}
+
+/// Reads a queued replica as far as its backend's budget allows.
+fn scrub_replica(
+    shared: &Shared,
+    backend: &Arc<dyn Backend>,
+    root: &Cid,
+    copy: &CopyRecord,
+) -> Result<Scrubbed> {
+    let calls = &shared.calls;
+    let budget = Budget::load(shared, &copy.backend)?;
+    // A replica that is not due belongs to the daily sample, or was queued twice.
+    let is_due = shared.machine.needs_reading(copy);
+    if budget.is_none() && !(is_due && backend.pack_layout().is_some()) {
+        return read_blocks(shared, backend, calls, root, copy);
+    }
+    if !is_due {
+        return Ok(Scrubbed { finding: None, bytes_read: 0 });
+    }
+
+    let mut scrubbed = PackReader::new(shared, backend, calls, copy).within(budget).verify(root)?;
+    if scrubbed.finding.is_none() && shared.machine.needs_presence_check(copy) {
+        let sampled_leaves = 0;
+        let audit = audit_sample(backend, calls, root, sampled_leaves, &mut fastrand::Rng::new())?;
+        scrubbed.finding = Some(Finding::Now(audit.found));
+    }
+    Ok(scrubbed)
+}
+
+/// Verifies a replica by downloading just its own blocks.
+pub(crate) fn read_blocks(
+    shared: &Shared,
+    backend: &Arc<dyn Backend>,
+    calls: &BackendCalls,
+    root: &Cid,
+    copy: &CopyRecord,
+) -> Result<Scrubbed> {
+    let verified = verified_blocks(shared, root, copy);
+    let Inspection { found, bytes_read } = read_back(shared, backend, calls, root, &verified)?;
+    Ok(Scrubbed { finding: Some(Finding::Now(found)), bytes_read })
 }
 
 /// Verifies local replicas by reading and hashing every block from disk. Corrupt blocks are

@@ -21,9 +21,7 @@ use super::deadline::{LevelDeadline, UploadState};
 use super::upload_watch::UploadWatch;
 use crate::backend::registry::WaitProgress;
 use crate::error::ReplicationError;
-use crate::machine::{
-    Candidate, Decision, LONG_DELAY, LevelProgress, Locations, Requirement, is_aged,
-};
+use crate::machine::{Candidate, Decision, LONG_DELAY, LevelProgress, Locations, Requirement};
 use crate::policy::{Policy, WriteResult};
 use crate::shared::Shared;
 use crate::voting::wait::{VoterWait, has_good_copy};
@@ -86,7 +84,7 @@ pub(crate) async fn wait(
             return Ok(WriteResult::TargetAchieved);
         };
 
-        let has_aged_copy = discard_aged_copies(&shared, &mut record);
+        let has_aged_copy = discard_aged_copies(&shared, &root, &mut record);
 
         let row = shared.namespace.queue_row(&root)?;
         let tries = row.as_ref().map_or(&[][..], |row| &row.tries);
@@ -148,12 +146,9 @@ pub(crate) async fn wait(
 
 /// Removes from `record` the replicas that have not been verified for a long time, because they
 /// count only after an audit. Returns whether there were any.
-fn discard_aged_copies(shared: &Shared, record: &mut ContentRecord) -> bool {
-    let max_age = shared.machine.options().dedup_proof;
-    let now = shared.clock.now();
+fn discard_aged_copies(shared: &Shared, root: &Cid, record: &mut ContentRecord) -> bool {
     let recorded_copies = record.copies.len();
-
-    record.copies.retain(|copy| !is_aged(copy, max_age, now));
+    record.copies.retain(|copy| !shared.machine.needs_audit(root, copy));
     record.copies.len() < recorded_copies
 }
 

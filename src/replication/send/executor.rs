@@ -21,7 +21,7 @@ use cairnfs_backends::{Backend, BackendError, ErrorKind, Layout, Presence};
 use cairnfs_base::runtime::{Cancel, failpoint};
 use cairnfs_base::telemetry;
 use cairnfs_base::types::{BackendId, Cid};
-use cairnfs_metadata::{CopyState, VerifyMethod};
+use cairnfs_metadata::{CopyRecord, CopyState, VerifyMethod};
 use parking_lot::Mutex;
 
 use super::complete_nodes::BackendNodes;
@@ -34,8 +34,8 @@ use crate::fetch::contents::fetch_each;
 use crate::machine::{Content, EXPRESS_WORKER, Job, Outcome, Standing, Taken, Task, since};
 use crate::notifier::Notifier;
 use crate::scrub::audit::audit;
-use crate::scrub::edits::{is_scrub_due, verified_blocks};
-use crate::scrub::read_back::{Inspection, read_back};
+use crate::scrub::by_pack::{Finding, PackReader};
+use crate::scrub::edits::is_scrub_due;
 use crate::scrub::verifier;
 use crate::shared::Shared;
 
@@ -218,17 +218,10 @@ fn verify_remote(
     let mut outcomes = Vec::new();
     for task in tasks {
         let Ok(Some(before)) = verifier::current_copy(shared, id, &task.root) else { continue };
-        let checked = if task.job == Job::Audit {
-            audit(backend, &calls, &task.root, &mut fastrand::Rng::new())
-        } else {
-            let verified = verified_blocks(shared, &task.root, &before);
-            read_back(shared, backend, &calls, &task.root, &verified)
-        };
-
-        let outcome = match checked {
-            Ok(Inspection { found, .. }) => match verifier::current_copy(shared, id, &task.root) {
-                Ok(after) if after.as_ref() == Some(&before) => {
-                    verifier::outcome_of(id, &task.root, found)
+        let outcome = match inspect(shared, backend, &calls, task, &before) {
+            Ok(finding) => match (finding, verifier::current_copy(shared, id, &task.root)) {
+                (Some(finding), Ok(Some(after))) if after == before => {
+                    finding.outcome(id, &task.root)
                 }
                 // The record has changed meanwhile, so the result may be out of date.
                 _ => continue,
@@ -249,6 +242,32 @@ fn verify_remote(
     }
 
     outcomes
+}
+
+/// Reads the replica `copy` as `task` asks.
+fn inspect(
+    shared: &Shared,
+    backend: &Arc<dyn Backend>,
+    calls: &BackendCalls,
+    task: &Task,
+    copy: &CopyRecord,
+) -> Result<Option<Finding>, ReplicationError> {
+    let root = &task.root;
+    if task.job == Job::Audit {
+        return Ok(Some(Finding::Now(
+            audit(backend, calls, root, &mut fastrand::Rng::new())?.found,
+        )));
+    }
+
+    // Only the contents of a request are watched. Any other is verified for a reason of its own.
+    let request_start = *shared.scrub.bulk_request_start.lock();
+    let scrubbed = match request_start {
+        Some(start) if backend.pack_layout().is_some() && shared.machine.is_watched(root) => {
+            PackReader::new(shared, backend, calls, copy).only_after(start).verify(root)?
+        }
+        _ => verifier::read_blocks(shared, backend, calls, root, copy)?,
+    };
+    Ok(scrubbed.finding)
 }
 
 /// Repairs the replica of `task` if the backend can accept its data. Returns the outcome only if

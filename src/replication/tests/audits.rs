@@ -1,4 +1,4 @@
-//! Tests of audits, daily samples and the reuse of existing replicas by deduplicated writes.
+//! Tests of audits, scrub budgets, daily samples and the reuse of existing replicas by deduplicated writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -60,6 +60,7 @@ fn rewritten_content_is_audited_before_copies_count() {
     world.until_verified(&root, "a");
     world.until_verified(&root, "b");
 
+    let verified_at = copy_at(&world, &root, "a").at;
     clock.advance(DAY * 6);
     backends[1].fail(Operation::Get, ErrorKind::Other);
     world.commit(&data, &rules);
@@ -78,47 +79,68 @@ fn rewritten_content_is_audited_before_copies_count() {
     let reached = world.replicator().wait(&root, &rules).unwrap();
     assert_eq!(reached, WriteResult::TargetAchieved);
     assert!(backends[1].contains(&lost), "the lost block is restored");
-    assert_eq!(copy_at(&world, &root, "a").at.seconds, clock.now().seconds);
-
-    // An audit is not a full verification, so one follows at the lowest priority.
-    eventually("both replicas are verified", || {
-        ["a", "b"]
-            .iter()
-            .all(|backend| copy_at(&world, &root, backend).method == VerifyMethod::ReadBack)
+    assert_eq!(copy_at(&world, &root, "a").at, verified_at, "an audit is no verification");
+    eventually("the repaired replica is verified", || {
+        let copy = copy_at(&world, &root, "b");
+        copy.method == VerifyMethod::ReadBack && copy.at > verified_at
     });
 }
 
 #[test]
-fn metered_audit_samples_leaves_and_finds_loss() {
-    let (mut world, backends, clock) = world_with(&[("a", "&scrub=audit")]);
+fn listing_finds_a_loss_that_the_budget_leaves_unread() {
+    let (mut world, backends, clock) = world_with(&[("a", "&scrub_budget=1")]);
     world.start();
     let root = world.commit(&bytes(2, 8000), &policy(""));
     eventually("the replica is audited", || {
         world.state_at(&root, "a").is_some()
             && copy_at(&world, &root, "a").method == VerifyMethod::Audit
     });
-    assert_eq!(
-        copy_at(&world, &root, "a").state,
-        CopyState::Claimed,
-        "an audit is not a full verification"
-    );
+    assert_eq!(copy_at(&world, &root, "a").state, CopyState::Claimed);
 
-    let cids = blocks(&world, &root);
-    let total = cids.len();
-    let nodes = cids.iter().filter(|id| id.codec() != cid::RAW).count();
-    let read = backends[0].calls(Operation::Get);
-    assert!(read >= nodes as u64 + 16 && read < total as u64, "{read} of {total} blocks read");
+    let nodes = blocks(&world, &root).iter().filter(|id| id.codec() != cid::RAW).count();
+    assert!(backends[0].calls(Operation::Get) <= nodes as u64, "no leaf is read");
 
     let lost = first_leaf(&world, &root);
     assert!(backends[0].lose(&lost));
     clock.advance(DAY * 31);
     world.replicator().rescan_all();
     eventually("the missing block is restored", || backends[0].contains(&lost));
+}
 
-    // For a small content, the audit reads every block.
-    let small = world.commit(&bytes(3, 100), &policy(""));
-    world.until_verified(&small, "a");
-    assert_eq!(copy_at(&world, &small, "a").method, VerifyMethod::ReadBack);
+#[test]
+fn budget_renews_only_the_longest_unread_replicas() {
+    let (mut world, backends, clock) = world_with(&[("a", "")]);
+    world.start();
+    let mut roots = Vec::new();
+    for seed in 0..10 {
+        roots.push(world.commit(&bytes(seed, 30), &policy("")));
+        world.until_verified(&roots[roots.len() - 1], "a");
+        clock.advance(Duration::from_hours(1));
+    }
+
+    world.crash();
+    let mut limited = spec("a");
+    limited.url += "&scrub_budget=90";
+    world.registry.remove(&limited.id);
+    let backend = Arc::clone(&backends[0]) as Arc<dyn Backend>;
+    world.registry.add(limited, BackendRecord::default(), Ok(backend));
+    world.start();
+
+    for month in [0..3, 3..6] {
+        let reads_before = backends[0].calls(Operation::Get);
+        clock.advance(DAY * 31);
+        world.replicator().rescan_all();
+        let is_renewed = |n: &usize| copy_at(&world, &roots[*n], "a").at == clock.now();
+        eventually("three replicas are read", || month.clone().all(|n| is_renewed(&n)));
+        eventually("the scrub ends", || world.replicator().machine().queued_verifications() == 0);
+
+        assert_eq!((0..10).filter(is_renewed).collect::<Vec<_>>(), month.collect::<Vec<_>>());
+        assert_eq!(backends[0].calls(Operation::Get) - reads_before, 3);
+    }
+
+    assert_eq!(world.state_at(&roots[9], "a"), Some(CopyState::Verified), "age alone does no harm");
+    let lags = world.replicator().machine().scrub_lags().unwrap();
+    assert_eq!(lags[&spec("a").id].oldest, copy_at(&world, &roots[6], "a").at);
 }
 
 /// Waits for the end of a sample that has begun. The verifier works in order, so that is when it

@@ -1,5 +1,5 @@
-//! The pack store of a directory backend. Packs are stored as `packs/<name>`, and the head is
-//! updated under a file lock.
+//! The pack store of a directory backend. Packs are stored as `packs/<name>`, where the name
+//! may begin with a subfolder. The head is updated under a file lock.
 //!
 //! The head's tag identifies its current version, so that a writer can replace it by
 //! compare-and-swap.
@@ -24,9 +24,9 @@ use super::backend::DirBackend;
 use super::blocking::run;
 use super::blocks::Blocks;
 use super::errno::{classify_read_error, errno_of, explain};
-use super::root::{FileIdentity, entries_after, make_dir, open_dir};
+use super::root::{FileIdentity, entries, entries_after, make_dir, open_dir};
 use crate::error::{BackendError, ErrorKind, Result};
-use crate::layout::pack::{HeadState, PackStore, Tag, is_index, is_pack, is_spare};
+use crate::layout::pack::{HeadState, PackStore, Tag, folder_number, is_index, is_pack, is_spare};
 use crate::operation::may_use_reserve;
 
 const FOLDER: &str = "packs";
@@ -38,6 +38,12 @@ const RESERVE: &str = "reserve";
 const RESERVE_BYTES: u64 = 4 << 20;
 /// The free space that must remain after the reserve is allocated.
 const RESERVE_MARGIN_BYTES: u64 = 32 << 20;
+/// The number of subfolders, from the last one back, to which a writer may have been adding packs.
+const RECENT_SUBFOLDERS: usize = 2;
+
+fn is_subfolder(name: &str) -> bool {
+    folder_number(name).is_some()
+}
 
 /// A [`PackStore`] on the `packs` directory of a backend.
 pub struct Packs {
@@ -54,6 +60,8 @@ struct Folder {
     writable: bool,
     /// Packs whose directory sync failed. They may not be durable, so they are reported as absent.
     unsynced_packs: Mutex<BTreeSet<String>>,
+    /// The subfolder that was last found to exist durably.
+    durable_subfolder: Mutex<String>,
 }
 
 impl DirBackend {
@@ -80,11 +88,24 @@ impl DirBackend {
             // A crash may have left entries that are visible but not durable. Sync before trusting
             // them.
             root_dir.sync.dir(&dir).map_err(fail)?;
+            let names = open_dir(&dir, ".").and_then(entries).map_err(fail)?;
+            for name in names.iter().rev().filter(|name| is_subfolder(name)).take(RECENT_SUBFOLDERS)
+            {
+                let subfolder = open_dir(&dir, name).map_err(fail)?;
+                root_dir.sync.dir(&subfolder).map_err(fail)?;
+            }
         }
 
         let identity = FileIdentity::from(&rustix::fs::fstat(&dir).map_err(fail)?);
         let blocks = Arc::clone(&self.blocks);
-        let folder = Folder { blocks, dir, identity, writable, unsynced_packs: Mutex::default() };
+        let folder = Folder {
+            blocks,
+            dir,
+            identity,
+            writable,
+            unsynced_packs: Mutex::default(),
+            durable_subfolder: Mutex::default(),
+        };
         Ok(Packs { folder: Arc::new(folder), threads: Arc::clone(&self.threads) })
     }
 
@@ -144,6 +165,8 @@ impl Folder {
         self.check()?;
         let root_dir = &self.blocks.root_dir;
         let fail = |errno| root_dir.fail("write a pack in", errno);
+        let subfolder = name.split_once('/').map(|(subfolder, _)| self.create_subfolder(subfolder));
+        let subfolder = subfolder.transpose().map_err(fail)?;
         let file = root_dir.write_uncached(bytes)?;
         failpoint::reach("backend.pack.written");
         root_dir.sync.files(&[file.as_fd()]).map_err(fail)?;
@@ -151,7 +174,7 @@ impl Folder {
         file.move_to(std::os::fd::AsFd::as_fd(&self.dir), name).map_err(fail)?;
         failpoint::reach("backend.pack.shown");
 
-        match root_dir.sync.dir(&self.dir) {
+        match root_dir.sync.dir(subfolder.as_ref().unwrap_or(&self.dir)) {
             Ok(()) => {
                 self.unsynced_packs.lock().remove(name);
                 Ok(())
@@ -161,6 +184,17 @@ impl Folder {
                 Err(root_dir.fail("sync", errno))
             }
         }
+    }
+
+    /// Opens a subfolder, after creating it durably if necessary.
+    fn create_subfolder(&self, name: &str) -> Result<OwnedFd, Errno> {
+        let mut durable = self.durable_subfolder.lock();
+        if make_dir(&self.dir, name)? || *durable != name {
+            durable.clear();
+            self.blocks.root_dir.sync.dir(&self.dir)?;
+            name.clone_into(&mut durable);
+        }
+        open_dir(&self.dir, name)
     }
 
     fn open(&self, name: &str) -> Result<Option<File>> {
@@ -220,21 +254,43 @@ impl Folder {
 
     /// Returns the name and size of up to `limit` packs whose names sort after `after`.
     fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>> {
-        // Open a new file description so that the directory is read from the start.
-        let dir = open_dir(&self.dir, ".").map_err(|errno| self.fail("list", errno))?;
-        let names = entries_after(dir, after).map_err(|errno| self.fail("list", errno))?;
+        // A cursor in a subfolder continues with that subfolder, and then with the entries after it.
+        let (after_top, after_subfolder) = match after.split_once('/') {
+            Some((subfolder, _)) => (subfolder, Some(subfolder.to_owned())),
+            None => (after, None),
+        };
+
         let mut packs = Vec::new();
-        for name in names.into_iter().filter(|name| is_pack(name)) {
+        for entry in after_subfolder.into_iter().chain(self.names_in(".", after_top)?) {
+            let names = if is_subfolder(&entry) {
+                let names = self.names_in(&entry, "")?.into_iter();
+                names.map(|name| format!("{entry}/{name}")).collect()
+            } else {
+                vec![entry]
+            };
+            for name in names.into_iter().filter(|name| is_pack(name) && name.as_str() > after) {
+                if packs.len() < limit
+                    && let Some(len) = self.length(&name)?
+                {
+                    packs.push((name, len));
+                }
+            }
             if packs.len() == limit {
                 break;
-            }
-            if let Some(len) = self.length(&name)? {
-                packs.push((name, len));
             }
         }
 
         self.check()?;
         Ok(packs)
+    }
+
+    /// Returns the sorted names after `after` in a subfolder, or in `.`. A missing one has none.
+    fn names_in(&self, folder: &str, after: &str) -> Result<Vec<String>> {
+        // Open a new file description so that the directory is read from the start.
+        match open_dir(&self.dir, folder).and_then(|dir| entries_after(dir, after)) {
+            Err(Errno::NOENT) => Ok(Vec::new()),
+            names => names.map_err(|errno| self.fail("list", errno)),
+        }
     }
 
     fn delete(&self, names: &[String]) -> Result<()> {
@@ -245,7 +301,16 @@ impl Folder {
                 Err(errno) => return Err(self.fail("remove a pack from", errno)),
             }
         }
-        self.blocks.root_dir.sync.dir(&self.dir).map_err(|errno| self.fail("sync", errno))
+
+        let folders =
+            names.iter().map(|name| name.split_once('/').map_or(".", |(folder, _)| folder));
+        for folder in folders.collect::<BTreeSet<_>>() {
+            match open_dir(&self.dir, folder).and_then(|dir| self.blocks.root_dir.sync.dir(&dir)) {
+                Ok(()) | Err(Errno::NOENT) => {}
+                Err(errno) => return Err(self.fail("sync", errno)),
+            }
+        }
+        Ok(())
     }
 
     /// Replaces the head if its tag is `expected`. Returns `false` if another writer changed it.
@@ -299,7 +364,7 @@ impl PackStore for Packs {
         self.run(move |folder| folder.length(&name)).await
     }
 
-    /// Uses large pages, because every page reads and sorts the whole directory.
+    /// Uses large pages, because every page reads and sorts the top directory.
     fn page(&self) -> usize {
         1 << 16
     }
@@ -326,8 +391,8 @@ impl PackStore for Packs {
         self.run(move |folder| folder.swap_head(expected.as_ref(), &head)).await
     }
 
-    async fn repair_marker(&self) -> Result<bool> {
-        self.run(|folder| folder.blocks.root_dir.repair_marker()).await
+    async fn repair_marker(&self, min_format: u32) -> Result<bool> {
+        self.run(move |folder| folder.blocks.root_dir.repair_marker(min_format)).await
     }
 
     fn hold(&self, bytes: u64) {

@@ -232,11 +232,12 @@ impl Root {
     }
 
     /// Rewrites each copy of the marker that is missing or damaged. Returns whether any was.
-    pub(super) fn repair_marker(&self) -> Result<bool> {
+    pub(super) fn repair_marker(&self, min_format: u32) -> Result<bool> {
         self.check()?;
         let read = |name| read_marker_copy(&self.path, &self.dir, name);
         let location = self.path.to_string_lossy();
-        let repair = MarkerRepair::plan(self.id, &location, read(MARKER), read(SECOND_MARKER))?;
+        let repair =
+            MarkerRepair::plan(self.id, min_format, &location, read(MARKER), read(SECOND_MARKER))?;
 
         let fail = |errno| self.fail("write the marker of", errno);
         for name in &repair.names {

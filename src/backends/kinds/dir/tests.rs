@@ -166,7 +166,7 @@ async fn newer_format_and_damaged_marker_are_rejected() {
     drop(fixture.open(true).unwrap());
     let marker = fixture.root().join("cairn-backend.json");
 
-    fs::write(&marker, r#"{"format":2,"shape":"unknown"}"#).unwrap();
+    fs::write(&marker, r#"{"format":3,"shape":"unknown"}"#).unwrap();
     assert_eq!(error_kind(fixture.open(false)), ErrorKind::Unsupported);
 
     fs::write(&marker, "{").unwrap();

@@ -22,6 +22,7 @@ use opendal::{
     OperationContext, Operator, Result,
 };
 
+use super::listing::may_follow;
 use super::store::{CONCURRENCY, Description, Store, VersionTags};
 use crate::error::BackendError;
 use crate::notice::Notices;
@@ -162,6 +163,8 @@ struct Listing {
     recursive: bool,
     /// The folder to list first, until it has been listed.
     root: Option<String>,
+    /// The key after which the listing starts.
+    after: String,
     /// Whether subfolders are replaced by their entries.
     descends: bool,
     /// The entries that have been fetched but not returned, in key order.
@@ -180,6 +183,7 @@ impl Listing {
         for folder in self.entries.iter().take(count) {
             children.retain(|child| child.key != folder.key);
         }
+        children.retain(|child| may_follow(&child.key, &self.after));
         children.sort_unstable();
 
         self.entries.drain(..count);
@@ -248,6 +252,7 @@ impl Service for Adapted {
             delete: true,
             list: true,
             list_with_recursive: true,
+            list_with_start_after: true,
             shared: true,
             ..Capability::default()
         }
@@ -277,7 +282,15 @@ impl Service for Adapted {
         let ObjectHandle { objects, key } = self.handle(path);
         let recursive = args.recursive();
         let descends = recursive && !key.is_empty();
-        Ok(Listing { objects, recursive, root: Some(key), descends, entries: VecDeque::new() })
+        let after = args.start_after().unwrap_or_default().to_owned();
+        Ok(Listing {
+            objects,
+            recursive,
+            root: Some(key),
+            after,
+            descends,
+            entries: VecDeque::new(),
+        })
     }
 
     async fn create_dir(

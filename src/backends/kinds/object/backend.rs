@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use bytes::Bytes;
 use cairnfs_base::types::{Block, Cid};
+use futures_util::FutureExt;
 use uuid::Uuid;
 
 use super::bucket::{Bucket, open_or_create};
@@ -25,7 +26,9 @@ use crate::http::client;
 use crate::journal::JournalStore;
 use crate::layout::pack::{Limits, PackBackend};
 use crate::notice::Notice;
+use crate::operation::Operation;
 use crate::settings::PlaceOptions;
+use crate::wrap::{Around, Retry};
 
 /// The number of concurrent puts to a store whose objects are files on a disk.
 const FILESYSTEM_PARALLEL_PUTS: usize = 8;
@@ -63,7 +66,8 @@ impl ObjectBackend {
         // Connections are tied to the runtime that created them, so opening uses a separate store.
         let handshake = move || async move {
             let store = make_store()?;
-            let id = open_or_create(&store, create && writable).await?;
+            let attempt = || open_or_create(&store, create && writable).boxed();
+            let id = Retry::default().around(Operation::Probe, 0, &attempt).await?;
             let ignores_conditions = writable && ignores_conditions(&store).await;
             Ok(Handshake { id, ignores_conditions })
         };

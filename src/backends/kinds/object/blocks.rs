@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use cairnfs_base::types::{Block, Cid, cid, printable};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use http::StatusCode;
 use opendal::options::{ReadOptions, WriteOptions};
 
 use super::bucket::Bucket;
@@ -28,6 +29,18 @@ use crate::notice::Topic;
 
 /// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
+
+/// The number of keys that S3 accepts in one deletion.
+pub(super) const MAX_BATCH_LEN: usize = 1000;
+/// If a deletion of this few keys fails, its size is not the cause.
+const MIN_REFUSED_BATCH_LEN: usize = 64;
+
+/// Returns whether a store may have refused a batch because of its size. Cloudflare R2 has done so
+/// with an internal error.
+fn may_be_too_large(error: &opendal::Error) -> bool {
+    let status = status_of(error).and_then(|status| StatusCode::from_u16(status).ok());
+    matches!(status, Some(StatusCode::PAYLOAD_TOO_LARGE | StatusCode::INTERNAL_SERVER_ERROR))
+}
 
 fn is_missing(error: &opendal::Error) -> bool {
     error.kind() == opendal::ErrorKind::NotFound
@@ -316,16 +329,26 @@ impl Bucket {
     /// Deletes objects, in batches where the store supports them.
     pub(crate) async fn remove(&self, keys: Vec<String>) -> Result<(), opendal::Error> {
         let operator = &self.store.blocks;
-        if self.store.tags == VersionTags::Etags {
-            match operator.delete_iter(keys.clone()).await {
+        let mut rest = keys.as_slice();
+        let mut max_len = self.max_batch_len.load(Ordering::Relaxed);
+        while self.store.tags == VersionTags::Etags && !rest.is_empty() {
+            let (batch, later) = rest.split_at(max_len.min(rest.len()));
+            match operator.delete_iter(batch.to_vec()).await {
+                Ok(()) => {
+                    self.max_batch_len.fetch_min(max_len, Ordering::Relaxed);
+                    rest = later;
+                }
+                Err(error) if batch.len() > MIN_REFUSED_BATCH_LEN && may_be_too_large(&error) => {
+                    max_len = batch.len() / 2;
+                }
                 // Not every store, or type of Azure account, accepts batches.
-                Err(error) if may_be_unsupported(&error) => {}
-                result => return result,
+                Err(error) if may_be_unsupported(&error) => break,
+                Err(error) => return Err(error),
             }
         }
 
         // GCS counts each call in a batch separately, and fake-gcs-server does not support batches.
-        let requests: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
+        let requests: Vec<_> = rest.iter().map(|key| operator.delete(key)).collect();
         let results: Vec<_> = stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
         let (not_found_errors, other_errors): (Vec<_>, Vec<_>) =
             results.into_iter().filter_map(Result::err).partition(is_missing);

@@ -4,7 +4,7 @@
 //! from a bucket that was emptied or recreated. [`Bucket`] holds the state that all operations on
 //! one prefix share.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use cairnfs_base::types::printable;
@@ -14,6 +14,7 @@ use opendal::options::{ListOptions, WriteOptions};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
+use super::blocks::MAX_BATCH_LEN;
 use super::capacity::UsageCounter;
 use super::error::http_status::{CONFLICT, PRECONDITION_FAILED};
 use super::error::{already_exists, explain, may_be_unsupported, status_of};
@@ -44,6 +45,8 @@ pub(super) struct Bucket {
     pub(super) had_block_objects: OnceCell<bool>,
     /// Whether this process has tried to write a block as a separate object.
     pub(super) wrote_block_objects: AtomicBool,
+    /// The most keys in one deletion. It shrinks if the store refuses that many.
+    pub(super) max_batch_len: AtomicUsize,
     pub(super) name_cache: NameCache,
     pub(super) paused_listings: PausedListings,
     pub(super) counter: UsageCounter,
@@ -163,6 +166,7 @@ impl Bucket {
             needs_unquoted_etags: AtomicBool::new(false),
             had_block_objects: OnceCell::new(),
             wrote_block_objects: AtomicBool::new(false),
+            max_batch_len: AtomicUsize::new(MAX_BATCH_LEN),
             name_cache: NameCache::default(),
             paused_listings: PausedListings::default(),
             counter,
@@ -170,11 +174,12 @@ impl Bucket {
     }
 
     /// Rewrites each copy of the marker that is missing or damaged. Returns whether any was.
-    pub(super) async fn repair_marker(&self) -> Result<bool> {
+    pub(super) async fn repair_marker(&self, min_format: u32) -> Result<bool> {
         let store = &self.store;
         let (first, second) =
             tokio::join!(read_marker_copy(store, MARKER), read_marker_copy(store, SECOND_MARKER));
-        let repair = MarkerRepair::plan(self.id, &store.description.location, first, second)?;
+        let repair =
+            MarkerRepair::plan(self.id, min_format, &store.description.location, first, second)?;
 
         let text = Bytes::from(repair.text);
         for name in &repair.names {

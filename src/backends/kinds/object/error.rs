@@ -534,7 +534,8 @@ fn diagnose_library_error(error: &opendal::Error) -> Diagnosis {
         _ if error.message().contains("sign") => Diagnosis::new(
             ErrorKind::Denied,
             "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write profile= \
-             or auth=file: (of mode 0600) in the URL",
+             or auth=file: (of mode 0600) in the URL. A profile with sso_session is read only \
+             through a credential_process, such as `aws configure export-credentials`",
         ),
         _ => {
             Diagnosis::new(ErrorKind::Corrupt, "the response does not match the request; retrying")

@@ -1,7 +1,8 @@
-//! Resumes a listing after a given key, even on stores that have no `start_after` option.
+//! Resumes a listing after a given key, without listing a folder again for each page.
 //!
-//! On such stores, the lister is kept open at the end of a page and reused for the next one. If it
-//! is no longer available, the listing restarts and skips the keys already returned.
+//! The lister is kept open at the end of a page and reused for the next one. If it is no longer
+//! available, the listing restarts after the key, or skips the keys up to it on a store that has no
+//! `start_after` option.
 
 use std::time::{Duration, Instant};
 
@@ -51,8 +52,8 @@ pub(crate) struct Listing<'p> {
     lister: Lister,
     /// Keys up to and including this one were returned on earlier pages and are skipped.
     skip_through: Option<String>,
-    /// Where to keep the lister between pages. It is `None` if the store supports `start_after`.
-    paused: Option<&'p PausedListings>,
+    /// Where to keep the lister between pages.
+    paused: &'p PausedListings,
 }
 
 impl Listing<'_> {
@@ -69,9 +70,7 @@ impl Listing<'_> {
 
     /// Pauses the listing, so that a later request for the keys after `key` can resume it.
     pub fn pause(self, key: String) {
-        if let Some(paused) = self.paused {
-            paused.put(key, self.lister);
-        }
+        self.paused.put(key, self.lister);
     }
 }
 
@@ -85,20 +84,21 @@ impl PausedListings {
         key: Option<String>,
         page_size: usize,
     ) -> Result<Listing<'_>, opendal::Error> {
-        let supports_start_after = operator.info().capability().list_with_start_after;
-        let paused = (!supports_start_after).then_some(self);
-        if let Some(paused) = paused
-            && let Some(key) = &key
-            && let Some(lister) = paused.take(key)
-        {
-            return Ok(Listing { lister, skip_through: None, paused: Some(paused) });
+        if let Some(lister) = key.as_deref().and_then(|key| self.take(key)) {
+            return Ok(Listing { lister, skip_through: None, paused: self });
         }
 
+        let supports_start_after = operator.info().capability().list_with_start_after;
         let (start_after, skip_through) =
             if supports_start_after { (key, None) } else { (None, key) };
         let limit = Some(page_size.min(STORE_PAGE_MAX));
         let options = ListOptions { limit, start_after, recursive: true, ..ListOptions::default() };
         let lister = operator.lister_options(folder, options).await?;
-        Ok(Listing { lister, skip_through, paused })
+        Ok(Listing { lister, skip_through, paused: self })
     }
+}
+
+/// Returns whether `key` may sort after `cursor`, or is a folder that may hold such a key.
+pub(crate) fn may_follow(key: &str, cursor: &str) -> bool {
+    key > cursor || (key.ends_with('/') && cursor.starts_with(key))
 }

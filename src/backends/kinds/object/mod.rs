@@ -44,5 +44,7 @@ mod trials;
 
 pub(super) use self::backend::ObjectBackend;
 pub(super) use self::keys::BLOCKS;
+pub(super) use self::listing::may_follow;
+pub(super) use self::packs::PACKS;
 pub(super) use self::plain_folder::ObjectFolder;
 pub(crate) use self::store::{Description, Extension, PROBE, Space, Store, VersionTags};

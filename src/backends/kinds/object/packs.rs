@@ -27,7 +27,7 @@ use super::store::{CONCURRENCY, VersionTags};
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::layout::pack::{HeadState, MAX_REQUEST_BYTES, PackStore, Tag, is_pack};
 
-const PACKS: &str = "packs/";
+pub(crate) const PACKS: &str = "packs/";
 const HEAD: &str = "packs/head";
 /// A copy of the latest head, written first on stores that cannot replace an object atomically.
 const NEXT_HEAD: &str = "packs/head.next";
@@ -239,8 +239,8 @@ impl PackStore for Packs {
         written.map(|()| true).map_err(|error| self.fail("write", "head", error))
     }
 
-    async fn repair_marker(&self) -> Result<bool> {
-        self.bucket.repair_marker().await
+    async fn repair_marker(&self, min_format: u32) -> Result<bool> {
+        self.bucket.repair_marker(min_format).await
     }
 
     fn hold(&self, bytes: u64) {

@@ -136,6 +136,10 @@ fn cloud_stores_have_a_scrub_budget() {
     for url in ["s3://bucket", "azblob://box?account=mine", "gcs://bucket"] {
         assert_eq!(spec(url).scrub_budget(), Some(10 << 30), "{url}");
     }
+
+    assert_eq!(spec("s3://bucket?scrub=audit&scrub_budget=5MiB").scrub_budget(), Some(5 << 20));
+    assert_eq!(spec("file:///disk?scrub=audit").scrub_budget(), Some(10 << 30));
+    assert_eq!(spec("s3://bucket?scrub=full&scrub_budget=5MiB").scrub_budget(), None);
 }
 
 #[test]

@@ -72,8 +72,7 @@ impl Bucket {
     }
 
     /// Checks that a batch deletion removes an existing object and tolerates absent keys. GC relies
-    /// on the latter when it deletes the separate objects of packed blocks, most or all of which do
-    /// not exist.
+    /// on the latter when it repeats a deletion.
     async fn try_batch_deletion(&self) -> Result<()> {
         let key = scratch_key();
         let written = self.store.small.write(&key, "test\n").await;

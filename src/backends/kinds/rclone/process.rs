@@ -3,6 +3,7 @@
 //! Whoever reaches its API can use every remote and run programs. It therefore listens only on a
 //! Unix socket in a directory of mode 0700, and gets a random password through its environment.
 
+use std::convert::Infallible;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -11,7 +12,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairnfs_base::runtime::Worker;
+use cairnfs_base::runtime::{Worker, progress};
 use cairnfs_base::types::Secret;
 use parking_lot::Mutex;
 use reqwest::{Client, Method, RequestBuilder};
@@ -28,6 +29,9 @@ const START_DEADLINE: Duration = Duration::from_secs(25);
 const START_POLL: Duration = Duration::from_millis(20);
 /// The minimum time between two starts.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+const INPUT_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Less input than this in one interval may be just a call from Cairn.
+const MIN_INPUT_BYTES: u64 = 2 << 10;
 const LOG_LINE_MAX: u64 = 4096;
 const USER: &str = "cairn";
 const SOCKET: &str = "socket";
@@ -191,6 +195,23 @@ impl Server {
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request = self.client.request(method, format!("http://localhost/{path}"));
         request.basic_auth(USER, Some(self.password.expose()))
+    }
+
+    /// Reports progress while rclone receives data, until the future is dropped.
+    pub async fn report_input(&self) -> Infallible {
+        let path = format!("/proc/{}/io", self.pid());
+        let mut previous: Option<u64> = None;
+        loop {
+            tokio::time::sleep(INPUT_SAMPLE_INTERVAL).await;
+            // Without these counters, a call has only its usual deadline.
+            let counters = tokio::fs::read_to_string(&path).await.unwrap_or_default();
+            let current =
+                counters.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok());
+            if previous.zip(current).is_some_and(|(from, to)| to >= from + MIN_INPUT_BYTES) {
+                progress::report();
+            }
+            previous = current;
+        }
     }
 
     fn has_exited(&self) -> bool {

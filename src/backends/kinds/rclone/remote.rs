@@ -32,7 +32,7 @@ use crate::http::rejections::{Login, PAUSE_NOTE};
 use crate::http::{lost_requests, send_queues};
 use crate::kinds::object::adapter::{ObjectEntry, Objects};
 use crate::kinds::object::transport::read_body;
-use crate::kinds::object::{Extension, Space};
+use crate::kinds::object::{Extension, PACKS, Space};
 use crate::marker::{MARKER, SECOND_MARKER};
 use crate::pacing::admit_request;
 
@@ -87,6 +87,8 @@ impl Item {
 enum Depth {
     /// Only the entries of the folder itself.
     Shallow,
+    /// Also the entries of its subfolders.
+    TwoLevels,
     Recursive,
 }
 
@@ -247,19 +249,27 @@ impl Remote {
             list: Vec<Item>,
         }
 
-        let recurse = depth == Depth::Recursive;
+        let recurse = depth != Depth::Shallow;
         let options = json!({ "recurse": recurse, "noModTime": true, "noMimeType": true });
         let mut arguments =
             json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
         let lists_names = folder.split('/').any(|part| part == "names");
-        if recurse && lists_names {
+        if depth == Depth::TwoLevels {
+            arguments["_config"] = json!({ "MaxDepth": 2 });
+        } else if recurse && lists_names {
             // A depth limit makes rclone list each folder separately. The recursive listing of a
             // shared drive can omit new files for an hour, including the name by which another
             // writer has taken over the volume.
             arguments["_config"] = json!({ "MaxDepth": LISTING_DEPTH_MAX });
         }
 
-        let listing: Option<Listing> = match self.call("operations/list", arguments).await {
+        // rclone responds only when it has the whole listing. The second branch never ends.
+        let server = self.rclone.server().await?;
+        let response = tokio::select! {
+            response = self.call_on(&server, "operations/list", arguments) => response,
+            never = server.report_input() => match never {},
+        };
+        let listing: Option<Listing> = match response {
             // A prefix that names a file has no objects below it.
             Err(error) if !folder.is_empty() && error.message.contains("not a directory") => None,
             result => result?,
@@ -323,7 +333,8 @@ impl Remote {
     /// which of the two this remote can have.
     async fn clean(&self) -> Result<()> {
         if self.features.duplicate_files {
-            self.distinct_entries("", Depth::Recursive).await?;
+            // Duplicates in deeper folders are merged when those are listed.
+            self.distinct_entries("", Depth::TwoLevels).await?;
         } else if self.needs_temporary_name() {
             let filter = json!({ "MinAge": "24h", "IncludeRule": ["NEW-*"] });
             let arguments = json!({ "fs": format!("{}/tmp", self.fs), "_filter": filter });
@@ -461,6 +472,8 @@ impl Objects for Remote {
             return self.entries("", Depth::Shallow).await;
         }
         self.ensure_clean(folder).await?;
+        // All packs together would exceed the size of a response, and are seldom all needed.
+        let recursive = recursive && folder != PACKS;
         let depth = if recursive { Depth::Recursive } else { Depth::Shallow };
         let mut entries = self.distinct_entries(folder, depth).await?;
         if recursive {

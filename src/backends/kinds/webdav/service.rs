@@ -13,6 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RANGE};
 use http::{Request, Response, request};
@@ -31,11 +32,11 @@ use uuid::Uuid;
 
 use super::propfind::{Resource, children_of, ends_with_error, parse_multistatus};
 use crate::http::rejections::{Login, PAUSE_NOTE};
-use crate::kinds::object::Space;
 use crate::kinds::object::error::http_status::{
     CONFLICT, FORBIDDEN, METHOD_NOT_ALLOWED, NOT_FOUND,
 };
 use crate::kinds::object::error::{Cause, Failure, status_of};
+use crate::kinds::object::{Space, may_follow};
 
 /// Objects in this directory are written in place, without a temporary name.
 const TMP: &str = "tmp/";
@@ -45,8 +46,7 @@ const UPLOAD_PREFIX: &str = "NEW-";
 /// Age at which a temporary upload is considered abandoned. There is no way to check whether one is
 /// in use.
 const STALE_AGE: Duration = Duration::from_hours(24);
-/// Number of directory listings prefetched concurrently.
-const LIST_PREFETCH: usize = 4;
+const CONCURRENT_LISTINGS: usize = 4;
 /// The maximum number of attempts at a listing. A server may abort one if a file is renamed
 /// meanwhile.
 const LIST_ATTEMPTS: usize = 4;
@@ -425,18 +425,14 @@ impl Dav {
         entries: Vec<oio::Entry>,
         after: Option<Arc<str>>,
     ) -> BoxStream<'static, Result<oio::Entry>> {
-        let cursor = after.clone();
-        let is_after = move |entry: &oio::Entry| {
-            let Some(cursor) = cursor.as_deref() else { return true };
-            // A directory that contains the cursor may also contain later keys.
-            let contains_cursor = entry.mode().is_dir() && cursor.starts_with(entry.path());
-            entry.path() > cursor || contains_cursor
-        };
+        let cursor = after.clone().unwrap_or_default();
+        let entries = entries.into_iter().filter(move |entry| may_follow(entry.path(), &cursor));
 
-        // List the next few subdirectories ahead of the consumer.
+        // Several subdirectories are listed at once. None is listed ahead of the consumer, which may
+        // pause, and would then leave that request holding a connection.
         let dav = self.clone();
         let context = ctx.clone();
-        let listings = entries.into_iter().filter(is_after).map(move |entry| {
+        let list = move |entry: oio::Entry| {
             let dav = dav.clone();
             let ctx = context.clone();
             async move {
@@ -445,10 +441,11 @@ impl Dav {
                     if is_folder { Some(dav.list_folder(&ctx, entry.path()).await?) } else { None };
                 Ok::<_, Error>((entry, children))
             }
-        });
+        };
+        let groups = stream::iter(entries).map(list).chunks(CONCURRENT_LISTINGS).then(try_join_all);
+        let listed = groups.map_ok(|group| stream::iter(group).map(Ok::<_, Error>)).try_flatten();
 
-        let prefetched = stream::iter(listings).buffered(LIST_PREFETCH);
-        let files = prefetched.map_ok(move |(entry, children)| match children {
+        let files = listed.map_ok(move |(entry, children)| match children {
             Some(children) => self.clone().walk(ctx.clone(), children, after.clone()),
             None => stream::iter([Ok(entry)]).boxed(),
         });

@@ -11,6 +11,8 @@
 //! `interface` builds the [`Backend`] trait from these steps.
 
 mod interface;
+mod listing;
+mod twins;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
@@ -26,6 +28,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, Semaphore};
 use uuid::Uuid;
 
+pub(super) use self::listing::PackListing;
+use self::twins::Twins;
 use super::coalesce::ReadCoalescer;
 use super::commit::QueuedPut;
 use super::encoded::decoder::{EncodedPack, TableCache};
@@ -92,6 +96,11 @@ pub(crate) struct PackBackend {
     leaf_reads: ReadCoalescer,
     /// Locked while the head is read or swapped, so that the index applies heads in order.
     pub(super) cached_head: AsyncMutex<Option<Arc<CachedHead>>>,
+    /// The listing that loads the index, while it is unfinished.
+    pub(super) first_listing: AsyncMutex<PackListing>,
+    /// Set once the marker has the format that allows packs in subfolders.
+    pub(super) subfolders_marked: OnceCell<bool>,
+    twins: Mutex<Twins>,
     /// Set once every pack has been listed.
     pub(super) opened: OnceCell<()>,
     /// `Some` if the saved index is large. The cell is set once the newest packs have been added to
@@ -146,6 +155,9 @@ impl PackBackend {
             readahead: Readahead::default(),
             leaf_reads: ReadCoalescer::default(),
             cached_head: AsyncMutex::new(None),
+            first_listing: AsyncMutex::new(PackListing::first()),
+            subfolders_marked: OnceCell::new(),
+            twins: Mutex::default(),
             opened: OnceCell::new(),
             resumed: is_large.then(OnceCell::new),
             only: OnceLock::new(),
@@ -323,6 +335,7 @@ impl PackBackend {
     /// Stores blocks as separate objects in the inner backend.
     pub(super) async fn put_unpacked(&self, blocks: &[Block]) -> Result<()> {
         if !blocks.is_empty() {
+            self.note_separate(blocks.iter().map(|block| &block.cid));
             self.inner.put_many(blocks).await?;
             self.unpacked.add(blocks.iter().map(|block| block.data.len() as u64).sum());
         }

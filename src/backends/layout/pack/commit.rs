@@ -18,10 +18,12 @@ use super::backend::PackBackend;
 use super::damage::file_blocks::FileBlocks;
 use super::format::PackFormat;
 use super::label::{BLOCKS_MAX, Contents, NamedPack, Sealed, SizedCid};
-use super::name::{now, pack_name};
+use super::limits::{max_packs, uses_subfolders};
+use super::name::{in_folder, now, pack_name};
 use crate::check;
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::leaves::Leaves;
+use crate::marker::SUBFOLDER_FORMAT;
 use crate::operation::may_use_reserve;
 use crate::pacing::is_express;
 
@@ -136,13 +138,23 @@ impl PackBackend {
             return self.put_unpacked(blocks).await;
         }
         let NamedPack { name, sealed } = self.seal(self.limits.form, blocks.to_vec()).await?;
-        self.upload(&name, &sealed).await
+        self.upload(&name, &sealed).await.map(drop)
     }
 
-    /// Uploads a sealed pack and indexes it. Fails with `Full` if the backend has no space for it,
-    /// or already has as many packs as it can list.
-    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<()> {
-        let limit = super::limits::max_packs(self.kind);
+    /// Returns the name under which the new pack `name` is stored, which may be in a subfolder.
+    pub(super) async fn with_folder(&self, name: &str) -> Result<String> {
+        let folder = if uses_subfolders(self.kind) { self.index.folder_with_space() } else { 0 };
+        if folder > 0 {
+            let raise_format = || self.pack_store.repair_marker(SUBFOLDER_FORMAT);
+            self.subfolders_marked.get_or_try_init(raise_format).await?;
+        }
+        Ok(in_folder(folder, name))
+    }
+
+    /// Uploads a sealed pack, indexes it, and returns its name on the store. Fails with `Full` if
+    /// the backend has no space for it, or already has as many packs as it can list.
+    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<String> {
+        let limit = max_packs(self.kind);
         if self.index.pack_count() >= limit {
             let text = format!(
                 "{} has {limit} packs, the most that can be listed there; run `cairn gc --run` to \
@@ -153,9 +165,10 @@ impl PackBackend {
         }
 
         self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
-        self.pack_store.put(name, sealed.bytes.clone()).await?;
-        self.index_new_pack(name, sealed);
-        Ok(())
+        let name = self.with_folder(name).await?;
+        self.pack_store.put(&name, sealed.bytes.clone()).await?;
+        self.index_new_pack(&name, sealed);
+        Ok(name)
     }
 
     /// Encodes and names a pack on the blocking pool, since compression is CPU-bound.

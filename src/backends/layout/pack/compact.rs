@@ -22,10 +22,12 @@ use tokio::time::Instant;
 
 use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, Refresh, index_error};
 use super::damage::salvage::read_around_damage;
+use super::encoded::decoder::EncodedPack;
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
 use super::label::{BLOCKS_MAX, DecodedPack, NamedPack};
 use super::name::{as_second, is_encoded, is_second, now};
+use super::store::PackStore;
 use crate::backend::Backend;
 use crate::error::{ErrorKind, Result};
 
@@ -278,8 +280,8 @@ impl PackBackend {
             return Ok(0);
         }
 
-        let spares = expired.iter().filter_map(|name| self.spare_of(name));
-        let objects: Vec<String> = spares.chain(expired.iter().cloned()).collect();
+        let mut objects = self.stored_spares(&expired).await?;
+        objects.extend_from_slice(&expired);
         self.pack_store.delete(&objects).await?;
         self.forget(expired.iter().map(String::as_str));
         for _ in 0..ATTEMPTS_MAX {
@@ -371,8 +373,19 @@ impl PackBackend {
 
     /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
     pub(super) async fn download(&self, name: &str, len: u64) -> Result<Option<DecodedPack>> {
+        self.decode_from(&*self.pack_store, name, len).await
+    }
+
+    /// Like [`Self::download`], from `store`.
+    pub(super) async fn decode_from(
+        &self,
+        store: &dyn PackStore,
+        name: &str,
+        len: u64,
+    ) -> Result<Option<DecodedPack>> {
         if is_encoded(name) {
-            return match self.encoded(name, len).read_whole(self.id).await {
+            let pack = EncodedPack { store, ..self.encoded(name, len) };
+            return match pack.read_whole(self.id).await {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
                     tracing::warn!(%error, "ignoring a pack");
                     Ok(None)
@@ -381,9 +394,7 @@ impl PackBackend {
             };
         }
 
-        let Some(bytes) = read_around_damage(&*self.pack_store, name, 0..len).await? else {
-            return Ok(None);
-        };
+        let Some(bytes) = read_around_damage(store, name, 0..len).await? else { return Ok(None) };
         let label = PackFormat::of(name).label_or_scan(self.id, &bytes);
         Ok(Some(DecodedPack { bytes, label }))
     }
@@ -545,6 +556,7 @@ impl PackBackend {
             if are_second_copies {
                 pack.name = as_second(&pack.name);
             }
+            pack.name = self.with_folder(&pack.name).await?;
             packs.push(pack);
         }
 

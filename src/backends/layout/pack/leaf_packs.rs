@@ -332,7 +332,7 @@ impl LeafPacks {
             Some(permits.map_err(|_| backend.contended())?)
         };
         let NamedPack { name, sealed } = backend.seal_files(source.clone(), files).await?;
-        backend.upload(&name, &sealed).await?;
+        let name = backend.upload(&name, &sealed).await?;
 
         if !backend.is_directory() {
             let mut recent_uploads = self.recent_uploads.lock();

@@ -50,15 +50,20 @@ impl Limits {
     }
 }
 
-/// Returns the number of packs at which a backend of this kind is full. The servers of these
-/// kinds list a folder in one response of limited size. Each figure leaves a margin for compaction.
+/// The number of packs after which the next subfolder begins. They fill one page of most listings.
+pub(super) const PACKS_PER_FOLDER: usize = 1000;
+
+/// Returns whether a backend of this kind puts packs in subfolders, because it lists a folder only
+/// as a whole. An object store lists from any key on. Directories of archives stay flat, because
+/// other tools read them by a pattern.
+pub(super) fn uses_subfolders(kind: &str) -> bool {
+    matches!(kind, "dir" | "sftp" | "webdav" | "rclone" | "gdrive")
+}
+
+/// Returns the number of packs at which a backend of this kind is full. The catalog of a Filecoin
+/// data set has a limited size, and the figure leaves a margin for compaction.
 pub(super) fn max_packs(kind: &str) -> usize {
-    match kind {
-        "webdav" => 90_000,
-        "rclone" | "gdrive" => 350_000,
-        "sftp" | "filecoin" => 950_000,
-        _ => usize::MAX,
-    }
+    if kind == "filecoin" { 950_000 } else { usize::MAX }
 }
 
 /// URL parameter for the target bytes of block data per pack.

@@ -45,5 +45,5 @@ pub(crate) use self::format::PackFormat;
 pub(crate) use self::head::empty_head;
 pub(crate) use self::index::{BlockLocation, Index};
 pub(crate) use self::limits::{BYTES, Limits, PACK_SIZE, size};
-pub(crate) use self::name::{is_index, is_pack, is_spare};
+pub(crate) use self::name::{folder_number, is_index, is_pack, is_spare};
 pub(crate) use self::store::{HeadState, PackStore, Tag};

@@ -3,6 +3,9 @@
 //! A pack is named `<milliseconds>-<digest>.<extension>`, so names sort by creation time. The
 //! extension gives the format, the compression and the encryption key. Three other kinds of object
 //! have variants of such a name: packs of second copies, spare starts and index objects.
+//!
+//! The name of a pack in a subfolder begins with that, as in `f000001/`. Subfolders are numbered
+//! from 1, and sort after the packs that are in none.
 
 use ::cid::multibase::Base;
 use cairnfs_base::types::{Timestamp, cid};
@@ -25,6 +28,9 @@ const DIGEST_START: usize = TIMESTAMP_DIGITS + 1;
 /// The length of the start of a CAR pack or an encoded pack that the digest in its name covers. It
 /// includes the largest frame table, and the root CID in the first frame.
 const IDENTIFYING_BYTES: usize = 256 << 10;
+
+const FOLDER_PREFIX: char = 'f';
+const FOLDER_DIGITS: usize = 6;
 
 pub(super) fn now() -> Timestamp {
     Timestamp::from_system(std::time::SystemTime::now())
@@ -71,8 +77,32 @@ pub(super) fn is_encoded(pack: &str) -> bool {
         || key_of(pack).is_some()
 }
 
+/// Returns the number of the subfolder `name`, if that is one of packs.
+pub(crate) fn folder_number(name: &str) -> Option<u32> {
+    let digits = name.strip_prefix(FOLDER_PREFIX)?;
+    let is_number =
+        digits.len() == FOLDER_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
+    digits.parse().ok().filter(|number| is_number && *number > 0)
+}
+
+/// Returns the number of a pack's subfolder, which is 0 for none, and the rest of its name.
+pub(super) fn split_folder(pack: &str) -> (u32, &str) {
+    let split =
+        pack.split_once('/').and_then(|(folder, rest)| Some((folder_number(folder)?, rest)));
+    split.unwrap_or((0, pack))
+}
+
+/// The inverse of [`split_folder`].
+pub(super) fn in_folder(number: u32, name: &str) -> String {
+    match number {
+        0 => name.to_owned(),
+        _ => format!("{FOLDER_PREFIX}{number:0FOLDER_DIGITS$}/{name}"),
+    }
+}
+
 /// Returns whether `name` has the form of a pack's name.
 pub(crate) fn is_pack(name: &str) -> bool {
+    let (_, name) = split_folder(name);
     let Some((stem, extension)) = name.split_once('.') else { return false };
     let Some((ms, digest)) = stem.split_once('-') else { return false };
     let is_base32 = |byte: u8| byte.is_ascii_lowercase() || (b'2'..=b'7').contains(&byte);
@@ -89,14 +119,15 @@ const SECOND: &str = "second";
 
 /// Returns the name that marks `pack` as one of second copies.
 pub(super) fn as_second(pack: &str) -> String {
-    debug_assert!(is_pack(pack));
+    debug_assert!(is_pack(pack) && split_folder(pack).0 == 0);
     let mut name = pack.to_owned();
     name.replace_range(DIGEST_START..DIGEST_START + SECOND.len(), SECOND);
     name
 }
 
 pub(super) fn is_second(pack: &str) -> bool {
-    pack.get(DIGEST_START..).is_some_and(|digest| digest.starts_with(SECOND))
+    let (_, name) = split_folder(pack);
+    name.get(DIGEST_START..).is_some_and(|digest| digest.starts_with(SECOND))
 }
 
 const SPARE_PREFIX: &str = "start-";
@@ -122,9 +153,11 @@ pub(crate) fn is_index(name: &str) -> bool {
     name.strip_prefix(INDEX_PREFIX).is_some_and(is_pack)
 }
 
-/// Returns a listing cursor [`CLOCK_SKEW_S`] before `name`, to include packs from writers with
-/// slower clocks.
-pub(super) fn cursor_before(name: &str) -> String {
+/// Returns a listing cursor [`CLOCK_SKEW_S`] before `pack`, to include packs from writers with
+/// slower clocks. It lies in the previous subfolder, which such a writer may still use.
+pub(super) fn cursor_before(pack: &str) -> String {
+    let (folder, name) = split_folder(pack);
     let ms: i64 = name.get(..TIMESTAMP_DIGITS).and_then(|ms| ms.parse().ok()).unwrap_or(0);
-    format!("{:0TIMESTAMP_DIGITS$}", (ms - CLOCK_SKEW_S * 1000).max(0))
+    let time = format!("{:0TIMESTAMP_DIGITS$}", (ms - CLOCK_SKEW_S * 1000).max(0));
+    in_folder(folder.saturating_sub(1), &time)
 }

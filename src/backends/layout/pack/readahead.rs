@@ -1,4 +1,4 @@
-//! Readahead for packs. Verification, DAG walks and repair read thousands of small blocks in
+//! Readahead for packs. DAG walks and repair read thousands of small blocks in
 //! roughly the order in which they were written, so sequential reads are coalesced into larger
 //! requests.
 //!
@@ -30,8 +30,6 @@ const CACHED_BYTES_MAX: u64 = 16 << 20;
 const EXTENTS_MAX: usize = 512;
 /// A read counts as sequential if it starts within this many bytes after a cached extent.
 const SEQUENTIAL_GAP: u64 = 64 << 10;
-/// Number of scattered reads of one pack after which whole aligned chunks are fetched.
-const RANDOM_READS_THRESHOLD: usize = 4;
 /// The time for which cached data is trusted to reflect the backend.
 const EXTENT_TTL: Duration = Duration::from_secs(10);
 /// A chunk is prefetched at most once in this period. That bounds the waste for readers without
@@ -65,8 +63,6 @@ struct ExtentHandle {
 /// A short-lived cache of pack ranges with adaptive readahead.
 ///
 /// An isolated read fetches only the requested range, and each sequential fetch doubles in size.
-/// Repeated random access to one pack fetches whole chunks; verification causes this pattern
-/// because it orders blocks by age, and by CID within a second.
 #[derive(Debug, Default)]
 pub(super) struct Readahead {
     /// The cached extents, oldest first.
@@ -175,18 +171,14 @@ impl Readahead {
 /// Returns the range to fetch for a read that no extent covers, given the earlier reads of its
 /// pack.
 fn readahead_range(extents: &VecDeque<Extent>, pack: &str, requested: &Range<u64>) -> Range<u64> {
-    let pack_extents = || extents.iter().rev().filter(|extent| extent.pack == pack);
+    let mut pack_extents = extents.iter().rev().filter(|extent| extent.pack == pack);
     let is_sequential = |range: &Range<u64>| {
         (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&requested.start)
     };
 
-    if let Some(previous) = pack_extents().find(|extent| is_sequential(&extent.range)) {
+    if let Some(previous) = pack_extents.find(|extent| is_sequential(&extent.range)) {
         let doubled = (previous.range.end - previous.range.start) * 2;
         return requested.start..requested.end.max(requested.start + doubled.min(READ_MAX));
-    }
-    if pack_extents().count() >= RANDOM_READS_THRESHOLD {
-        let start = requested.start / READ_MAX * READ_MAX;
-        return start..requested.end.max(start + READ_MAX);
     }
     requested.clone()
 }

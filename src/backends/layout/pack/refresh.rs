@@ -6,7 +6,6 @@
 //!
 //! The head names the dead blocks indirectly, through dead lists.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,14 +17,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use super::backend::{
-    ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, Refresh, encode, index_error,
+    ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, PackListing, Refresh, encode, index_error,
 };
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
 use super::label::{BLOCKS_MAX, Label, Read};
-use super::name::{cursor_before, is_encoded, is_pack};
-use super::store::HeadState;
+use super::name::is_encoded;
+use super::store::{HeadState, PackStore};
 use crate::backend::Backend;
 use crate::error::{BackendError, ErrorKind, Result};
 
@@ -45,22 +44,18 @@ pub(super) enum StoredLabel {
     Missing,
 }
 
-/// The differences between the store's listing and the index.
-#[derive(Default)]
-struct ListingDiff {
-    /// The listed packs that are not indexed, with their lengths, sorted by name. The index takes
-    /// over these names, of which there may be a million.
-    unknown: Vec<(Arc<str>, u64)>,
-    /// The indexed packs that a full listing omits, or shows with another length.
-    unconfirmed: BTreeSet<String>,
-}
-
 impl PackBackend {
-    /// Loads the index on first use. A writer also creates the head if it is missing, because
-    /// checking a missing head costs more than revalidating a cached one.
+    /// Loads the index on first use. If a call is cancelled, the next one continues its work.
+    ///
+    /// A writer also creates the head if it is missing, because checking a missing head costs more
+    /// than revalidating a cached one.
     pub(super) async fn ready(&self) -> Result<()> {
         let open = || async {
-            self.refresh(Refresh::AllPacks).await?;
+            let mut listing = self.first_listing.lock().await;
+            self.refresh_from(&mut listing).await?;
+            // The names in it are no longer needed.
+            *listing = PackListing::first();
+
             let cached = self.cached_head.lock().await.clone();
             let lacks_head = cached.is_some_and(|cached| cached.tag.is_none());
             if lacks_head && self.limits.block.is_some() && !self.capabilities().read_only {
@@ -191,6 +186,10 @@ impl PackBackend {
     /// The head is read first. Replacement packs are written before the head retires the originals,
     /// so the listing that follows includes them.
     pub(super) async fn refresh(&self, scope: Refresh) -> Result<()> {
+        self.refresh_from(&mut PackListing::new(scope)).await
+    }
+
+    async fn refresh_from(&self, listing: &mut PackListing) -> Result<()> {
         let current = self.refresh_head().await?;
         // A handle that is limited to one pack, or to none, needs no listing.
         if let Some(only) = self.only.get() {
@@ -202,14 +201,13 @@ impl PackBackend {
             return Ok(());
         }
 
-        let is_full_scan = scope == Refresh::AllPacks;
-        let ListingDiff { mut unknown, unconfirmed } = self.list_packs(scope).await?;
-        self.load_stored_index(&current.head, &unknown).await?;
-        unknown.retain(|(name, _)| !self.index.is_known(name));
-        self.load_labels(unknown).await?;
-        if is_full_scan {
+        listing.complete(&self.pack_store, &self.index).await?;
+        self.load_stored_index(&current.head, &listing.unknown).await?;
+        listing.unknown.retain(|(name, _)| !self.index.is_known(name));
+        self.load_labels(listing.unknown.clone()).await?;
+        if listing.scope == Refresh::AllPacks {
             // A listing can be stale, or older than an upload, so check each pack that it omits.
-            self.confirm_packs(unconfirmed).await?;
+            self.confirm_packs(listing.unconfirmed.clone()).await?;
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the pack index");
             }
@@ -217,37 +215,6 @@ impl PackBackend {
 
         self.pack_store.hold(self.index.bytes());
         Ok(())
-    }
-
-    /// Compares the part `scope` of the store's listing with the index.
-    async fn list_packs(&self, scope: Refresh) -> Result<ListingDiff> {
-        let is_full_scan = scope == Refresh::AllPacks;
-        let newest = if is_full_scan { None } else { self.index.newest() };
-        let mut after = newest.as_deref().map(cursor_before).unwrap_or_default();
-
-        let mut listing = ListingDiff::default();
-        loop {
-            let page = self.pack_store.list(&after, self.pack_store.page()).await?;
-            progress::report();
-            let is_last = page.len() < self.pack_store.page();
-            if is_full_scan {
-                listing.unconfirmed.extend(self.index.unconfirmed(&after, &page, is_last));
-            }
-
-            let last = page.last().map(|(name, _)| name.clone());
-            for (name, len) in page {
-                if is_pack(&name) && !self.index.is_known(&name) {
-                    listing.unknown.push((name.into(), len));
-                }
-            }
-            match last {
-                Some(last) if !is_last => after = last,
-                _ => break,
-            }
-        }
-
-        listing.unknown.sort_unstable();
-        Ok(listing)
     }
 
     /// Adds `packs`, given by name and length, to the index. Logs its progress if that takes long.
@@ -291,7 +258,7 @@ impl PackBackend {
         }
 
         let format = PackFormat::of(name);
-        let reason = match self.read_plain_label(name, len).await? {
+        let reason = match read_plain_label(&*self.pack_store, name, len).await? {
             StoredLabel::Missing => return Ok(None),
             StoredLabel::Unusable(reason) => reason,
             StoredLabel::Intact(mut label) => {
@@ -317,33 +284,6 @@ impl PackBackend {
         Ok(label)
     }
 
-    /// Reads the label of a pack that is not encoded, without falling back on a scan.
-    pub(super) async fn read_plain_label(&self, name: &str, len: u64) -> Result<StoredLabel> {
-        let format = PackFormat::of(name);
-        let mut read_len = format.label_read_len().min(len);
-        for _ in 0..LABEL_READS {
-            let part = match self.pack_store.read(name, Some(format.part(read_len, len))).await {
-                Ok(Some(part)) => part,
-                Ok(None) => return Ok(StoredLabel::Missing),
-                Err(error) if error.kind == ErrorKind::Corrupt => {
-                    return Ok(StoredLabel::Unusable(damaged(error)));
-                }
-                Err(error) => return Err(error),
-            };
-
-            match format.read_label(&part, len) {
-                Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
-                Ok(Read::More(needed_len)) if needed_len <= len && needed_len > read_len => {
-                    read_len = needed_len;
-                }
-                Ok(Read::More(_)) => break,
-                Err(reason) => return Ok(StoredLabel::Unusable(reason)),
-            }
-        }
-
-        Ok(StoredLabel::Unusable(damaged("it is truncated")))
-    }
-
     /// Replaces a damaged head by the empty one that it counts as.
     pub(super) async fn replace_damaged_head(&self) -> Result<()> {
         if !self.refresh_head().await?.is_damaged {
@@ -353,4 +293,35 @@ impl PackBackend {
         // An edit that changes nothing still writes the head back.
         self.edit_head(|_| {}).await
     }
+}
+
+/// Reads the label of a pack that is not encoded, without falling back on a scan.
+pub(super) async fn read_plain_label(
+    store: &dyn PackStore,
+    name: &str,
+    len: u64,
+) -> Result<StoredLabel> {
+    let format = PackFormat::of(name);
+    let mut read_len = format.label_read_len().min(len);
+    for _ in 0..LABEL_READS {
+        let part = match store.read(name, Some(format.part(read_len, len))).await {
+            Ok(Some(part)) => part,
+            Ok(None) => return Ok(StoredLabel::Missing),
+            Err(error) if error.kind == ErrorKind::Corrupt => {
+                return Ok(StoredLabel::Unusable(damaged(error)));
+            }
+            Err(error) => return Err(error),
+        };
+
+        match format.read_label(&part, len) {
+            Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
+            Ok(Read::More(needed_len)) if needed_len <= len && needed_len > read_len => {
+                read_len = needed_len;
+            }
+            Ok(Read::More(_)) => break,
+            Err(reason) => return Ok(StoredLabel::Unusable(reason)),
+        }
+    }
+
+    Ok(StoredLabel::Unusable(damaged("it is truncated")))
 }

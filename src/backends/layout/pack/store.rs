@@ -79,9 +79,9 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// `false` on a conflict.
     async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool>;
 
-    /// Rewrites each copy of the backend's marker that is missing or damaged. Returns whether any
-    /// copy needed that.
-    async fn repair_marker(&self) -> Result<bool> {
+    /// Rewrites each copy of the backend's marker that is missing or damaged, or has a format below
+    /// `min_format`. Returns whether any copy needed that.
+    async fn repair_marker(&self, _min_format: u32) -> Result<bool> {
         Ok(false)
     }
 

@@ -4,7 +4,7 @@
 //! state and the time of its last check.
 
 use cairnfs_backends::Scrub;
-use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
 use cairnfs_metadata::{ContentRecord, CopyRecord, CopyState, VerifyMethod};
 
 use super::locations::Standing;
@@ -20,6 +20,8 @@ pub enum Outcome {
     Failed(String),
     /// The replica was verified.
     Verified(VerifyMethod),
+    /// Every block of the replica was read back and is intact. The earliest was read at this time.
+    Scrubbed(Timestamp),
     /// The backend reports all blocks as present, and the sampled blocks are valid.
     Audited,
     /// A check found the replica `Corrupt` or `Lost`.
@@ -43,10 +45,8 @@ pub fn apply(
         Outcome::Failed(_) => return false,
         Outcome::Stored(state, method) => (*state, *method),
         Outcome::Verified(method) => (CopyState::Verified, *method),
-        Outcome::Audited => match state_after_audit(record, id, moment) {
-            Some(state) => (state, VerifyMethod::Audit),
-            None => return false,
-        },
+        Outcome::Scrubbed(_) => (CopyState::Verified, VerifyMethod::ReadBack),
+        Outcome::Audited => return apply_audit(record, id, moment),
         // The local entry of a lost content says so already, and must go on marking it.
         Outcome::Bad(_) if id.is_local() && record.is_lost() => return false,
         Outcome::Bad(state) => (*state, VerifyMethod::ReadBack),
@@ -62,7 +62,7 @@ pub fn apply(
         record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state);
 
     // A check result must not resurrect a replica that was dropped in the meantime.
-    let is_check = matches!(outcome, Outcome::Verified(_) | Outcome::Bad(_));
+    let is_check = matches!(outcome, Outcome::Verified(_) | Outcome::Scrubbed(_) | Outcome::Bad(_));
     if is_check && matches!(previous_state, None | Some(CopyState::Released)) {
         return false;
     }
@@ -70,28 +70,33 @@ pub fn apply(
     // An entry from before `trusted_since` does not count. Make sure that this one does, even if
     // the clock was set back.
     let trusted_since = moment.places.get(id).map_or(moment.now, |location| location.trusted_since);
-    let at = moment.now.max(trusted_since);
+    let checked_at = if let Outcome::Scrubbed(time) = outcome { *time } else { moment.now };
+    let at = checked_at.max(trusted_since);
     record.copies.retain(|copy| copy.backend != *id);
     record.copies.push(CopyRecord { backend: id.clone(), state, at, method });
     true
 }
 
-/// Returns a replica's state after a successful audit, or `None` if the audit changes nothing.
+/// Applies a successful audit, and returns whether that has changed the record.
 ///
-/// An audit checks that all blocks are present and reads a sample. A good replica keeps its state.
-/// A stale one, which must be verified before it counts again, is accepted only on a backend that
-/// is scrubbed by audits alone.
-fn state_after_audit(
-    record: &ContentRecord,
-    id: &BackendId,
-    moment: &Moment<'_>,
-) -> Option<CopyState> {
-    let copy = record.copies.iter().find(|copy| copy.backend == *id)?;
-    let (index, standing) = moment.places.standing(copy)?;
-    let audit_suffices = moment.places.all[index].settings.scrub == Scrub::Audit;
+/// An audit checks that all blocks are present and reads at most a sample, so it never renews the
+/// time of a verification. A stale replica, which must be checked before it counts again, is
+/// accepted only on a backend with a scrub budget, and then counts as unread.
+fn apply_audit(record: &mut ContentRecord, id: &BackendId, moment: &Moment<'_>) -> bool {
+    let Some(copy) = record.copies.iter_mut().find(|copy| copy.backend == *id) else {
+        return false;
+    };
+    let Some((index, standing)) = moment.places.standing(copy) else { return false };
+    let location = &moment.places.all[index];
     match standing {
-        Standing::Good => Some(copy.state),
-        Standing::Stale if audit_suffices => Some(CopyState::Claimed),
-        Standing::Stale | Standing::Uncounted | Standing::Bad | Standing::Released => None,
+        Standing::Good if copy.state == CopyState::Claimed => {}
+        Standing::Stale if location.settings.scrub == Scrub::Audit => {
+            copy.state = CopyState::Claimed;
+            copy.at = moment.now.max(location.trusted_since);
+        }
+        _ => return false,
     }
+
+    copy.method = VerifyMethod::Audit;
+    true
 }

@@ -90,7 +90,7 @@ fn surplus_bad_copy_is_repaired_or_released() {
 }
 
 #[test]
-fn audit_keeps_state_and_permits_no_release() {
+fn audit_renews_no_verification_and_permits_no_release() {
     let mut candidates = local_and(&["a", "b", "c"]);
     candidates[1].trusted_since = Timestamp { seconds: NOW.seconds + 1, nanoseconds: 0 };
     let root = cid::of_raw(b"root");
@@ -113,7 +113,7 @@ fn audit_keeps_state_and_permits_no_release() {
         apply_audit(&candidates, &mut stored, "a"),
         "an audit suffices under an audit-only policy"
     );
-    assert_eq!(state_and_method(&stored, 2), (Claimed, VerifyMethod::Audit));
+    assert_eq!(state_and_method(&stored, 0), (Claimed, VerifyMethod::Audit));
 
     let stale = record(&[("local", Verified), ("a", Verified)]);
     assert_eq!(jobs(&planned(&stale, &policy, candidates.clone())), ["Audit a"]);
@@ -121,8 +121,10 @@ fn audit_keeps_state_and_permits_no_release() {
     candidates[1].trusted_since = Timestamp::default();
     let mut stored = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     assert_eq!(jobs(&planned(&stored, &policy, candidates.clone())), ["Release b"]);
-    assert!(apply_audit(&candidates, &mut stored, "a"));
-    assert_eq!(state_and_method(&stored, 2), (Verified, VerifyMethod::Audit));
+    stored.copies[1].at.seconds -= 2 * 24 * 3600;
+    let before = stored.clone();
+    assert!(!apply_audit(&candidates, &mut stored, "a"));
+    assert_eq!(stored, before);
 
     let mut draining = candidates.clone();
     draining[2].draining = true;

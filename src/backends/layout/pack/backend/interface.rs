@@ -22,8 +22,8 @@ use crate::journal::JournalStore;
 use crate::layout::pack::index::BlockLocation;
 use crate::layout::pack::label::BLOCK_MAX;
 use crate::layout::pack::leaf_packs::LeafPacks;
-use crate::layout::pack::name::{is_encoded, is_second};
-use crate::layout::pack_layout::PackLayout;
+use crate::layout::pack::name::is_encoded;
+use crate::layout::pack_layout::{PackHealth, PackLayout};
 use crate::layout::second_copies::SecondCopies;
 use crate::leaves::Leaves;
 
@@ -54,9 +54,18 @@ impl PackBackend {
         Ok(Some(ListPage { blocks, next: Some(next) }))
     }
 
+    /// Deletes the separate objects of these blocks.
+    async fn delete_separate(&self, cids: &[Cid]) -> Result<()> {
+        self.inner.delete_many(cids).await?;
+        if cids.iter().any(|cid| !self.is_packed(cid)) {
+            self.unpacked.record_deletion();
+        }
+        Ok(())
+    }
+
     /// Lists the inner backend from its own cursor `from`.
     async fn list_unpacked(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
-        let mut page = self.inner.list(from, limit).await?;
+        let mut page = self.list_separate(from, limit).await?;
         page.next = page.next.map(|next| format!("{UNPACKED_CURSOR}{next}"));
         Ok(page)
     }
@@ -217,11 +226,12 @@ impl Backend for PackBackend {
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
+        // A repair relies on this deletion, so it does not depend on the record of twins.
         let cids = std::slice::from_ref(cid);
-        let deleted = self.delete_many(cids).await;
+        let deleted = self.delete_separate(cids).await;
         // Credentials without the right to delete can still mark a packed copy as dead, which a
         // repair needs.
-        if deleted.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied) {
+        if deleted.as_ref().err().is_none_or(|error| error.kind == ErrorKind::Denied) {
             self.ready().await?;
             self.refresh(Refresh::RecentPacks).await?;
             self.mark_dead(cids).await?;
@@ -230,14 +240,9 @@ impl Backend for PackBackend {
     }
 
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
-        self.inner.delete_many(cids).await?;
         self.ready().await?;
-        // A block that is in no pack, or only in a pack of second copies, may have been a separate
-        // object, so the recorded size of those may have changed.
-        if cids.iter().any(|cid| self.pack_of(cid).is_none_or(|pack| is_second(&pack))) {
-            self.unpacked.record_deletion();
-        }
         self.refresh(Refresh::RecentPacks).await?;
+        self.delete_separate(&self.separate_among(cids).await?).await?;
         self.mark_dead(cids).await
     }
 
@@ -323,6 +328,14 @@ impl PackLayout for PackBackend {
     fn pack_of(&self, cid: &Cid) -> Option<String> {
         // This is only a hint for a check, which itself fails if the index is unreadable.
         Some(self.index.find(cid).ok()??.pack)
+    }
+
+    fn pack_len(&self, pack: &str) -> Option<u64> {
+        self.index.length(pack)
+    }
+
+    async fn verify_pack(&self, pack: &str) -> Result<PackHealth> {
+        self.verify_whole(pack).await
     }
 
     fn index_only(&self, pack: Option<String>) {

@@ -16,7 +16,8 @@ use crate::layout::pack::head::Positions;
 use crate::layout::pack::index::{BlockLocation, Index};
 use crate::layout::pack::label::NamedPack;
 use crate::layout::pack::name::{as_second, is_second};
-use crate::layout::second_copies::{Copies, ScrubStep, SecondCopies};
+use crate::layout::second_copies::{Copies, SecondCopies};
+use crate::marker::FIRST_FORMAT;
 
 /// A copy counts as damaged after this many bad reads, since one may fail in transit.
 const READ_ATTEMPTS: usize = 3;
@@ -195,10 +196,15 @@ impl SecondCopies for PackBackend {
     }
 
     async fn repair_marker(&self) -> Result<bool> {
-        self.pack_store.repair_marker().await
+        self.pack_store.repair_marker(FIRST_FORMAT).await
     }
 
-    async fn scrub_packs(&self, after: &str) -> Result<ScrubStep> {
-        self.scrub_step(after).await
+    async fn packs_after(&self, after: &str, limit: usize) -> Result<Vec<String>> {
+        self.ready().await?;
+        Ok(self.index.live_packs_after(after, limit).into_iter().map(|(name, _)| name).collect())
+    }
+
+    async fn repair_structure(&self, pack: &str) -> Result<bool> {
+        self.rewrite_if_damaged(pack).await
     }
 }

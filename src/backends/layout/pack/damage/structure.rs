@@ -2,82 +2,72 @@
 //! damaged.
 //!
 //! These parts are the label, the index at the end of a CAR file, and the headers of a compressed
-//! or encrypted pack. The scrub of a file finds its blocks through the local index instead. Only a
-//! recovery reads the labels, so nothing else would notice their damage while it can still be
-//! repaired.
+//! or encrypted pack. Reads find their blocks through the local index instead. Only a recovery
+//! needs the labels, so only the scrub notices their damage while it can still be repaired.
 
 use std::collections::HashSet;
 
+use bytes::Bytes;
 use cairnfs_base::content::car::{V2_DATA_OFFSET, read_index, section_len};
-use cairnfs_base::runtime::progress;
 use cairnfs_base::types::error::ErrorCode;
 
 use crate::error::{ErrorKind, Result};
 use crate::layout::pack::backend::PackBackend;
+use crate::layout::pack::encoded::decoder::EncodedPack;
 use crate::layout::pack::format::PackFormat;
 use crate::layout::pack::label::{Label, Row};
 use crate::layout::pack::name::is_encoded;
-use crate::layout::pack::refresh::StoredLabel;
-use crate::layout::second_copies::ScrubStep;
-
-const PACKS_PER_STEP: usize = 16;
+use crate::layout::pack::refresh::{StoredLabel, read_plain_label};
+use crate::layout::pack::store::PackStore;
 
 impl PackBackend {
-    /// Verifies up to [`PACKS_PER_STEP`] packs whose names sort after `after`, and rewrites the
-    /// damaged ones.
-    pub(super) async fn scrub_step(&self, after: &str) -> Result<ScrubStep> {
-        self.ready().await?;
-        let mut packs = self.index.live_packs_after(after, PACKS_PER_STEP);
-
-        let mut repaired = 0;
-        for (name, len) in &packs {
-            match self.verify_structure(name, *len).await {
-                Err(error) if error.kind == ErrorKind::Corrupt => {
-                    tracing::warn!(%error, "rewriting a pack");
-                    // A pack that has also lost a live block is not retired until that block has
-                    // been repaired.
-                    let _compacting = self.compacting.lock().await;
-                    let retired = self.repack(std::slice::from_ref(name)).await?.retired;
-                    repaired += retired as u64;
-                }
-                verified => verified?,
+    /// Verifies the structure of a pack, and rewrites it if that is damaged. Returns whether it did.
+    pub(super) async fn rewrite_if_damaged(&self, name: &str) -> Result<bool> {
+        let Some(len) = self.index.length(name) else { return Ok(false) };
+        match self.verify_structure(&*self.pack_store, name, len).await {
+            Ok(None) => Ok(false),
+            Ok(Some(start)) => self.keep_spare_start(name, start).await.map(|()| false),
+            Err(error) if error.kind == ErrorKind::Corrupt => {
+                tracing::warn!(%error, "rewriting a pack");
+                // A pack that has also lost a live block is not retired until that block has been
+                // repaired.
+                let _compacting = self.compacting.lock().await;
+                Ok(self.repack(&[name.to_owned()]).await?.retired > 0)
             }
-            progress::report();
+            Err(error) => Err(error),
         }
-
-        let has_more = packs.len() == PACKS_PER_STEP;
-        let next = if has_more { packs.pop().map(|(name, _)| name) } else { None };
-        Ok(ScrubStep { repaired, next })
     }
 
-    /// Checks a pack's label, index and headers, and fails with `Corrupt` if one is damaged. A
-    /// missing pack is no error here, because the scrub of its files notices it.
-    async fn verify_structure(&self, name: &str, len: u64) -> Result<()> {
+    /// Checks a pack's label, index and headers, and fails with `Corrupt` if one is damaged. Returns
+    /// the pack's start if that may need a spare copy. A missing pack is no error here, because the
+    /// scrub of its files notices it.
+    pub(super) async fn verify_structure(
+        &self,
+        store: &dyn PackStore,
+        name: &str,
+        len: u64,
+    ) -> Result<Option<Bytes>> {
         if is_encoded(name) {
-            // The check returns the pack's start if that may need a spare copy.
-            return match self.encoded(name, len).verify_structure().await? {
-                Some(start) => self.keep_spare_start(name, start).await,
-                None => Ok(()),
-            };
+            return EncodedPack { store, ..self.encoded(name, len) }.verify_structure().await;
         }
 
-        let label = match self.read_plain_label(name, len).await? {
+        let label = match read_plain_label(store, name, len).await? {
             StoredLabel::Intact(label) if PackFormat::of(name) == PackFormat::Car => label,
             StoredLabel::Unusable(reason) if reason.code == ErrorCode::Damaged => {
                 return Err(self.corrupt(name, &reason.to_string()));
             }
             // Only a CAR file with an intact label has an index to compare it with.
-            _ => return Ok(()),
+            _ => return Ok(None),
         };
         if label.end >= len {
             return Err(self.corrupt(name, "it is truncated"));
         }
 
-        match self.pack_store.read(name, Some(label.end..len)).await? {
+        match store.read(name, Some(label.end..len)).await? {
             Some(index) if !index_matches_label(&index, &label) => {
                 Err(self.corrupt(name, "its index does not match its label"))
             }
-            _ => Ok(()),
+            _ => Ok(None),
         }
     }
 }

@@ -33,6 +33,8 @@ use self::runs::{Entry, Key, MergedRows, Run};
 use self::table::{IndexedPack, PackTable};
 use super::head::Positions;
 use super::label::Label;
+use super::limits::PACKS_PER_FOLDER;
+use super::name::{in_folder, split_folder};
 
 /// Format version of the index directory.
 const FORMAT: u32 = 1;
@@ -402,6 +404,14 @@ impl Index {
     /// Returns the name of the newest indexed pack.
     pub fn newest(&self) -> Option<String> {
         self.state.read().packs.iter().next_back().map(|pack| pack.name.to_string())
+    }
+
+    /// Returns the subfolder for a new pack: that of the newest pack, or the next if that is full.
+    pub fn folder_with_space(&self) -> u32 {
+        let state = self.state.read();
+        let folder = state.packs.iter().next_back().map_or(0, |pack| split_folder(&pack.name).0);
+        let is_full = state.packs.after(&in_folder(folder, "")).nth(PACKS_PER_FOLDER - 1).is_some();
+        folder + u32::from(is_full)
     }
 
     pub fn is_known(&self, name: &str) -> bool {

@@ -1,10 +1,13 @@
 //! Damage to one object stays local.
 
+use std::sync::atomic::Ordering;
+
 use cairnfs_base::types::Block;
 
 use super::{FORMS, Fixture, block};
 use crate::backend::{Backend, Presence};
 use crate::layout::pack::name::{is_pack, is_second};
+use crate::layout::pack_layout::{PackHealth, PackLayout};
 use crate::layout::second_copies::SecondCopies;
 
 fn packs(fixture: &Fixture) -> Vec<String> {
@@ -96,20 +99,50 @@ async fn scrub_rewrites_a_pack_whose_label_or_index_is_damaged() {
         let (_, backend) = fixture.open();
         let blocks: Vec<Block> = (0..20).map(|n| block(n, 100)).collect();
         backend.put_many(&blocks).await.unwrap();
-        assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 0);
-
         let pack = packs(&fixture).remove(0);
+        assert_eq!(backend.verify_pack(&pack).await.unwrap(), PackHealth::Intact);
+        assert!(!backend.repair_structure(&pack).await.unwrap());
+
         let mut bytes = fixture.objects.lock().by_name[&pack].to_vec();
         let offset = if damages_label { 300 } else { bytes.len() - 1 };
         bytes[offset] ^= 1;
         fixture.objects.lock().by_name.insert(pack.clone(), bytes.into());
-        assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 1);
-        assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 0);
+        assert_ne!(backend.verify_pack(&pack).await.unwrap(), PackHealth::Intact);
+        assert!(backend.repair_structure(&pack).await.unwrap());
+        let replacement = backend.packs_after("", 9).await.unwrap().remove(0);
+        assert_eq!(backend.verify_pack(&replacement).await.unwrap(), PackHealth::Intact);
 
         fixture.objects.lock().by_name.remove(&pack);
         let (_, reopened) = fixture.open();
         for block in &blocks {
             assert_eq!(reopened.get(&block.cid, None).await.unwrap(), block.data);
         }
+    }
+}
+
+#[tokio::test]
+async fn whole_pack_is_verified_in_one_read_that_finds_damage_to_any_block() {
+    for form in FORMS {
+        let fixture = Fixture::of(form);
+        let (store, backend) = fixture.open();
+        let blocks: Vec<Block> = (0..20).map(|n| block(n, 100)).collect();
+        backend.put_many(&blocks).await.unwrap();
+        let pack = packs(&fixture).remove(0);
+        let intact = fixture.objects.lock().by_name[&pack].clone();
+
+        let reads_before = store.reads.load(Ordering::SeqCst);
+        assert_eq!(backend.verify_pack(&pack).await.unwrap(), PackHealth::Intact);
+        assert_eq!(store.reads.load(Ordering::SeqCst) - reads_before, 1);
+
+        for block in &blocks {
+            let location = backend.index.find(&block.cid).unwrap().unwrap();
+            let mut bytes = intact.to_vec();
+            bytes[location.offset as usize + 60] ^= 1;
+            fixture.objects.lock().by_name.insert(pack.clone(), bytes.into());
+            assert_eq!(backend.verify_pack(&pack).await.unwrap(), PackHealth::Damaged);
+        }
+
+        fixture.objects.lock().by_name.remove(&pack);
+        assert_eq!(backend.verify_pack(&pack).await.unwrap(), PackHealth::Damaged);
     }
 }

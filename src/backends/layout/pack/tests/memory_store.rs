@@ -37,6 +37,8 @@ pub(super) struct MemoryStore {
     pub page: usize,
     /// Latency of each put.
     pub delay: Duration,
+    /// Latency of each page of a listing.
+    pub page_delay: Mutex<Duration>,
     /// Number of the first request to fail, and whether that request still takes effect.
     pub fail_from: Mutex<Option<(u64, bool)>>,
     /// Listings omit every pack.
@@ -113,6 +115,11 @@ impl PackStore for MemoryStore {
     }
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
+        let delay = *self.page_delay.lock();
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+
         let page: Vec<(String, u64)> = self.request(|objects| {
             if self.is_listing_stale.load(Ordering::SeqCst) {
                 return Vec::new();

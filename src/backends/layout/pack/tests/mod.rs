@@ -3,6 +3,7 @@
 mod compaction;
 mod damage;
 mod golden;
+mod listing;
 mod memory_store;
 mod reads;
 mod saved_index;
@@ -39,6 +40,7 @@ const FORMS: [PackFormat; 2] = [PackFormat::Car, PackFormat::Parquet];
 
 /// Storage that outlives the backends opened on it.
 struct Fixture {
+    kind: &'static str,
     inner: Arc<MemoryBackend>,
     objects: Arc<Mutex<Objects>>,
     /// Format of new packs.
@@ -57,6 +59,7 @@ impl Fixture {
 
     fn of(form: PackFormat) -> Self {
         Self {
+            kind: "memory",
             inner: Arc::new(MemoryBackend::new("m")),
             objects: Arc::default(),
             form,
@@ -82,6 +85,7 @@ impl Fixture {
             range_ends: Mutex::default(),
             fixture: Arc::clone(&self.inner),
             delay,
+            page_delay: Mutex::default(),
             fail_from: Mutex::new(None),
             is_listing_stale: AtomicBool::new(false),
         });
@@ -91,7 +95,7 @@ impl Fixture {
         let limits = Limits { form: self.form, min_blocks: self.min_blocks, ..SMALL };
         let index_dir = self.index_dir.as_deref();
         let backend =
-            PackBackend::new("memory", inner, store, Uuid::nil(), limits, index_dir).unwrap();
+            PackBackend::new(self.kind, inner, store, Uuid::nil(), limits, index_dir).unwrap();
         (pack_store, backend)
     }
 }

@@ -5,5 +5,6 @@ pub mod events;
 pub mod history;
 pub mod report;
 pub mod safety;
+pub mod scrub;
 pub mod sql;
 pub mod volume;

@@ -12,6 +12,7 @@ use super::report::{
     Alarm, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts, QueueCounts, VolumeState,
 };
 use super::safety::Safety;
+use super::scrub::ScrubStatus;
 use crate::protocol::operations::backup::{BackupRecord, TargetStatus};
 
 /// The volume's status.
@@ -70,6 +71,9 @@ pub struct VolumeStatus {
     /// The space that history takes. Absent until a large history has been measured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<HistorySpace>,
+    /// The scrub of each backend that has copies. A large volume has none until all were counted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub scrub: Vec<ScrubStatus>,
 }
 
 impl VolumeStatus {
