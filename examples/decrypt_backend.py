@@ -23,7 +23,7 @@ from typing import Any
 sys.dont_write_bytecode = True
 
 from rescue import encoded
-from rescue.car import read_around_damage, search_sections, walk_sections
+from rescue.car import pack_files, read_around_damage, search_sections, walk_sections
 from rescue.cids import Cid, parse_cid
 from rescue.report import Report
 
@@ -92,7 +92,7 @@ def decode_pack(path: Path, epochs: list[Json]) -> bytes:
 def copy_packs(backend: Path, output: Path, epochs: list[Json]) -> list[Cid]:
     """Writes each pack as a CAR, and returns the CIDs of the blocks in them."""
     cids: list[Cid] = []
-    for path in sorted(backend.glob("packs/[0-9]*")):
+    for path in pack_files(backend):
         try:
             data = decode_pack(path, epochs)
         except OSError as error:
@@ -162,7 +162,7 @@ def main() -> None:
     options = parser.parse_args()
     backend, output = options.backend, options.output
     files = list(key_files(backend))
-    if not files and any(backend.glob("packs/*.age")):
+    if not files and any(pack.suffix == ".age" for pack in pack_files(backend)):
         sys.exit(f"{backend} has no intact key file; copy packs/keys-1.json from another backend of the volume")
     identity = options.identity.read_text() if options.identity else None
     epochs, oldest = unlock(files, identity) if files else ([], 0)

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 import pyarrow as pa  # type: ignore[import-untyped]
 import pyarrow.parquet as pq  # type: ignore[import-untyped]
 
-from .car import search_sections, walk_sections
+from .car import pack_files, search_sections, walk_sections
 from .cids import IDENTITY, RAW, Cid, Multihash, parse_cid, read_cid, read_varint
 from .report import Damaged, Report
 
 MARKERS = ["cairn-backend.json", "cairn-backend-2.json"]
+NEWEST_FORMAT = 2
 MANIFEST_NAME = re.compile(r"manifest-(\d+)(-second-[0-9a-f]+)?")
 
 
@@ -79,9 +80,10 @@ class Backends:
 
         for path in paths:
             self.check_marker(path)
-            if any(path.glob("packs/*.car.zst*")):
+            packs = pack_files(path)
+            if any(".zst" in pack.suffixes for pack in packs):
                 sys.exit(f"{path} is encrypted or compressed; run decrypt_backend.py on it first")
-            for pack in sorted(path.glob("packs/[0-9]*")):
+            for pack in packs:
                 try:
                     self.index_pack(pack)
                 except (OSError, ValueError, pa.ArrowException) as error:
@@ -97,7 +99,7 @@ class Backends:
 
         if not formats and not (path / "names").is_dir():
             sys.exit(f"{path} is not a backend: it has no {MARKERS[0]}")
-        if min(formats, default=1) > 1:
+        if min(formats, default=1) > NEWEST_FORMAT:
             sys.exit(f"{path} has a newer format than this program knows")
 
     def index_pack(self, pack: Path) -> None:

@@ -55,6 +55,11 @@ def walk_sections(path: Path) -> list[Section]:
     return sections
 
 
+def pack_files(backend: Path) -> list[Path]:
+    """Returns the packs of a backend, oldest first. Those after the first 1,000 are in subfolders."""
+    return sorted([*backend.glob("packs/[0-9]*"), *backend.glob("packs/f[0-9]*/[0-9]*")])
+
+
 def read_around_damage(path: Path) -> bytes:
     """Returns a file with zeros in place of its unreadable sectors."""
     with contextlib.suppress(OSError):

@@ -138,7 +138,7 @@ def plain_copy(store, copy, task):
     if store.kind == "s3":
         folder = copy / f"{store.name}.objects"
         run("rclone", "copy", store.rclone_path(), folder)
-    if not any(folder.glob("packs/*.zst*")):
+    if not any(folder.glob("packs/**/*.zst*")):
         return folder
 
     identity = ["--identity", task["config"]["identity"]] if task["config"]["encrypt"] else []

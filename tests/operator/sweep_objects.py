@@ -51,6 +51,10 @@ class ObjectSweep:
             for name, data in photos.items():
                 write_files(at, {name: data})
                 site.cairn("sync", at)
+
+        if not self.is_bucket:
+            self.begin_subfolder()
+        with site.mounted(volume) as at:
             write_files(at, {"deleted": bytes(range(256)), **dict(files[:older])})
             site.cairn("sync", at)
             (at / "deleted").unlink()
@@ -64,6 +68,13 @@ class ObjectSweep:
         if self.is_bucket:
             run("rclone", "copy", self.bucket, self.objects)
         shutil.copytree(self.objects, self.intact)
+
+    def begin_subfolder(self):
+        """Moves the newest pack into a subfolder. Later packs follow it, as they would after 1,000 packs."""
+        newest = max(self.objects.glob("packs/[0-9]*"))
+        folder = self.objects / "packs/f000001"
+        folder.mkdir()
+        newest.rename(folder / newest.name)
 
     def trials(self, check):
         for path in sorted(self.intact.rglob("*")):
