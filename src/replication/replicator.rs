@@ -26,13 +26,14 @@ use super::error::Result;
 use super::fetch::contents;
 use super::fetch::fetcher::{Fetcher, PrefetchKind, Wanted};
 use super::fetch::replica_locations::ReplicaLocations;
-use super::machine::{LevelProgress, Machine, MachineOptions, Outcome};
+use super::machine::{Machine, MachineOptions, Outcome};
 use super::options::ReplicatorOptions;
 use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
+use super::send::acknowledge::{self, WaitReason};
 use super::send::space::VoterSpace;
-use super::send::{acknowledge, scheduler, streaming};
+use super::send::{scheduler, streaming};
 use super::shared::Shared;
 
 /// The interval at which [`Replicator::drain`] checks the queue.
@@ -239,12 +240,7 @@ impl Replicator {
         root: &Cid,
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
-        acknowledge::wait(
-            Arc::clone(&self.shared),
-            *root,
-            policy.clone(),
-            |record, policy, locations| LevelProgress::of(Some(record), policy, locations),
-        )
+        acknowledge::wait(Arc::clone(&self.shared), *root, policy.clone(), WaitReason::Sync)
     }
 
     /// Like [`Replicator::level`], for a content that a program has just written or edited. It does
@@ -255,7 +251,7 @@ impl Replicator {
         policy: &Policy,
     ) -> impl Future<Output = Result<WriteResult>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        acknowledge::wait(shared, *root, policy.clone(), LevelProgress::of_write)
+        acknowledge::wait(shared, *root, policy.clone(), WaitReason::Write)
     }
 
     /// Returns whether a new upload may have to wait for long at some backend.

@@ -151,6 +151,7 @@ mod tests {
         let dir = scratch.path().join("volume");
         Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
         let volume = Volume::open(&dir, &VolumeMode::default()).unwrap();
+        volume.vfs.close().unwrap();
         assert!(volume.release_components());
     }
 }

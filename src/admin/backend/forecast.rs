@@ -20,10 +20,9 @@ const DAYS_PER_MONTH: u64 = 30;
 /// The number of requests that an idle mount sends to a bucket in a month. `scripts/bench traffic`
 /// measures the daily number in its row `idle`.
 const IDLE_REQUESTS_PER_MONTH: u64 = DAYS_PER_MONTH * 1900;
-/// The number of requests for an isolated change, which needs a metadata checkpoint of its own (the
-/// row `trickle` of that benchmark). Files that change in quick succession share a checkpoint, and
-/// are counted as one request each.
-const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
+/// The number of requests for an isolated change, which needs a metadata checkpoint of its own.
+/// Files that change in quick succession share a checkpoint, and are counted as one request each.
+const REQUESTS_PER_SEPARATE_CHANGE: u64 = 20;
 /// Number of requests that measure the latency. The fastest one counts.
 const LATENCY_PROBES: u32 = 3;
 const MICROS_PER_CENT: u64 = 10_000;
@@ -79,7 +78,7 @@ fn describe_cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Opti
     let requests = (in_series != Micros(0)).then(|| {
         format!(
             ", and the {} requests of an idle mount; plus {in_series} per 1,000 files closed or synced \
-             in a series, or {separate} if they are 10 s or more apart",
+             in a series, or {separate} if they are minutes apart",
             grouped(IDLE_REQUESTS_PER_MONTH)
         )
     });
@@ -143,6 +142,6 @@ mod tests {
         let spec = BackendSpec::parse("s3://bucket/p?region=us-east-1&price_request=0.001", &[]);
         let text = describe_cost(&spec.unwrap(), 0, 30).unwrap();
         assert!(text.contains("month: 57.00 for"), "{text}");
-        assert!(text.contains(&format!("or {} if", Micros(7_000_000))), "{text}");
+        assert!(text.contains(&format!("or {} if", Micros(20_000_000))), "{text}");
     }
 }

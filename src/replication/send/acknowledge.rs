@@ -53,14 +53,39 @@ impl Drop for PriorityGuard<'_> {
     }
 }
 
-/// Waits until the content `root` meets the level of `policy`, as `measure` counts its replicas.
-/// This implements [`crate::Replicator::level`].
+/// Why a caller waits for a content.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WaitReason {
+    /// A program has just written or edited it.
+    Write,
+    /// It is part of a tree that is synced, and may not have changed for years.
+    Sync,
+}
+
+/// Returns whether the aged replicas of a content count only after an audit. That protects a new
+/// write which relies on them. An audit of every old file would download the whole volume.
+fn relies_on_audit(
+    shared: &Shared,
+    root: &Cid,
+    reason: WaitReason,
+) -> Result<bool, ReplicationError> {
+    let is_busy = || shared.machine.queues().lock().is_busy(root);
+    Ok(reason == WaitReason::Write || shared.namespace.queue_row(root)?.is_some() || is_busy())
+}
+
+/// Waits until the content `root` meets the level of `policy`. This implements
+/// [`crate::Replicator::level`].
 pub(crate) async fn wait(
     shared: Arc<Shared>,
     root: Cid,
     policy: Policy,
-    measure: fn(&ContentRecord, &Policy, &Locations) -> LevelProgress,
+    reason: WaitReason,
 ) -> Result<WriteResult, ReplicationError> {
+    let measure = |record: &ContentRecord, policy: &Policy, locations: &Locations| match reason {
+        WaitReason::Write => LevelProgress::of_write(record, policy, locations),
+        WaitReason::Sync => LevelProgress::of(Some(record), policy, locations),
+    };
+    let relies_on_audit = relies_on_audit(&shared, &root, reason)?;
     let mut voters = VoterWait::new(&shared.registry, &policy);
     // Fail at once if the policy excludes a store of the in-sync set.
     voters.refuse_exclusion()?;
@@ -84,7 +109,7 @@ pub(crate) async fn wait(
             return Ok(WriteResult::TargetAchieved);
         };
 
-        let has_aged_copy = discard_aged_copies(&shared, &root, &mut record);
+        let has_aged_copy = relies_on_audit && discard_aged_copies(&shared, &root, &mut record);
 
         let row = shared.namespace.queue_row(&root)?;
         let tries = row.as_ref().map_or(&[][..], |row| &row.tries);

@@ -87,6 +87,21 @@ fn rewritten_content_is_audited_before_copies_count() {
 }
 
 #[test]
+fn sync_of_an_old_content_downloads_nothing() {
+    let (mut world, backends, clock) = world_with(&[("a", "")]);
+    world.start();
+    let rules = policy("min=2,target=2");
+    let root = world.commit(&bytes(1, 3000), &rules);
+    world.until_verified(&root, "a");
+    world.until_drained();
+
+    clock.advance(DAY * 8);
+    let reads = backends[0].calls(Operation::Get);
+    assert_eq!(world.replicator().wait(&root, &rules).unwrap(), WriteResult::TargetAchieved);
+    assert_eq!(backends[0].calls(Operation::Get), reads);
+}
+
+#[test]
 fn listing_finds_a_loss_that_the_budget_leaves_unread() {
     let (mut world, backends, clock) = world_with(&[("a", "&scrub_budget=1")]);
     world.start();
@@ -98,7 +113,8 @@ fn listing_finds_a_loss_that_the_budget_leaves_unread() {
     assert_eq!(copy_at(&world, &root, "a").state, CopyState::Claimed);
 
     let nodes = blocks(&world, &root).iter().filter(|id| id.codec() != cid::RAW).count();
-    assert!(backends[0].calls(Operation::Get) <= nodes as u64, "no leaf is read");
+    // The budget's one byte admits the root, whose length is not known beforehand.
+    assert!(backends[0].calls(Operation::Get) <= nodes as u64 + 1, "no leaf is read");
 
     let lost = first_leaf(&world, &root);
     assert!(backends[0].lose(&lost));

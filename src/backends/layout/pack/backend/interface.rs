@@ -56,6 +56,9 @@ impl PackBackend {
 
     /// Deletes the separate objects of these blocks.
     async fn delete_separate(&self, cids: &[Cid]) -> Result<()> {
+        if cids.is_empty() {
+            return Ok(());
+        }
         self.inner.delete_many(cids).await?;
         if cids.iter().any(|cid| !self.is_packed(cid)) {
             self.unpacked.record_deletion();

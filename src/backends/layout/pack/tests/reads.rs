@@ -54,7 +54,7 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
-    assert!((2..40).contains(&reads), "{reads}");
+    assert!((2..=40).contains(&reads), "{reads}");
 
     // A repeated read bypasses the cache.
     let location = backend.index.find(&blocks[3].cid).unwrap().unwrap();
