@@ -2,7 +2,7 @@
 
 It is a fake: it checks no signatures, and keeps written objects in memory. Each synthetic pack has one file,
 and is built when it is read. The leaves differ only in their last bytes, so their true CIDs are cheap to
-compute. The digest in a pack's name is not that of its bytes, and the pack lacks the optional CAR index.
+compute. The digest in a pack's name is not that of its bytes, and an encrypted pack lacks the optional CAR index.
 """
 
 import base64
@@ -33,6 +33,7 @@ FILLER_HASHES = {size: hashlib.sha256(FILLER[: size - TAG.size]) for size in set
 RAW, DAG_PB = b"\x01\x55\x12\x20", b"\x01\x70\x12\x20"
 CAR_PRAGMA = bytes.fromhex("0aa16776657273696f6e02")
 CAR_DATA_OFFSET = 51
+DIGEST_BYTES = 32
 FIRST_PACK_MS = 1_700_000_000_000
 # They fill one object of the stored index.
 INDEXED_PACKS = 3500
@@ -102,6 +103,19 @@ def sections(backend: uuid.UUID, blocks: list[Block]) -> list[list[Part]]:
     return [[CAR_PRAGMA + bytes(16) + struct.pack("<QQQ", CAR_DATA_OFFSET, length, CAR_DATA_OFFSET + length), start], *body]
 
 
+def car_index(sections: list[list[Part]]) -> bytes:
+    """Returns the `MultihashIndexSorted` that follows these sections."""
+    start = bytes(sections[0][1])
+    label_offset = 1 + start[0]
+    rows = [(start[start.index(RAW, label_offset) + len(RAW) :][:DIGEST_BYTES], label_offset)]
+    offset = len(start)
+    for section in sections[1:]:
+        rows.append((bytes(section[0][-DIGEST_BYTES:]), offset))
+        offset += sum(map(len, section))
+    bucket = b"".join(digest + struct.pack("<Q", offset) for digest, offset in sorted(rows))
+    return varint(0x0401) + struct.pack("<IQIIQ", 1, 0x12, 1, DIGEST_BYTES + 8, len(bucket)) + bucket
+
+
 def index_row_ends() -> list[bytes]:
     """Returns what follows the digest in each index row of a pack: the codec, the offset and the length."""
     blocks = SyntheticFile(0).blocks()
@@ -135,7 +149,7 @@ class Plain:
     extension = "car"
 
     def stream(self, sections: list[list[Part]]) -> list[Part]:
-        return [part for section in sections for part in section]
+        return [*(part for section in sections for part in section), car_index(sections)]
 
     def length(self, stream: list[Part]) -> int:
         return sum(map(len, stream))
@@ -175,6 +189,10 @@ class CountingStore:
     def pack_name(self, number: int) -> str:
         return f"{FIRST_PACK_MS + number:015}-{base32(number.to_bytes(32, 'little'))}.{self.encoding.extension}"
 
+    def pack_path(self, number: int) -> str:
+        """Returns the key of a pack below `packs`."""
+        return self.pack_name(number)
+
     def stream(self, blocks: list[Block]) -> list[Part]:
         return self.encoding.stream(sections(self.backend, blocks))
 
@@ -190,7 +208,7 @@ class CountingStore:
             numbers = range(first, min(first + INDEXED_PACKS, count))
             data = bytearray(b"cairn index 1\n")
             for number in numbers:
-                name, blocks = self.pack_name(number), SyntheticFile(number).blocks()
+                name, blocks = self.pack_path(number), SyntheticFile(number).blocks()
                 self.objects[f"{prefix}/packs/{name}"] = number
                 data += bytes([len(name)]) + name.encode() + struct.pack("<QI", self.pack_bytes, len(blocks))
                 data += b"".join(cid[len(RAW) :] + end for (cid, _), end in zip(blocks, ends, strict=True))
@@ -220,16 +238,22 @@ class CountingStore:
                 method, target, _ = first.decode().split()
                 lines = (line.decode().partition(":") for line in iter(lambda: requests.readline().strip(), b""))
                 headers = {name.lower(): value.strip() for name, _, value in lines}
+                if "expect" in headers:
+                    client.sendall(b"HTTP/1.1 100 Continue\r\n\r\n")
                 body = requests.read(int(headers.get("content-length", 0)))
                 with self.lock:
                     status, fields, data = self.respond(method, target, headers, body)
                     fields.setdefault("content-length", str(len(data)))
                     data = b"" if method == "HEAD" else data
                     self.counts.update(requests=1, up=len(body), down=len(data))
-                if self.round_trip:
-                    time.sleep(self.round_trip)
+                if delay := self.delay(data):
+                    time.sleep(delay)
                 head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
                 client.sendall(f"HTTP/1.1 {status} -\r\n{head}\r\n".encode() + data)
+
+    def delay(self, body: bytes) -> float:
+        """Returns the seconds that a response with this body takes."""
+        return self.round_trip
 
     def etag(self, key: str) -> str:
         stored = self.objects[key]
