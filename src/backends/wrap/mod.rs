@@ -3,7 +3,7 @@
 //! [`Wrapped`] forwards every backend method, so a wrapper only implements [`Around`]. The standard
 //! order, outermost first, is metrics, retry, limit, credential check, timeout.
 
-mod around;
+pub(crate) mod around;
 mod credentials;
 mod download_limit;
 mod express;
@@ -15,7 +15,7 @@ mod metered;
 mod pack_layout;
 mod read_only;
 mod reserve;
-mod retry;
+pub(crate) mod retry;
 mod second_copies;
 mod spending;
 mod standard;

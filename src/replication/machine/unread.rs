@@ -7,14 +7,24 @@ use std::time::Duration;
 
 use cairnfs_backends::Scrub;
 use cairnfs_base::types::{BackendId, Cid, Timestamp};
-use cairnfs_metadata::ContentRecord;
+use cairnfs_metadata::{ContentRecord, CopyRecord};
 
-use super::planning::locations::Standing;
+use super::planning::locations::{Candidate, Standing};
 use super::planning::planner::Moment;
-use super::verification::needs_reading;
+use super::time::apart;
 
 /// The most replicas of one backend that a pass selects.
 const MAX_SELECTED: usize = 4096;
+
+/// Returns whether a replica has no verification that counts and is younger than `period`.
+pub(super) fn needs_reading(
+    copy: &CopyRecord,
+    location: &Candidate,
+    now: Timestamp,
+    period: Duration,
+) -> bool {
+    !copy.is_fully_verified() || copy.at < location.trusted_since || apart(copy.at, now) >= period
+}
 
 /// How far the scrub of one backend is behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use super::planning::planner::{Moment, is_aged};
 use super::queue::verifications::MAX_QUEUED;
 use super::state::Machine;
 use super::time::{apart, plus, since};
-use super::unread::{ScrubLag, UnreadReplicas};
+use super::unread::{ScrubLag, UnreadReplicas, needs_reading};
 
 /// Contents per page of the search for replicas that did not fit in the queue.
 const SEARCH_PAGE_LEN: usize = 256;
@@ -38,16 +38,6 @@ const FIRST_SAMPLE_DELAY: Duration = Duration::from_hours(1);
 const SAMPLE_PAGE_LEN: usize = 256;
 /// Maximum pages read for one half of a sample.
 const MAX_SAMPLE_PAGES: usize = 16;
-
-/// Returns whether a replica has no verification that counts and is younger than `period`.
-pub(super) fn needs_reading(
-    copy: &CopyRecord,
-    location: &Candidate,
-    now: Timestamp,
-    period: Duration,
-) -> bool {
-    !copy.is_fully_verified() || copy.at < location.trusted_since || apart(copy.at, now) >= period
-}
 
 /// Returns whether a replica must be checked even if the budget does not allow reading it: nothing
 /// but its upload says that it exists, or it has stopped counting.

@@ -14,9 +14,9 @@ use cairnfs_metadata::CopyRecord;
 
 use super::budget::Budget;
 use super::edits::verified_blocks;
+use super::outcome::outcome_of;
 use super::read_back::Found;
 use super::read_log::{self, ObjectRead};
-use super::verifier::outcome_of;
 use crate::backend::calls::BackendCalls;
 use crate::dag_walk::{Child, VisitedBlocks, children};
 use crate::error::{ReplicationError, Result};

@@ -15,8 +15,8 @@ use cairnfs_metadata::{ContentRecord, EventKind, Note};
 use cairnfs_store::MarkSet;
 
 use super::audit::audit_sample;
+use super::outcome::{current_copy, outcome_of};
 use super::read_back::Found;
-use super::verifier::{current_copy, outcome_of};
 use crate::backend::calls::BackendCalls;
 use crate::dag_walk::{Child, VisitedBlocks, children};
 use crate::error::{ReplicationError, Result};

@@ -13,9 +13,9 @@ use cairnfs_base::types::{BackendId, Cid, cid};
 use cairnfs_metadata::EventKind;
 
 use super::audit::audit_sample;
+use super::outcome::current_copy;
 use super::presence::{ListedBlocks, PAGE_LEN};
 use super::read_back::Found;
-use super::verifier::current_copy;
 use crate::backend::calls::BackendCalls;
 use crate::error::{ReplicationError, Result};
 use crate::shared::Shared;

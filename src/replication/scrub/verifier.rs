@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use cairnfs_backends::Backend;
 use cairnfs_base::runtime::Worker;
-use cairnfs_base::telemetry;
 use cairnfs_base::types::{BackendId, Cid};
 use cairnfs_metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 
@@ -22,7 +21,8 @@ use super::audit::audit_sample;
 use super::budget::Budget;
 use super::by_pack::{Finding, PackReader, Scrubbed};
 use super::edits::verified_blocks;
-use super::read_back::{Found, Inspection, read_back};
+use super::outcome::current_copy;
+use super::read_back::{Inspection, read_back};
 use super::return_check::check_returned_backends;
 use super::summary::ScrubSummary;
 use super::{presence, read_log};
@@ -388,36 +388,6 @@ pub(crate) fn verify_local_copy(shared: &Shared, roots: &[Cid]) -> Result<Verifi
     }
 
     Ok(Verification { outcomes, bytes_read: total_bytes })
-}
-
-/// Returns the replica record that a verification applies to, or `None` if the replica is released
-/// or the pin is unreferenced, since its blocks may be collected during the read. If the record
-/// changes during the read, the result must be discarded.
-pub(crate) fn current_copy(
-    shared: &Shared,
-    id: &BackendId,
-    root: &Cid,
-) -> Result<Option<CopyRecord>> {
-    let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
-    let mut copies = record.into_iter().flat_map(|record| record.copies);
-    Ok(copies.find(|copy| copy.backend == *id && copy.state != CopyState::Released))
-}
-
-/// Converts the result of a verification into an outcome, and logs any damage.
-pub(crate) fn outcome_of(id: &BackendId, root: &Cid, found: Found) -> Outcome {
-    match found {
-        Found::Good => Outcome::Verified(VerifyMethod::ReadBack),
-        Found::Sound => Outcome::Audited,
-        Found::Wrong => {
-            telemetry::metrics().replication_copies_corrupt.inc();
-            tracing::error!(cid = %root, backend = %id, "a replica is corrupt; scheduling a repair");
-            Outcome::Bad(CopyState::Corrupt)
-        }
-        Found::Missing => {
-            tracing::error!(cid = %root, backend = %id, "a replica is missing; scheduling a repair");
-            Outcome::Bad(CopyState::Lost)
-        }
-    }
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ use crate::notifier::Notifier;
 use crate::scrub::audit::audit;
 use crate::scrub::by_pack::{Finding, PackReader};
 use crate::scrub::edits::is_scrub_due;
+use crate::scrub::outcome::current_copy;
 use crate::scrub::verifier;
 use crate::shared::Shared;
 
@@ -217,9 +218,9 @@ fn verify_remote(
     let calls = shared.calls.until(down.clone());
     let mut outcomes = Vec::new();
     for task in tasks {
-        let Ok(Some(before)) = verifier::current_copy(shared, id, &task.root) else { continue };
+        let Ok(Some(before)) = current_copy(shared, id, &task.root) else { continue };
         let outcome = match inspect(shared, backend, &calls, task, &before) {
-            Ok(finding) => match (finding, verifier::current_copy(shared, id, &task.root)) {
+            Ok(finding) => match (finding, current_copy(shared, id, &task.root)) {
                 (Some(finding), Ok(Some(after))) if after == before => {
                     finding.outcome(id, &task.root)
                 }

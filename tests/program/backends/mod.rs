@@ -17,7 +17,6 @@ pub mod s3;
 mod sftp;
 mod slow_lines;
 pub mod storage_nodes;
-mod subfolders;
 mod tls;
 pub(crate) mod traffic;
 mod unresponsive;

@@ -28,7 +28,8 @@ use crate::layout::pack::{Limits, PackBackend};
 use crate::notice::Notice;
 use crate::operation::Operation;
 use crate::settings::PlaceOptions;
-use crate::wrap::{Around, Retry};
+use crate::wrap::around::Around;
+use crate::wrap::retry::Retry;
 
 /// The number of concurrent puts to a store whose objects are files on a disk.
 const FILESYSTEM_PARALLEL_PUTS: usize = 8;

@@ -30,8 +30,6 @@ use crate::notice::Topic;
 /// Maximum number of blocks in a listing page, regardless of the requested limit.
 const PAGE_MAX: usize = 10_000;
 
-/// The number of keys that S3 accepts in one deletion.
-pub(super) const MAX_BATCH_LEN: usize = 1000;
 /// If a deletion of this few keys fails, its size is not the cause.
 const MIN_REFUSED_BATCH_LEN: usize = 64;
 

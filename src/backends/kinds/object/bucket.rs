@@ -14,7 +14,6 @@ use opendal::options::{ListOptions, WriteOptions};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use super::blocks::MAX_BATCH_LEN;
 use super::capacity::UsageCounter;
 use super::error::http_status::{CONFLICT, PRECONDITION_FAILED};
 use super::error::{already_exists, explain, may_be_unsupported, status_of};
@@ -26,6 +25,9 @@ use crate::marker::{
     MARKER, Marker, MarkerCopy, MarkerRepair, SECOND_MARKER, either, is_lost, no_marker,
 };
 use crate::notice::Topic;
+
+/// The number of keys that S3 accepts in one deletion.
+const MAX_BATCH_LEN: usize = 1000;
 
 /// The top-level folders that can remain after an interrupted initialization, or after the marker
 /// was deleted.

@@ -12,6 +12,7 @@
 
 mod interface;
 mod listing;
+mod separate;
 mod twins;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -28,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell, Semaphore};
 use uuid::Uuid;
 
-pub(super) use self::listing::PackListing;
+pub(super) use self::listing::{PackListing, Refresh};
 use self::twins::Twins;
 use super::coalesce::ReadCoalescer;
 use super::commit::QueuedPut;
@@ -57,15 +58,6 @@ pub(super) const ATTEMPTS_MAX: usize = 16;
 /// A saved index counts as large if listing its packs takes this many pages. Lookups use a large
 /// index before a full listing has confirmed it.
 const LARGE_LISTING_PAGES: usize = 10;
-
-/// The part of the store's listing that [`PackBackend::refresh`] reads.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refresh {
-    /// Only the packs that are about as new as the newest indexed one, or newer.
-    RecentPacks,
-    /// Every pack, which also shows the indexed packs that no longer exist.
-    AllPacks,
-}
 
 /// The head most recently applied to the index, with its dead positions.
 #[derive(Clone)]

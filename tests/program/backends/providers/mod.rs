@@ -10,6 +10,7 @@ mod quirks;
 mod rclone;
 mod rejected_logins;
 mod self_hosted;
+mod subfolders;
 
 use std::fs;
 use std::io::{BufRead, BufReader};

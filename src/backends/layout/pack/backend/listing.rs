@@ -12,7 +12,6 @@ use cairnfs_base::runtime::progress::{self, SharedProgress};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::Refresh;
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::layout::pack::index::Index;
 use crate::layout::pack::name::{cursor_before, is_pack};
@@ -22,6 +21,15 @@ use crate::pacing;
 /// A call does not take over a request that has been silent for this long. That request may be
 /// lost, and may be why the previous call has timed out.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
+
+/// The part of the store's listing that a refresh reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::layout::pack) enum Refresh {
+    /// Only the packs that are about as new as the newest indexed one, or newer.
+    RecentPacks,
+    /// Every pack, which also shows the indexed packs that no longer exist.
+    AllPacks,
+}
 
 /// The names and lengths of consecutive packs.
 type Page = Vec<(String, u64)>;
