@@ -209,6 +209,33 @@ async fn damage_anywhere_in_a_pack_is_never_served() {
 }
 
 #[tokio::test]
+async fn truncated_pack_reports_only_readable_blocks_as_present() {
+    for settings in ["encrypt=1", "compress=zstd"] {
+        let fixture = Fixture::new();
+        let written = random_blocks(0..12, 100_000);
+        let backend = if settings == "encrypt=1" {
+            fixture.create().await
+        } else {
+            fixture.open_as("b", settings)
+        };
+        backend.put_many(&written).await.unwrap();
+
+        let pack = fixture.packs().remove(0);
+        let intact = fs::read(&pack).unwrap();
+        for len in (150_000..1_200_000).step_by(37_000) {
+            fs::write(&pack, &intact[..len]).unwrap();
+            let backend = fixture.open_as("b", settings);
+            for block in &written {
+                let is_present =
+                    backend.presence(&[block.cid]).await.unwrap() != [Presence::Absent];
+                let is_readable = backend.get(&block.cid, None).await.is_ok();
+                assert_eq!(is_present, is_readable, "{settings}, cut at {len}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn lost_first_sector_costs_only_the_first_frame() {
     for is_encrypted in [true, false] {
         let fixture = Fixture::new();

@@ -281,6 +281,15 @@ impl Payload {
         offset_of(range.start / CHUNK)..offset_of(range.end.div_ceil(CHUNK))
     }
 
+    /// Returns how many of the first `len` bytes of the plaintext can be decrypted. If the file is
+    /// too short for them, it is truncated, and its last chunk fails the authentication.
+    pub(super) fn readable(&self, len: u64) -> u64 {
+        let stored_len = self.stored.end.saturating_sub(self.stored.start);
+        let chunks = stored_len.div_ceil(STORED_CHUNK);
+        let is_truncated = stored_len < len + chunks * TAG_BYTES as u64;
+        if is_truncated { chunks.saturating_sub(1) * CHUNK } else { len }
+    }
+
     fn is_last_chunk(&self, number: u64) -> bool {
         self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end
     }

@@ -89,6 +89,14 @@ impl OpenPack {
         self.payload.is_none() && !self.has_copy && self.frames.len() > 3
     }
 
+    /// Returns the number of frames that can still be decoded if the pack is truncated.
+    fn whole_frames(&self) -> usize {
+        let stream_end = self.frames.last().map_or(0, |frame| frame.stream.end);
+        let readable =
+            self.payload.as_ref().map_or(self.len, |payload| payload.readable(stream_end));
+        self.frames.partition_point(|frame| frame.stream.end <= readable)
+    }
+
     /// Returns the numbers of the frames that overlap a range of the CAR.
     fn frames_covering(&self, range: &Range<u64>) -> Range<usize> {
         let first = self.frames.partition_point(|frame| frame.content.end <= range.start);
@@ -446,9 +454,7 @@ impl EncodedPack<'_> {
     pub async fn label(&self, backend: Uuid) -> Result<Option<Label>, BackendError> {
         let Some(prefix) = self.fetch_prefix().await? else { return Ok(None) };
         let pack = self.open(&prefix).await?;
-        let starts_in_file = |number: &usize| !pack.stored_range(&(*number..number + 1)).is_empty();
-        let stored_frames = (0..pack.frames.len()).take_while(starts_in_file).count();
-        let end = pack.span(&(0..stored_frames)).content.end;
+        let end = pack.span(&(0..pack.whole_frames())).content.end;
 
         let label = match self.stored_label(pack, &prefix).await {
             Err(error) if error.kind == ErrorKind::Corrupt => {
