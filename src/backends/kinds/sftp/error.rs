@@ -59,7 +59,7 @@ struct SshError {
 }
 
 /// The known messages of `ssh`. The first match applies.
-const SSH_ERRORS: [SshError; 12] = [
+const SSH_ERRORS: [SshError; 13] = [
     SshError {
         pattern: "REMOTE HOST IDENTIFICATION HAS CHANGED",
         kind: ErrorKind::Denied,
@@ -82,6 +82,11 @@ const SSH_ERRORS: [SshError; 12] = [
         pattern: "Too many authentication failures",
         kind: ErrorKind::Denied,
         hint: "the agent offers too many keys: write identity=/path/of/key",
+    },
+    SshError {
+        pattern: "Maximum connections",
+        kind: ErrorKind::Unavailable,
+        hint: "all connections that the account allows are in use; each mount holds one",
     },
     SshError {
         pattern: "Bad owner or permissions",
