@@ -37,6 +37,8 @@ TERABYTE = 1000 * GB
 CACHE = ["--local-role=cache", "--cache-size=1GiB"]
 # The jumps skip the probes of an idle mount. `scripts/bench traffic` measures them in its row `idle`.
 IDLE_REQUESTS_PER_DAY = 1900
+# The others are listings.
+IDLE_READ_SHARE = 0.6
 # What a month may download besides the scrub's budget, for each day with a change: checkpoints and rewritten packs.
 OTHER_BYTES_PER_CHANGE = 16 << 20
 KEPT_NEW_PHOTOS = 3
@@ -228,7 +230,8 @@ def live_months(options, library):
 
 def check_costs(options, library, month):
     account, profile = library.account, library.profile
-    month["requests"] += IDLE_REQUESTS_PER_DAY * MONTH_DAYS
+    idle_requests = IDLE_REQUESTS_PER_DAY * MONTH_DAYS
+    month.update(requests=idle_requests, reads=idle_requests * IDLE_READ_SHARE)
     bill = account.bill(month)
     stored = account.stored_bytes()
     storage = stored / GB * profile.storage_price() + library.count * profile.dollars_per_object_month

@@ -101,12 +101,6 @@ struct ReplicaFilter<'f> {
 }
 
 impl ReplicaFilter<'_> {
-    /// Returns the time after which a read is recent enough for the request.
-    fn recent_since(&self) -> Timestamp {
-        let age_s = i64::try_from(self.min_age.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
-        Timestamp { seconds: self.now.seconds.saturating_sub(age_s), ..self.now }
-    }
-
     /// Returns the locations whose replicas of a pin are selected and can be read now. Counts the
     /// recently verified and the unreadable replicas in `tally`.
     fn replicas_to_read(
@@ -362,7 +356,7 @@ fn verify_metadata(
 
         let label = format!("metadata at {} verified", location.id);
         progress(ProgressReport { what: label.clone(), done: 0, total: Some(1) });
-        match verify_backend_metadata(volume, &location.id, filter.recent_since()) {
+        match verify_backend_metadata(volume, &location.id, filter) {
             Ok(count) => repaired += count,
             Err(ReplicationError::ShuttingDown) => sleep_unless_closing(volume, client)?,
             Err(error) => {
@@ -375,17 +369,22 @@ fn verify_metadata(
     Ok(repaired)
 }
 
-/// Verifies the checkpoint on one backend, and then the structure of the packs that were not read
-/// after the time `since`. Returns the number of repairs.
+/// Verifies the checkpoint on one backend, and then the structure of the packs that the request has
+/// not read. Returns the number of repairs.
 fn verify_backend_metadata(
     volume: &Volume,
     id: &BackendId,
-    since: Timestamp,
+    filter: &ReplicaFilter<'_>,
 ) -> Result<u64, ReplicationError> {
     let mut repaired = volume.checkpointer.verify_and_repair(id)?;
+    // A request for what is due must let the other packs go cold.
+    if filter.min_age.is_some() {
+        return Ok(repaired + volume.collector.repair_found_packs(id)?);
+    }
+
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let step = volume.collector.scrub_packs(id, &after, since)?;
+        let step = volume.collector.scrub_packs(id, &after, filter.now)?;
         repaired += step.repaired;
         next = step.next;
     }

@@ -57,10 +57,6 @@ const CHECKPOINT_DEADLINE: Duration = Duration::from_mins(2);
 /// Polling interval for those waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The least interval at which the scrub compares a listing with the replicas. It is less than a
-/// day, so that each daily pass qualifies.
-const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_hours(20);
-
 /// The result of a GC pass over one backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collected {
@@ -548,8 +544,8 @@ impl Pass<'_> {
     ) -> Result<Garbage> {
         let now_s = self.shared.clock.now().seconds;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
-        let is_check_due = presence::is_check_due(self.shared, self.id, PRESENCE_CHECK_INTERVAL)?;
-        let listed = is_check_due.then(|| ListedBlocks::new(self.shared));
+        let listed =
+            presence::is_checked(self.shared, self.id).then(|| ListedBlocks::new(self.shared));
         let mut garbage = Garbage { listed, ..Garbage::default() };
         let mut cursor: Option<String> = None;
         loop {

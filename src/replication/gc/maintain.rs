@@ -93,6 +93,13 @@ impl BackendCollector {
         self.repair_structures(id, &packs.take(READ_PER_STEP).collect::<Vec<_>>()).map(drop)
     }
 
+    /// Repairs the structure of every pack in which a verification has found a fault, and returns
+    /// the number of repairs.
+    pub fn repair_found_packs(&self, id: &BackendId) -> Result<u64> {
+        let packs = std::iter::from_fn(|| self.shared.scrub.take_weak_pack(id));
+        self.repair_structures(id, &packs.collect::<Vec<_>>())
+    }
+
     /// Takes the next step of the round that begins once in each scrub period.
     fn continue_scrub(&self, id: &BackendId, created: Timestamp) -> Result<()> {
         let notes = &self.shared.namespace.notes;

@@ -5,6 +5,7 @@
 //! price of one request per thousand. Garbage collection makes one anyway. Where it does not, the
 //! scrub lists the backend once in each period.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use cairnfs_store::MarkSet;
 
 use super::audit::audit_sample;
 use super::outcome::{current_copy, outcome_of};
-use super::read_back::Found;
+use super::read_back::{Found, read_back};
 use crate::backend::calls::BackendCalls;
 use crate::dag_walk::{Child, VisitedBlocks, children};
 use crate::error::{ReplicationError, Result};
@@ -114,10 +115,15 @@ impl ListedBlocks {
     }
 }
 
-/// Returns whether a backend has a budget, and its last check is at least `interval` old.
-pub(crate) fn is_check_due(shared: &Shared, id: &BackendId, interval: Duration) -> Result<bool> {
+/// Returns whether a backend relies on these checks, because its scrub has a budget.
+pub(crate) fn is_checked(shared: &Shared, id: &BackendId) -> bool {
     let locations = shared.machine.locations();
-    if locations.get(id).is_none_or(|location| location.settings.scrub != Scrub::Audit) {
+    locations.get(id).is_some_and(|location| location.settings.scrub == Scrub::Audit)
+}
+
+/// Returns whether a backend relies on these checks, and its last is at least `interval` old.
+pub(super) fn is_check_due(shared: &Shared, id: &BackendId, interval: Duration) -> Result<bool> {
+    if !is_checked(shared, id) {
         return Ok(false);
     }
     let checked_at = shared.namespace.notes.read(&Note::PresenceCheck(id))?;
@@ -134,6 +140,23 @@ pub(super) fn list_and_check(shared: &Shared, id: &BackendId) -> Result<()> {
         ListedBlocks::new(shared)
     };
     check(shared, id, &listed)
+}
+
+/// Asks the backend for a replica that its listing lacks, because the listing may be stale.
+fn inspect_unlisted(
+    shared: &Shared,
+    backend: &Arc<dyn Backend>,
+    calls: &BackendCalls,
+    root: &Cid,
+) -> Result<Found> {
+    let sampled_leaves = 0;
+    let found =
+        audit_sample(backend, calls, root, sampled_leaves, &mut fastrand::Rng::new())?.found;
+    // A listing omits a pack whose length has changed. Its label may still name every block.
+    if found == Found::Sound && backend.pack_layout().is_some() {
+        return Ok(read_back(shared, backend, calls, root, &HashSet::new())?.found);
+    }
+    Ok(found)
 }
 
 /// Records the replicas on a backend that have lost a block as bad, so that they are repaired.
@@ -158,13 +181,10 @@ pub(crate) fn check(shared: &Shared, id: &BackendId, listed: &ListedBlocks) -> R
                 continue;
             }
 
-            // The listing may be stale, so the backend must confirm the loss.
-            let sampled_leaves = 0;
-            let audit =
-                audit_sample(&backend, &calls, root, sampled_leaves, &mut fastrand::Rng::new())?;
-            let is_damaged = matches!(audit.found, Found::Missing | Found::Wrong);
+            let found = inspect_unlisted(shared, &backend, &calls, root)?;
+            let is_damaged = matches!(found, Found::Missing | Found::Wrong);
             if is_damaged && current_copy(shared, id, root)?.as_ref() == Some(copy) {
-                shared.record(id, &[(*root, outcome_of(id, root, audit.found))])?;
+                shared.record(id, &[(*root, outcome_of(id, root, found))])?;
                 shared.options.events.emit_many(EventKind::ScrubMismatch, id, vec![root], "");
             }
         }

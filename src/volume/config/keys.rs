@@ -292,7 +292,8 @@ pub(super) const KEYS: &[Key] = &[
         "replication",
         "scrub_days",
         Time(Days),
-        "Period within which every copy is read back and verified.",
+        "Period within which every copy is read back and verified, as far as its backend's scrub \
+         budget allows.",
     ),
     Key::new("replication", "scrub_bytes_per_second", Rate, "Maximum read rate of scrubbing."),
     Key::new(

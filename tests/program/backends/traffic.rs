@@ -60,14 +60,21 @@ impl<'w> Site<'w> {
 
     /// Flips a bit in the middle of the largest pack.
     pub fn damage_largest_pack(&self, world: &World) {
+        self.change_largest_pack(world, |bytes| {
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+        });
+    }
+
+    fn change_largest_pack(&self, world: &World, change: impl FnOnce(&mut Vec<u8>)) {
         let packs = fs::read_dir(self.server.download("p/packs")).unwrap();
         let pack = packs.map(Result::unwrap).max_by_key(|pack| pack.metadata().unwrap().len());
         let pack = pack.unwrap();
         let mut bytes = fs::read(pack.path()).unwrap();
-        let middle = bytes.len() / 2;
-        bytes[middle] ^= 1;
-        fs::write(world.make_dir("damaged").join(pack.file_name()), bytes).unwrap();
-        self.server.upload(&world.path("damaged"), "p/packs");
+        change(&mut bytes);
+        let changed = tempfile::tempdir_in(world.path("")).unwrap();
+        fs::write(changed.path().join(pack.file_name()), bytes).unwrap();
+        self.server.upload(changed.path(), "p/packs");
     }
 
     fn remount_empty(&self, mount: Mount<'_>) -> Mount<'w> {
@@ -457,6 +464,46 @@ fn uploads_are_read_back_only_without_a_checksum_or_on_request() {
         });
         assert_eq!(traffic.down >= MIB, reads, "{settings}");
     }
+}
+
+#[test]
+fn each_gc_repairs_what_a_truncated_pack_has_lost() {
+    let world = World::mountable();
+    let site = Site::start(&world, "&encrypt=1");
+    let mount = site.mount();
+    let photos = [1, 2].map(|seed| Random::new(seed).bytes(3 * MIB + seed as usize * 300_000));
+    let cuts: [fn(usize) -> usize; 2] = [|len| len / 2, |len| len - 10];
+    for (number, (photo, cut)) in photos.iter().zip(cuts).enumerate() {
+        fs::write(mount.path(&number.to_string()), photo).unwrap();
+        site.sync();
+        site.change_largest_pack(&world, |bytes| bytes.truncate(cut(bytes.len())));
+        site.volume.cairn(&["gc", "--run"]).ok();
+        site.sync();
+    }
+
+    let mount = site.remount_empty(mount);
+    for (number, photo) in photos.iter().enumerate() {
+        assert!(fs::read(mount.path(&number.to_string())).unwrap() == *photo, "{number}");
+    }
+}
+
+#[test]
+fn gc_and_a_verification_of_what_is_due_leave_packs_unread() {
+    let world = World::mountable();
+    let site = Site::start(&world, "");
+    let mount = site.mount();
+    for seed in 0..8 {
+        let file = File::create(mount.path(&seed.to_string())).unwrap();
+        file.write_all_at(&Random::new(seed).bytes(2 * MIB), 3 * MIB as u64).unwrap();
+    }
+    site.sync();
+    site.volume.cairn(&["gc", "--run"]).ok();
+
+    let traffic = site.proxy.measure(|| {
+        site.volume.cairn(&["gc", "--run"]).ok();
+        site.volume.cairn(&["pin", "verify", &mount.text(""), "--older-than", "1d", "--wait"]).ok();
+    });
+    assert!(traffic.down < MIB / 2, "{}", traffic.down);
 }
 
 #[test]
