@@ -56,19 +56,18 @@ impl Child {
 
 /// Returns a node's children, without the inline ones.
 pub(crate) fn children(node: &Node) -> Vec<Child> {
-    let is_stored = |child: &Child| inline_block(&child.cid).is_none();
+    let mut children = all_children(node);
+    children.retain(|child| inline_block(&child.cid).is_none());
+    children
+}
+
+/// Returns all of a node's children. An inline one is not stored, but may link to blocks that are.
+pub(crate) fn all_children(node: &Node) -> Vec<Child> {
     match node {
-        Node::File { links, .. } => links
-            .iter()
-            .map(|link| Child::with_file_size(link.cid, link.size))
-            .filter(is_stored)
-            .collect(),
-        other => other
-            .children()
-            .into_iter()
-            .map(|cid| Child { cid, len: None })
-            .filter(is_stored)
-            .collect(),
+        Node::File { links, .. } => {
+            links.iter().map(|link| Child::with_file_size(link.cid, link.size)).collect()
+        }
+        other => other.children().into_iter().map(|cid| Child { cid, len: None }).collect(),
     }
 }
 

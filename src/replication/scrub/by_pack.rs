@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairnfs_backends::{Backend, ErrorKind, PackHealth};
-use cairnfs_base::content::{is_self_contained, parse_node};
+use cairnfs_base::content::{inline_block, is_self_contained, parse_node};
 use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
 use cairnfs_metadata::CopyRecord;
 
@@ -18,7 +18,7 @@ use super::outcome::outcome_of;
 use super::read_back::Found;
 use super::read_log::{self, ObjectRead};
 use crate::backend::calls::BackendCalls;
-use crate::dag_walk::{Child, VisitedBlocks, children};
+use crate::dag_walk::{Child, VisitedBlocks, all_children};
 use crate::error::{ReplicationError, Result};
 use crate::machine::Outcome;
 use crate::shared::Shared;
@@ -152,14 +152,17 @@ impl<'r> PackReader<'r> {
                 continue;
             }
 
-            let data = self.verify_block(&block)?;
+            let data = match inline_block(&block.cid) {
+                Some(data) => Some(data),
+                None => self.verify_block(&block)?,
+            };
             if !block.is_raw_leaf() {
                 let data = match data {
                     Some(data) => data,
                     None => self.load_node(&block)?,
                 };
                 // In reverse, so that the blocks are visited in the order of the file.
-                stack.extend(children(&parse_node(&block.cid, &data)?).into_iter().rev());
+                stack.extend(all_children(&parse_node(&block.cid, &data)?).into_iter().rev());
             }
         }
 

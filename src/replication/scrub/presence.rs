@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairnfs_backends::{Backend, Scrub};
-use cairnfs_base::content::{is_self_contained, parse_node};
+use cairnfs_base::content::{inline_block, is_self_contained, parse_node};
 use cairnfs_base::types::{BackendId, Cid, Timestamp, cid};
 use cairnfs_metadata::{ContentRecord, EventKind, Note};
 use cairnfs_store::MarkSet;
@@ -19,7 +19,7 @@ use super::audit::audit_sample;
 use super::outcome::{current_copy, outcome_of};
 use super::read_back::{Found, read_back};
 use crate::backend::calls::BackendCalls;
-use crate::dag_walk::{Child, VisitedBlocks, children};
+use crate::dag_walk::{Child, VisitedBlocks, all_children};
 use crate::error::{ReplicationError, Result};
 use crate::machine::apart;
 use crate::shared::Shared;
@@ -90,7 +90,11 @@ impl ListedBlocks {
             if shared.is_stopped() {
                 return Err(ReplicationError::ShuttingDown);
             }
-            if !visited.insert(&block) {
+            if is_self_contained(&block) || !visited.insert(&block) {
+                continue;
+            }
+            if let Some(data) = inline_block(&block) {
+                stack.extend(all_children(&parse_node(&block, &data)?));
                 continue;
             }
 
@@ -102,7 +106,7 @@ impl ListedBlocks {
                     Err(ReplicationError::NoGoodCopy { .. }) => return Ok(false),
                     loaded => loaded?,
                 };
-                stack.extend(children(&parse_node(&block, &data)?));
+                stack.extend(all_children(&parse_node(&block, &data)?));
                 data.len() as u64
             };
             if !self.filter.contains(&filter_key(&block, len)) {
