@@ -109,7 +109,9 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
     let world = World::mountable();
     let server = s3(&world);
     let proxy = Quirks::start(&world, server.port(), "");
-    let volume = world.volume_on(&[server.url_by(proxy.fake.port(), "p", "&id=s3")], POLICY);
+    // A pack would be deleted only an hour after its blocks.
+    let url = server.url_by(proxy.fake.port(), "p", "&id=s3&packs=0");
+    let volume = world.volume_on(&[url], POLICY);
     volume.probe_often();
 
     let mount = volume.mount();
