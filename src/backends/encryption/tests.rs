@@ -236,6 +236,26 @@ async fn truncated_pack_reports_only_readable_blocks_as_present() {
 }
 
 #[tokio::test]
+async fn truncated_pack_is_replaced_by_its_remaining_blocks() {
+    for settings in ["encrypt=1", ""] {
+        let fixture = Fixture::new();
+        let written = random_blocks(0..12, 100_000);
+        let backend =
+            if settings.is_empty() { fixture.open_as("b", "") } else { fixture.create().await };
+        backend.put_many(&written).await.unwrap();
+        let pack = fixture.packs().remove(0);
+        fs::write(&pack, &fs::read(&pack).unwrap()[..700_000]).unwrap();
+
+        let backend = fixture.open_as("b", settings);
+        let copies = backend.pack_layout().unwrap().second_copies().unwrap();
+        let damaged = copies.packs_after("", 10).await.unwrap();
+        assert!(copies.repair_structure(&damaged[0]).await.unwrap(), "{settings}");
+        assert!(!copies.packs_after("", 10).await.unwrap().contains(&damaged[0]));
+        assert_readable(&*fixture.open_as("b", settings), &written[..5]).await;
+    }
+}
+
+#[tokio::test]
 async fn lost_first_sector_costs_only_the_first_frame() {
     for is_encrypted in [true, false] {
         let fixture = Fixture::new();

@@ -414,12 +414,18 @@ impl PackBackend {
         }
 
         let Some(len) = self.index.length(name) else { return Ok(None) };
-        let Some(DecodedPack { bytes, label }) = self.download(name, len).await? else {
+        let Some(DecodedPack { bytes, mut label }) = self.download(name, len).await? else {
             return Ok(None);
         };
         if label.rows.len() < rows as usize {
             tracing::warn!(pack = name, "a pack has lost blocks; not compacted");
             return Ok(None);
+        }
+        // The index omits the blocks that a truncation has removed. They are given up only if the
+        // pack is still that short, because it may have been restored since.
+        let is_truncated = rows > 0 && label.rows.len() > rows as usize;
+        if is_truncated && self.pack_store.length(name).await? == Some(len) {
+            label.rows.truncate(rows as usize);
         }
 
         let format = PackFormat::of(name);
