@@ -30,7 +30,7 @@ pub(super) const EPOCHS_PER_DAY: u64 = 2880;
 /// Pieces per call of a listing.
 const PIECES_PER_PAGE: u64 = 500;
 /// A listing that continues beyond this many pieces is rejected.
-const PIECES_MAX: usize = 1_000_000;
+const PIECES_MAX: usize = 1_100_000;
 /// Maximum size of a response, in bytes.
 const RESPONSE_MAX: usize = 8 << 20;
 /// The number of data sets that are queried at a time while searching for one.

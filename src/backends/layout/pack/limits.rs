@@ -63,7 +63,7 @@ pub(super) fn uses_subfolders(kind: &str) -> bool {
 /// Returns the number of packs at which a backend of this kind is full. The catalog of a Filecoin
 /// data set has a limited size, and the figure leaves a margin for compaction.
 pub(super) fn max_packs(kind: &str) -> usize {
-    if kind == "filecoin" { 950_000 } else { usize::MAX }
+    if kind == "filecoin" { 1_000_000 } else { usize::MAX }
 }
 
 /// URL parameter for the target bytes of block data per pack.
