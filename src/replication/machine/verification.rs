@@ -81,6 +81,11 @@ impl Machine {
             .is_some_and(|location| needs_presence_check(copy, location))
     }
 
+    /// Returns whether a replica has stopped counting until it is checked.
+    pub(crate) fn is_stale(&self, copy: &CopyRecord) -> bool {
+        matches!(self.locations().standing(copy), Some((_, Standing::Stale)))
+    }
+
     /// Returns whether a replica of `root` was last checked too long ago for a new write of that
     /// content to rely on it.
     pub fn needs_audit(&self, root: &Cid, copy: &CopyRecord) -> bool {

@@ -28,26 +28,36 @@ struct Account {
 pub(super) struct Budget {
     monthly: u64,
     account: Account,
-    /// The account as it was loaded.
-    loaded: Account,
+}
+
+/// Returns whether the scrub of a backend has a budget.
+pub(super) fn is_limited(shared: &Shared, id: &BackendId) -> bool {
+    monthly_bytes(shared, id).is_some()
+}
+
+fn monthly_bytes(shared: &Shared, id: &BackendId) -> Option<u64> {
+    shared.registry.spec_of(id).and_then(|spec| spec.scrub_budget())
 }
 
 impl Budget {
-    /// Returns the budget of a backend, if it has one.
-    pub fn load(shared: &Shared, id: &BackendId) -> Result<Option<Self>> {
-        let monthly = shared.registry.spec_of(id).and_then(|spec| spec.scrub_budget());
-        let Some(monthly) = monthly else { return Ok(None) };
-        let account = shared.namespace.notes.read(&Note::ScrubBudget(id))?.unwrap_or_default();
-        let mut budget = Self { monthly, account, loaded: account };
-        budget.enter_month(month_of(shared.clock.now()));
-        Ok(Some(budget))
-    }
+    /// Applies `change` to the stored budget of a backend. Returns `None` if it has no budget.
+    pub fn update<T>(
+        shared: &Shared,
+        id: &BackendId,
+        change: impl FnOnce(&mut Self) -> T,
+    ) -> Result<Option<T>> {
+        let Some(monthly) = monthly_bytes(shared, id) else { return Ok(None) };
+        let _lock = shared.scrub.budget_lock.lock();
+        let note = Note::ScrubBudget(id);
+        let stored: Account = shared.namespace.notes.read(&note)?.unwrap_or_default();
 
-    pub fn save(&self, shared: &Shared, id: &BackendId) -> Result<()> {
-        if self.account != self.loaded {
-            shared.namespace.notes.write(&Note::ScrubBudget(id), &self.account)?;
+        let mut budget = Self { monthly, account: stored };
+        budget.enter_month(month_of(shared.clock.now()));
+        let result = change(&mut budget);
+        if budget.account != stored {
+            shared.namespace.notes.write(&note, &budget.account)?;
         }
-        Ok(())
+        Ok(Some(result))
     }
 
     fn available(&self) -> u64 {
@@ -84,7 +94,7 @@ mod tests {
     use super::*;
 
     fn budget(monthly: u64) -> Budget {
-        Budget { monthly, account: Account::default(), loaded: Account::default() }
+        Budget { monthly, account: Account::default() }
     }
 
     #[test]

@@ -70,7 +70,8 @@ pub(crate) struct PackReader<'r> {
     backend: &'r Arc<dyn Backend>,
     calls: &'r BackendCalls,
     copy: &'r CopyRecord,
-    budget: Option<Budget>,
+    /// Whether the reads count against the backend's budget, and stop at its end.
+    uses_budget: bool,
     /// Only reads after this time count.
     since: Timestamp,
     /// The time of the earliest read that has counted.
@@ -97,7 +98,7 @@ impl<'r> PackReader<'r> {
             backend,
             calls,
             copy,
-            budget: None,
+            uses_budget: false,
             since: copy.at.max(trusted_since.unwrap_or_default()),
             earliest: shared.clock.now(),
             bytes_read: 0,
@@ -106,8 +107,8 @@ impl<'r> PackReader<'r> {
         }
     }
 
-    pub(super) fn within(self, budget: Option<Budget>) -> Self {
-        Self { budget, ..self }
+    pub(super) fn within_budget(self) -> Self {
+        Self { uses_budget: true, ..self }
     }
 
     /// Disregards the reads up to `time`.
@@ -122,9 +123,6 @@ impl<'r> PackReader<'r> {
     /// Verifies the replica, which is one of the content `root`.
     pub fn verify(mut self, root: &Cid) -> Result<Scrubbed> {
         let walked = self.walk(root);
-        if let Some(budget) = &self.budget {
-            budget.save(self.shared, self.id())?;
-        }
         if matches!(walked, Err(Stop::OutOfBudget | Stop::Failed(_))) {
             read_log::record(self.shared, self.id(), &self.block_reads)?;
         }
@@ -219,7 +217,7 @@ impl<'r> PackReader<'r> {
         let len = layout.pack_len(pack).unwrap_or(0);
         self.admit(len)?;
         let health = self.calls.wait(layout.verify_pack(pack))?;
-        self.count(len);
+        self.count(len)?;
 
         if health != PackHealth::Intact {
             self.shared.scrub.add_weak_pack(self.id(), pack);
@@ -252,7 +250,7 @@ impl<'r> PackReader<'r> {
             data => data?,
         };
 
-        self.count(data.len() as u64);
+        self.count(data.len() as u64)?;
         if cid::verify(&block.cid, &data) == cid::Verdict::Match {
             Ok(data)
         } else {
@@ -260,15 +258,19 @@ impl<'r> PackReader<'r> {
         }
     }
 
-    fn admit(&mut self, bytes: u64) -> Result<(), Stop> {
-        let is_admitted = self.budget.as_mut().is_none_or(|budget| budget.admits(bytes));
-        if is_admitted { Ok(()) } else { Err(Stop::OutOfBudget) }
+    fn admit(&self, bytes: u64) -> Result<(), Stop> {
+        let admits = |budget: &mut Budget| budget.admits(bytes);
+        if self.uses_budget && Budget::update(self.shared, self.id(), admits)? == Some(false) {
+            return Err(Stop::OutOfBudget);
+        }
+        Ok(())
     }
 
-    fn count(&mut self, bytes: u64) {
+    fn count(&mut self, bytes: u64) -> Result<()> {
         self.bytes_read += bytes;
-        if let Some(budget) = &mut self.budget {
-            budget.spend(bytes);
+        if self.uses_budget {
+            Budget::update(self.shared, self.id(), |budget| budget.spend(bytes))?;
         }
+        Ok(())
     }
 }

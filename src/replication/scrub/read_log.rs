@@ -33,6 +33,8 @@ pub(crate) struct ObjectRead {
 pub(crate) struct ScrubState {
     /// Held while a pack is read, so that concurrent verifications share that read.
     pub(super) pack_locks: PackLocks,
+    /// Held while a budget is updated.
+    pub(super) budget_lock: Mutex<()>,
     /// The start of the request that is verifying many files, if one is.
     pub bulk_request_start: Mutex<Option<Timestamp>>,
     /// The packs whose structure may need a repair.

@@ -18,14 +18,13 @@ use cairnfs_base::types::{BackendId, Cid};
 use cairnfs_metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 
 use super::audit::audit_sample;
-use super::budget::Budget;
 use super::by_pack::{Finding, PackReader, Scrubbed};
 use super::edits::verified_blocks;
 use super::outcome::current_copy;
 use super::read_back::{Inspection, read_back};
 use super::return_check::check_returned_backends;
 use super::summary::ScrubSummary;
-use super::{presence, read_log};
+use super::{budget, presence, read_log};
 use crate::backend::calls::BackendCalls;
 use crate::error::{ReplicationError, Result};
 use crate::fetch::fetcher::LocalReplica;
@@ -282,7 +281,7 @@ fn verify_remote(
     let Some(copy_before) = current_copy(shared, id, root)? else {
         return Ok(Some(Verification::default()));
     };
-    match scrub_replica(shared, backend, root, &copy_before) {
+    match scrub_replica(shared, backend, &shared.calls, root, &copy_before) {
         Ok(Scrubbed { finding, bytes_read }) => {
             // Discard the result if the replica's record has changed during the read.
             let is_current = current_copy(shared, id, root)?.as_ref() == Some(&copy_before);
@@ -302,25 +301,25 @@ fn verify_remote(
     }
 }
 
-/// Reads a queued replica as far as its backend's budget allows.
-fn scrub_replica(
+/// Reads a replica as far as its backend's budget allows.
+pub(crate) fn scrub_replica(
     shared: &Shared,
     backend: &Arc<dyn Backend>,
+    calls: &BackendCalls,
     root: &Cid,
     copy: &CopyRecord,
 ) -> Result<Scrubbed> {
-    let calls = &shared.calls;
-    let budget = Budget::load(shared, &copy.backend)?;
     // A replica that is not due belongs to the daily sample, or was queued twice.
     let is_due = shared.machine.needs_reading(copy);
-    if budget.is_none() && !(is_due && backend.pack_layout().is_some()) {
+    if !budget::is_limited(shared, &copy.backend) && !(is_due && backend.pack_layout().is_some()) {
         return read_blocks(shared, backend, calls, root, copy);
     }
     if !is_due {
         return Ok(Scrubbed { finding: None, bytes_read: 0 });
     }
 
-    let mut scrubbed = PackReader::new(shared, backend, calls, copy).within(budget).verify(root)?;
+    let mut scrubbed =
+        PackReader::new(shared, backend, calls, copy).within_budget().verify(root)?;
     if scrubbed.finding.is_none() && shared.machine.needs_presence_check(copy) {
         let sampled_leaves = 0;
         let audit = audit_sample(backend, calls, root, sampled_leaves, &mut fastrand::Rng::new())?;

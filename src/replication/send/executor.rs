@@ -255,6 +255,11 @@ fn inspect(
 ) -> Result<Option<Finding>, ReplicationError> {
     let root = &task.root;
     if task.job == Job::Audit {
+        // The planner audits every replica of a distrusted backend with a budget. A sample of each
+        // would be most of its data.
+        if shared.machine.is_stale(copy) && !shared.machine.is_watched(root) {
+            return Ok(verifier::scrub_replica(shared, backend, calls, root, copy)?.finding);
+        }
         return Ok(Some(Finding::Now(
             audit(backend, calls, root, &mut fastrand::Rng::new())?.found,
         )));

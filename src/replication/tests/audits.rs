@@ -124,6 +124,31 @@ fn listing_finds_a_loss_that_the_budget_leaves_unread() {
 }
 
 #[test]
+fn distrusted_backend_is_checked_within_its_budget() {
+    let (mut world, backends, clock) = world_with(&[("a", "&scrub_budget=100")]);
+    world.start();
+    let rules = policy("min=2,target=2");
+    let roots: Vec<Cid> = (0..40).map(|seed| world.commit(&bytes(seed, 30), &rules)).collect();
+    let is_checked_since = |time: Timestamp| {
+        roots.iter().all(|root| {
+            let is_checked = |copy: CopyRecord| {
+                copy.at >= time
+                    && matches!(copy.method, VerifyMethod::Audit | VerifyMethod::ReadBack)
+            };
+            world.state_at(root, "a").is_some() && is_checked(copy_at(&world, root, "a"))
+        })
+    };
+    eventually("the uploads are checked", || is_checked_since(clock.now()));
+
+    let reads = backends[0].calls(Operation::Get);
+    clock.advance(DAY);
+    world.registry.distrust(&spec("a").id);
+    world.replicator().rescan_all();
+    eventually("the replicas count again", || is_checked_since(clock.now()));
+    assert_eq!(backends[0].calls(Operation::Get), reads);
+}
+
+#[test]
 fn budget_renews_only_the_longest_unread_replicas() {
     let (mut world, backends, clock) = world_with(&[("a", "")]);
     world.start();
