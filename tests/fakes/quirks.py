@@ -160,6 +160,8 @@ class Handler(BaseHTTPRequestHandler):
             return self.fail(fault, body)
         if refusal := self.refusal(quirks):
             return self.refuse(*refusal)
+        if "small-batches" in quirks and self.command == "POST" and body.count(b"<Key>") > 100:
+            return self.refuse(500, "InternalError")
         if "no-deletes" in quirks and self.command == "POST":
             entry = "<Error><Key>{}</Key><Code>AccessDenied</Code><Message>imitated</Message></Error>"
             errors = "".join(entry.format(key) for key in re.findall("<Key>(.*?)</Key>", body.decode()))

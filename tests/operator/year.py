@@ -42,6 +42,7 @@ IDLE_READ_SHARE = 0.6
 # What a month may download besides the scrub's budget, for each day with a change: checkpoints and rewritten packs.
 OTHER_BYTES_PER_CHANGE = 16 << 20
 KEPT_NEW_PHOTOS = 3
+SCRUB_DAYS = 30
 
 
 class Library:
@@ -149,6 +150,8 @@ class Library:
             del self.files[name]
 
     def live(self, days):
+        month_before = time.gmtime(self.calendar.now()).tm_mon
+        downloaded_before = self.account.counts["down"]
         self.account.pass_days(days)
         self.calendar.advance(days)
         self.mounted_time.advance(days * DAY_SECONDS)
@@ -156,7 +159,15 @@ class Library:
         self.cairn("sync")
         self.collect()
         self.cairn("heal")
+        if time.gmtime(self.calendar.now()).tm_mon != month_before and self.account.day >= SCRUB_DAYS:
+            self.await_downloads(downloaded_before + (self.options.budget_mib << 20) - 2 * FILE_BYTES)
         self.settle()
+
+    def await_downloads(self, total):
+        """Waits for a scrub, which rests between packs. It may take any time while it advances."""
+        while (downloaded := self.account.counts["down"]) < total:
+            wait_until(lambda: self.account.counts["down"] >= min(downloaded + FILE_BYTES, total),
+                       lambda: "the scrub leaves its budget unused")
 
     def verification_ratio(self):
         """Returns the bytes that a verification downloads for each byte of files of many sizes."""
@@ -222,7 +233,6 @@ def live_months(options, library):
     report(options, f"{options.months} months take {year['requests']} requests, download {year['down'] / GB:.2f} GB, "
                     f"and read {len(scrubbed)} photos")
     require(year["down"] <= most, "the downloads exceed the budget")
-    require(year["down"] >= (options.months - 1) * budget / 2, "the scrub leaves most of its budget unused")
     require(len(scrubbed) * FILE_BYTES <= (options.months + 1) * budget, "packs are touched that the budget did not select")
     require(year["absent"] == 0, f"{year['absent']} objects were deleted that did not exist")
     return month

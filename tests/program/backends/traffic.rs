@@ -517,4 +517,8 @@ fn exhausted_scrub_budget_reads_no_data() {
         wait_until("the copy is audited", || methods().contains("audit"));
     });
     assert!(traffic.down < MIB / 2);
+
+    let status = site.volume.cairn(&["status"]).ok().stdout;
+    let line = "unread for less than a day; a round takes 6 months at 512.0 KiB a month";
+    assert!(status.contains(line), "{status}");
 }

@@ -142,6 +142,21 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
 }
 
 #[test]
+fn refused_batch_of_deletions_is_split() {
+    let world = World::new();
+    let server = s3(&world);
+    let proxy = Quirks::start(&world, server.port(), "small-batches");
+    let backend = created(&server.url_by(proxy.fake.port(), "p", "&packs=0"));
+    let bridge = Bridge::start(2).unwrap();
+    let blocks: Vec<_> = (0..150).map(|seed| block(seed, 100)).collect();
+    let cids: Vec<_> = blocks.iter().map(|block| block.cid).collect();
+    wait(&bridge, backend.put_many(&blocks)).unwrap();
+
+    wait(&bridge, backend.delete_many(&cids)).unwrap();
+    assert_eq!(wait(&bridge, backend.list(None, 1000)).unwrap().blocks, []);
+}
+
+#[test]
 fn ceph_passes_conformance_and_still_rejects_a_stale_writer() {
     let world = World::new();
     let server = s3(&world);
