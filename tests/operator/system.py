@@ -35,8 +35,8 @@ def run(*words, **options):
     return done.stdout
 
 
-def wait_until(holds, describe):
-    deadline = time.monotonic() + PATIENCE
+def wait_until(holds, describe, patience=PATIENCE):
+    deadline = time.monotonic() + patience
     while not holds():
         if time.monotonic() > deadline:
             raise Violation(f"timed out: {describe()}")

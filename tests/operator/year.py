@@ -52,6 +52,7 @@ class Library:
         home.mkdir()
         self.options = options
         self.count = count
+        self.patience = PATIENCE * (1 + count / 10_000)
         self.home, self.volume, self.mount = home, home / "volume", home / "mount"
         self.profile = PROFILES[options.profiles[0]]
         self.account = SERVERS[self.profile.protocol](self.profile, options.speedup)
@@ -73,8 +74,7 @@ class Library:
         return (self.account.backend_url(name, self.home) + settings).replace("?&", "?")
 
     def try_cairn(self, *words):
-        patience = PATIENCE * (1 + self.count / 10_000)
-        return subprocess.run([*self.prefix, self.options.cairn, *words, "--volume", self.volume], timeout=patience,
+        return subprocess.run([*self.prefix, self.options.cairn, *words, "--volume", self.volume], timeout=self.patience,
                               stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
     def cairn(self, *words):
@@ -167,7 +167,11 @@ class Library:
         """Waits for a scrub, which rests between packs. It may take any time while it advances."""
         while (downloaded := self.account.counts["down"]) < total:
             wait_until(lambda: self.account.counts["down"] >= min(downloaded + FILE_BYTES, total),
-                       lambda: "the scrub leaves its budget unused")
+                       lambda: f"the scrub stops {total - downloaded} bytes short of its budget\n{self.describe()}",
+                       self.patience)
+
+    def describe(self):
+        return self.cairn("status") + (self.home / "log").read_text()[-3000:]
 
     def verification_ratio(self):
         """Returns the bytes that a verification downloads for each byte of files of many sizes."""

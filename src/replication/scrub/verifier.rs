@@ -311,7 +311,8 @@ pub(crate) fn scrub_replica(
 ) -> Result<Scrubbed> {
     // A replica that is not due belongs to the daily sample, or was queued twice.
     let is_due = shared.machine.needs_reading(copy);
-    if !budget::is_limited(shared, &copy.backend) && !(is_due && backend.pack_layout().is_some()) {
+    let reads_packs = is_due && backend.pack_layout().is_some();
+    if !reads_packs && !budget::is_limited(shared, &copy.backend) {
         return read_blocks(shared, backend, calls, root, copy);
     }
     if !is_due {
