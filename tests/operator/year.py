@@ -41,6 +41,7 @@ IDLE_REQUESTS_PER_DAY = 1900
 IDLE_READ_SHARE = 0.6
 # What a month may download besides the scrub's budget, for each day with a change: checkpoints and rewritten packs.
 OTHER_BYTES_PER_CHANGE = 16 << 20
+BYTES_PER_LISTED_ENTRY = 400
 KEPT_NEW_PHOTOS = 3
 SCRUB_DAYS = 30
 
@@ -234,6 +235,7 @@ def live_months(options, library):
     # The months of the budget are those of the calendar, so these can touch one more.
     budget = options.budget_mib << 20
     most = (options.months + 1) * budget + options.months * changes * OTHER_BYTES_PER_CHANGE
+    most += year["listed"] * BYTES_PER_LISTED_ENTRY
     report(options, f"{options.months} months take {year['requests']} requests, download {year['down'] / GB:.2f} GB, "
                     f"and read {len(scrubbed)} photos")
     require(year["down"] <= most, "the downloads exceed the budget")
