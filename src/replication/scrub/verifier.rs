@@ -38,6 +38,8 @@ const SLICE_DURATION: Duration = Duration::from_millis(50);
 /// Ratio of rest to work after a slice. `BUSY_REST_FACTOR` applies while the queues are busy.
 const REST_FACTOR: u32 = 1;
 const BUSY_REST_FACTOR: u32 = 19;
+/// A slice that has waited for a slow backend must not hold up later verifications for hours.
+const MAX_REST: Duration = Duration::from_secs(20);
 /// Files above this size are large.
 const LARGE_FILE_BYTES: u64 = 16 << 20;
 /// The throughput from which the read time of a large file is estimated.
@@ -105,7 +107,7 @@ fn run(shared: &Shared) {
             Ok(SliceTotals { replicas: 0, .. }) => PAUSE,
             Ok(SliceTotals { bytes_read, .. }) => {
                 last_slice_bytes = bytes_read;
-                start.elapsed() * if shared.is_idle() { REST_FACTOR } else { BUSY_REST_FACTOR }
+                rest_after(start.elapsed(), shared.is_idle())
             }
             Err(ReplicationError::ShuttingDown) => return,
             Err(error) => {
@@ -116,6 +118,12 @@ fn run(shared: &Shared) {
             }
         };
     }
+}
+
+/// Returns the rest that follows a slice of this length.
+fn rest_after(slice: Duration, is_idle: bool) -> Duration {
+    let factor = if is_idle { REST_FACTOR } else { BUSY_REST_FACTOR };
+    slice.saturating_mul(factor).min(MAX_REST)
 }
 
 /// After a sweep, prunes the log of reads, and lists the backends with a budget on which nothing
@@ -393,6 +401,13 @@ pub(crate) fn verify_local_copy(shared: &Shared, roots: &[Cid]) -> Result<Verifi
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rest_follows_the_slice_up_to_a_limit() {
+        assert_eq!(rest_after(SLICE_DURATION, true), SLICE_DURATION);
+        assert_eq!(rest_after(SLICE_DURATION, false), SLICE_DURATION * BUSY_REST_FACTOR);
+        assert_eq!(rest_after(Duration::from_hours(3), false), MAX_REST);
+    }
 
     #[test]
     fn scrub_pause_scales_with_content_size() {
