@@ -29,8 +29,9 @@ class Account(CountingStore):
         # The days on which each object was written, and last used. Synthetic packs begin with day 0.
         self.written_on = Counter()
         self.used_on = Counter()
-        # The numbers of the synthetic packs that were read.
+        # The numbers of the synthetic packs that were read, and that of the last one.
         self.read_packs = set()
+        self.last_read_pack = None
         # The folders that were created in each folder. Any other exists only while it has objects.
         self.folders = defaultdict(set)
         self.connections = 0
@@ -70,7 +71,8 @@ class Account(CountingStore):
     def note_read(self, key):
         self.used_on[key] = self.day
         if isinstance(self.objects[key], int):
-            self.read_packs.add(self.objects[key])
+            self.last_read_pack = self.objects[key]
+            self.read_packs.add(self.last_read_pack)
 
     def note_write(self, key):
         self.written_on[key] = self.used_on[key] = self.day

@@ -43,7 +43,6 @@ IDLE_READ_SHARE = 0.6
 OTHER_BYTES_PER_CHANGE = 16 << 20
 BYTES_PER_LISTED_ENTRY = 400
 KEPT_NEW_PHOTOS = 3
-SCRUB_DAYS = 30
 
 
 class Library:
@@ -119,7 +118,8 @@ class Library:
         with self.account.lock:
             catalog = "".join(self.account.add_packs("cairn", self.count))
         subprocess.run([self.options.synthesiser, self.volume, "cairn"], input=catalog, text=True, check=True)
-        self.cairn("config", "set", "replication.scrub_bytes_per_second=10GiB")
+        self.cairn("config", "set", "replication.scrub_bytes_per_second=10GiB",
+                   f"replication.scrub_days={self.options.scrub_days}")
         self.start()
         self.settle()
         # This fetches the root of each file, which a volume that had written the files would have.
@@ -160,7 +160,7 @@ class Library:
         self.cairn("sync")
         self.collect()
         self.cairn("heal")
-        if time.gmtime(self.calendar.now()).tm_mon != month_before and self.account.day >= SCRUB_DAYS:
+        if time.gmtime(self.calendar.now()).tm_mon != month_before and self.account.day >= self.options.scrub_days:
             self.await_downloads(downloaded_before + (self.options.budget_mib << 20) - 2 * FILE_BYTES)
         self.settle()
 
@@ -220,17 +220,22 @@ def live_months(options, library):
     changes = MONTH_DAYS // options.days_per_change
     year = Counter()
     scrubbed = set()
+    # The scrub may be in the middle of this pack when a month ends.
+    unfinished = None
     account.take()
+    account.read_packs.clear()
     for _ in range(options.months):
-        account.read_packs.clear()
         for _ in range(changes):
             library.live(options.days_per_change)
         month = account.take()
         year.update(month)
         with account.lock:
             is_round_over = len(scrubbed | account.read_packs) == library.count
-            require(is_round_over or scrubbed.isdisjoint(account.read_packs), "a pack is read again before the others")
+            repeated = scrubbed & account.read_packs - {unfinished}
+            require(is_round_over or not repeated, f"the packs {repeated} are read again before the others")
             scrubbed = set() if is_round_over else scrubbed | account.read_packs
+            unfinished = account.last_read_pack
+            account.read_packs.clear()
 
     # The months of the budget are those of the calendar, so these can touch one more.
     budget = options.budget_mib << 20
@@ -277,7 +282,7 @@ def run_here(options):
 
 def run_profile(options, name):
     settings = [f"--{option.replace('_', '-')}={getattr(options, option)}"
-                for option in ("packs", "months", "days_per_change", "budget_mib", "speedup")]
+                for option in ("packs", "months", "days_per_change", "budget_mib", "scrub_days", "speedup")]
     with tempfile.TemporaryDirectory(prefix="cairn-year.") as work:
         command = isolated(options.cairn, options.synthesiser, "--profiles", name, *settings, "--inside", work)
         passed = subprocess.run(command, env=environment(work), stdin=subprocess.DEVNULL, check=False).returncode == 0
@@ -294,6 +299,8 @@ def main():
     parser.add_argument("--months", type=int, default=12)
     parser.add_argument("--days-per-change", type=int, choices=[1, 5, 10, 30], default=1)
     parser.add_argument("--budget-mib", type=int, default=10_240, help="of the scrub, for each month")
+    parser.add_argument("--scrub-days", type=int, default=30,
+                        help="if a jump is this long, a copy that is still queued from before it is read again")
     parser.add_argument("--speedup", type=float, default=50, help="of the provider's listings and request rate")
     parser.add_argument("--workers", type=int, default=1, help="profiles that run at once")
     parser.add_argument("--inside", type=Path, help=argparse.SUPPRESS)
