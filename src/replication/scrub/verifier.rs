@@ -8,6 +8,7 @@
 //! The thread works for half of the time, or a twentieth while the backend queues are busy. It
 //! rests after each time slice. A large file overruns its slice, so the thread rests before reading
 //! one instead. Otherwise new uploads would wait behind a single verification.
+//! No rest exceeds `MAX_REST`, so the thread works for more of the time on a slow line.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
