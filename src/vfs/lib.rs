@@ -51,7 +51,7 @@ mod write;
 
 pub use self::active::{ActiveVfs, SHARED_TTL};
 pub use self::block_index::EngineIndex;
-pub use self::cache::kernel::KernelCache;
+pub use self::cache::kernel::{Invalidation, KernelCache};
 pub use self::cut::{BurstSign, Cut};
 pub use self::error::{Errno, VfsError};
 pub use self::filesystem::{FileInfo, Vfs};

@@ -7,6 +7,7 @@ use cairnfs_base::types::Ino;
 use cairnfs_base::types::macros::component;
 use cairnfs_metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
 use parking_lot::RwLock;
+use tokio::sync::watch;
 
 use super::external_creates::{CreateScope, ExternalCreates};
 
@@ -21,9 +22,17 @@ pub trait KernelCache: Send + Sync {
     /// Invalidates the listing of a directory whose entries have changed.
     fn invalidate_listing(&self, directory: Ino);
     /// Invalidates the pages of a file that another machine has changed, also those that are
-    /// mapped. This may take effect after the call. The default invalidates only the attributes.
-    fn invalidate_data(&self, ino: Ino) {
-        self.invalidate_attributes(ino);
+    /// mapped. Never blocks, and may take effect after the call.
+    fn invalidate_data(&self, ino: Ino) -> Invalidation;
+}
+
+/// An invalidation of a file's pages. It is complete once the sender of its channel is dropped.
+pub struct Invalidation(pub(crate) watch::Receiver<()>);
+
+impl Invalidation {
+    /// Waits until the kernel has dropped the pages.
+    pub(crate) async fn completed(mut self) {
+        while self.0.changed().await.is_ok() {}
     }
 }
 
@@ -54,11 +63,9 @@ impl KernelCaches {
     }
 
     /// Has the kernel drop its pages of `ino` soon. Call it once reads return the new data. Never
-    /// blocks.
-    pub(crate) fn invalidate_data(&self, ino: Ino) {
-        if let Some(kernel) = self.kernel.read().as_ref() {
-            kernel.invalidate_data(ino);
-        }
+    /// blocks. Returns `None` if there is no kernel.
+    pub(crate) fn invalidate_data(&self, ino: Ino) -> Option<Invalidation> {
+        self.kernel.read().as_ref().map(|kernel| kernel.invalidate_data(ino))
     }
 
     /// Invalidates the listing that the kernel has cached for `directory`.

@@ -510,6 +510,7 @@ impl Client {
 
         let now = self.own_vfs.get().shared.clock.now();
         let opened = self.pages.open(file.id, &entry, options, is_append_only, now);
+        file.is_direct.store(opened.is_direct, Ordering::Relaxed);
         Ok(OpenedEntry { entry, opened })
     }
 

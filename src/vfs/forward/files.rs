@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use cairnfs_base::runtime::Bridge;
 use cairnfs_base::types::Ino;
@@ -85,6 +85,8 @@ pub(super) struct OpenFile {
     pub id: HandleId,
     pub ino: Ino,
     pub options: OpenOptions,
+    /// Whether its reads and writes bypass the kernel's page cache.
+    pub is_direct: AtomicBool,
     /// Reads the file's committed content from the block stores, without the leader.
     pub committed: CommittedReader,
     /// The file's unsynced changes, kept for a replay. All handles of the inode share it.
@@ -163,7 +165,8 @@ impl OpenFiles {
             Mutex::new(State { binding, changes: 0, durable_changes: 0, has_failed: false });
         let log = self.logs.open(ino);
         let committed = CommittedReader::default();
-        let file = Arc::new(OpenFile { id, ino, options, committed, log, state });
+        let is_direct = AtomicBool::new(false);
+        let file = Arc::new(OpenFile { id, ino, options, is_direct, committed, log, state });
         let previous = self.open.write().insert(id, Arc::clone(&file));
         debug_assert!(previous.is_none(), "two open files have one number");
         file
@@ -220,6 +223,12 @@ impl OpenFiles {
     pub fn any_usable_handle(&self, ino: Ino) -> Option<Arc<OpenFile>> {
         let open = self.open.read();
         open.values().find(|file| file.ino == ino && !file.state.lock().has_failed).cloned()
+    }
+
+    /// Returns whether any handle of `ino` reads through the kernel's page cache.
+    pub fn uses_page_cache(&self, ino: Ino) -> bool {
+        let open = self.open.read();
+        open.values().any(|file| file.ino == ino && !file.is_direct.load(Ordering::Relaxed))
     }
 
     /// Returns the file's handle in `link`, where it is opened again if necessary.

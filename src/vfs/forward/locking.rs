@@ -12,13 +12,14 @@ use cairnfs_base::types::Ino;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use super::call::{Call, Fault, Outcome, Reply, io_error, unexpected_reply};
+use super::call::{Call, Fault, Outcome, Query, Reply, io_error, unexpected_reply};
 use super::client::{Client, RETRY_DELAY, Repetition, SyncKind};
 use super::files::DirtyHandle;
 use super::held_locks::LockHolder;
 use super::link::Link;
 use super::lock_table::{Lock, LockMode};
 use super::task::off_runtime;
+use crate::active::SHARED_TTL;
 use crate::error::Result;
 use crate::handle::HandleId;
 
@@ -104,7 +105,35 @@ impl LockRequest {
         self.client.held_locks.update(LockHolder { lock, handle, order, is_lost: false }, holds);
         self.client.invalidate_all();
         self.client.own_vfs.get().base.kernel.invalidate_attributes(lock.ino);
+        if lock.mode != LockMode::Unlocked {
+            self.drop_stale_pages(&link).await;
+        }
         Ok(())
+    }
+
+    /// Has the kernel drop its pages of the locked file, unless they are known to be current.
+    ///
+    /// The kernel also checks the mtime before the next read. But it discards that reply if another
+    /// one or an invalidation overtakes it (`fuse_change_attributes`), and then reads its old pages.
+    async fn drop_stale_pages(&self, link: &Link) {
+        let client = &self.client;
+        let ino = self.lock.ino;
+        if !client.files.uses_page_cache(ino) {
+            return;
+        }
+
+        if let Ok(Reply::Entry(entry)) = link.call(Call::Query(Query::Attributes(ino))).await
+            && !client.pages.has_changed_since_open(ino, &entry.record)
+        {
+            return;
+        }
+
+        let invalidation = client.own_vfs.get().base.kernel.invalidate_data(ino);
+        let Some(invalidation) = invalidation else { return };
+        // Other programs' reads postpone the invalidation, and must not hold up the lock for long.
+        if tokio::time::timeout(SHARED_TTL, invalidation.completed()).await.is_err() {
+            tracing::debug!(ino = ino.0, "the pages of a locked file are still being read");
+        }
     }
 
     /// Once the caller is signalled, keeps asking the leader to end the wait. Never returns.

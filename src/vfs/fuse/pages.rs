@@ -7,15 +7,17 @@
 //! backend.
 
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use cairnfs_base::runtime::Worker;
 use cairnfs_base::types::Ino;
 use fuser::Notifier;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use super::reply::inode_number;
+use crate::Invalidation;
 
 /// The offset and the length with which an invalidation covers a whole file.
 pub(super) const FILE_START: i64 = 0;
@@ -25,8 +27,8 @@ pub(super) const TO_FILE_END: i64 = 0;
 struct State {
     /// The files to invalidate, oldest first. Each is open, and is listed once.
     queue: VecDeque<Ino>,
-    /// The files in `queue`, for finding duplicates.
-    queued: HashSet<Ino>,
+    /// The files in `queue`, each with the sender whose drop completes its [`Invalidation`].
+    queued: HashMap<Ino, watch::Sender<()>>,
     /// The number of reads that wait, by file.
     waiting_reads: HashMap<Ino, usize>,
     /// Whether the notifying thread runs. It exits when no queued file can be invalidated.
@@ -53,12 +55,16 @@ impl StalePages {
     }
 
     /// Queues a file for invalidation. Never blocks.
-    pub fn invalidate(self: &Arc<Self>, ino: Ino) {
+    pub fn invalidate(self: &Arc<Self>, ino: Ino) -> Invalidation {
         let mut state = self.state.lock();
-        if state.queued.insert(ino) {
+        if !state.queued.contains_key(&ino) {
             state.queue.push_back(ino);
         }
+        let completion = state.queued.entry(ino).or_insert_with(|| watch::Sender::new(()));
+        let invalidation = Invalidation(completion.subscribe());
+
         self.start_thread(&mut state);
+        invalidation
     }
 
     /// Postpones invalidations of `ino` while a read of it waits for a backend. The read holds the
@@ -81,7 +87,7 @@ impl StalePages {
     }
 
     fn notify_kernel(&self) {
-        while let Some(ino) = self.take_next() {
+        while let Some((ino, _completion)) = self.take_next() {
             let Some(kernel) = self.notifier.get() else { continue };
             // ENOENT means that the kernel has not cached the inode.
             if let Err(error) = kernel.inval_inode(inode_number(ino), FILE_START, TO_FILE_END) {
@@ -91,7 +97,7 @@ impl StalePages {
     }
 
     /// Returns the next file that no read waits for. After `None`, the thread must end.
-    fn take_next(&self) -> Option<Ino> {
+    fn take_next(&self) -> Option<(Ino, watch::Sender<()>)> {
         let mut state = self.state.lock();
         debug_assert!(state.has_thread, "the thread runs after it has ended");
         debug_assert_eq!(state.queue.len(), state.queued.len(), "a file is queued twice");
@@ -100,8 +106,7 @@ impl StalePages {
         state.has_thread = position.is_some();
 
         let ino = state.queue.remove(position?)?;
-        state.queued.remove(&ino);
-        Some(ino)
+        state.queued.remove_entry(&ino)
     }
 }
 
@@ -115,7 +120,7 @@ impl Drop for WaitingRead {
         }
 
         reads.remove();
-        if state.queued.contains(&self.ino) {
+        if state.queued.contains_key(&self.ino) {
             self.pages.start_thread(&mut state);
         }
     }

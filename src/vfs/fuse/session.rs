@@ -29,7 +29,7 @@ use super::reply::inode_number;
 use super::requests::Requests;
 use crate::forward::ForwardingVfs;
 use crate::interface::Operations;
-use crate::{ActiveVfs, KernelCache, Vfs};
+use crate::{ActiveVfs, Invalidation, KernelCache, Vfs};
 
 /// Kernel readahead in KiB: eight requests of the maximum size.
 const READ_AHEAD_KIB: u32 = 8 << 10;
@@ -104,8 +104,8 @@ impl KernelCache for CacheInvalidator {
         self.invalidate(directory, FILE_START);
     }
 
-    fn invalidate_data(&self, ino: Ino) {
-        self.stale_pages.invalidate(ino);
+    fn invalidate_data(&self, ino: Ino) -> Invalidation {
+        self.stale_pages.invalidate(ino)
     }
 }
 

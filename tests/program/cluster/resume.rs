@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, SystemTime};
 
 use rusqlite::Connection;
@@ -320,5 +321,44 @@ assert view[:] == b'new'
 with open(sys.argv[2], 'r+b') as file: file.write(b'map')
 while view[:] != b'map': time.sleep(0.1)";
         world.run_ok("python3", &["-c", program, &reader.text(name), &c.text(name)]);
+    }
+}
+
+/// Each `stat` may overtake the kernel's check of its cached pages, which then has no effect.
+#[test]
+fn lock_shows_a_change_while_the_file_is_watched() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    let [a, b, c] = three(&site);
+    let tag = |name: &str, number: u32| {
+        let song = open(&c, name);
+        song.write_all_at(&number.to_be_bytes(), 0).unwrap();
+        song.set_modified(SystemTime::UNIX_EPOCH + Duration::from_hours(1000)).unwrap();
+    };
+
+    for (name, reader) in [("on-leader", &a), ("on-follower", &b)] {
+        tag(name, 0);
+        let path = reader.path(name);
+        let song = File::open(&path).unwrap();
+        let is_stale = |number: &u32| {
+            tag(name, *number);
+            song.lock_shared().unwrap();
+            let found = content(&song);
+            song.unlock().unwrap();
+            found != number.to_be_bytes()
+        };
+
+        let stale_rounds = std::thread::scope(|scope| {
+            // The watcher stops when the sender is dropped, also by a panic.
+            let (_running, stopped) = mpsc::channel::<()>();
+            let path = &path;
+            scope.spawn(move || {
+                while stopped.try_recv() == Err(TryRecvError::Empty) {
+                    fs::metadata(path).unwrap();
+                }
+            });
+            (1..=30).filter(is_stale).count()
+        });
+        assert_eq!(stale_rounds, 0, "{name}");
     }
 }
