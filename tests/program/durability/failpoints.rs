@@ -286,6 +286,14 @@ impl<'w> Case<'w> {
         for entry in fs::read_dir(&at).unwrap() {
             fs::remove_dir_all(entry.unwrap().path()).unwrap();
         }
+
+        // A recovery that mixes moments holds the last whole state until its owner releases it.
+        let listing = self.volume.cairn(&["--json", "snapshot", "ls"]).ok().json();
+        for point in listing["snapshots"].as_array().unwrap() {
+            if point["held"] == true {
+                self.volume.cairn(&["snapshot", "release", point["name"].as_str().unwrap()]).ok();
+            }
+        }
         // This removes the restore points, which would keep the files.
         self.volume.cairn(&["gc", "--backend", "local", "--run", "--no-grace"]).ok();
 
