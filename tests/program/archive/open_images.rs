@@ -116,7 +116,7 @@ fn points_cost_what_was_written(settings: &str, policy: &str, mount_options: &[&
     site.sync();
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     volume.cairn(&["fsck"]).ok();
-    assert_eq!(volume.status()["pins"]["total"], 1);
+    assert_eq!(volume.status()["pins"]["total"], 1, "{}", volume.cairn(&["pin", "ls"]).stdout);
     mount.umount().ok();
     site.recover();
     assert!(fs::read(volume.mount().path("image")).unwrap() == *data);
