@@ -35,6 +35,11 @@ const MAX_HOLDS_FOR_NEW_FILES: usize = 2;
 
 /// A burst of changes has ended after this time without a request that changes the filesystem.
 const BURST_END: Duration = Duration::from_secs(2);
+/// The warning of a mass change waits this long for the change to end, because only then can its
+/// command spare the other folders and the later work.
+const MAX_WARNING_DELAY: Duration = Duration::from_secs(10);
+/// On a volume that is never quiet, the losses are counted at this interval.
+const BUSY_INTERVAL: Duration = Duration::from_secs(10);
 /// Counting pauses for this multiple of its own duration, up to [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 100;
 const MAX_PAUSE: Duration = Duration::from_mins(10);
@@ -159,6 +164,15 @@ pub(super) struct LossCounter {
     /// No new count starts before this time.
     paused_until: Option<Instant>,
     last_request: Option<RequestCount>,
+    /// The mass change whose warning waits for its end.
+    ongoing: Option<Ongoing>,
+}
+
+/// A mass change as it was first counted.
+#[derive(Clone, Copy)]
+struct Ongoing {
+    lost_files: u64,
+    first_seen: Instant,
 }
 
 /// A value of the request counter, and the time at which it was first seen.
@@ -169,8 +183,8 @@ struct RequestCount {
 }
 
 impl LossCounter {
-    /// Counts the lost files again after a burst, after a new point, or if `is_needed`. Returns
-    /// whether the counts are those of the present tree.
+    /// Counts the lost files again after a burst, after a new point, at intervals, or if
+    /// `is_needed`. Returns whether the counts are those of the present tree.
     pub fn update(&mut self, vfs: &Vfs, is_needed: bool) -> Result<bool, MetadataError> {
         let state = TreeState::of(vfs);
         let now = Instant::now();
@@ -185,9 +199,13 @@ impl LossCounter {
         }
 
         let has_new_point = self.counted_at.is_none_or(|old| old.last_point != state.last_point);
-        let is_due = is_needed || has_new_point || now - last_request_at >= BURST_END;
         let is_paused = self.paused_until.is_some_and(|until| now < until);
-        if !is_due || is_paused || vfs.bursts().are_losses_intended() {
+        let is_overdue = self.paused_until.is_some_and(|until| now >= until + BUSY_INTERVAL);
+        let is_due = match self.ongoing {
+            Some(ongoing) => self.is_warning_due(ongoing),
+            None => (is_needed || has_new_point || is_overdue || self.is_quiet()) && !is_paused,
+        };
+        if !is_due || vfs.bursts().are_losses_intended() {
             return Ok(false);
         }
 
@@ -200,6 +218,26 @@ impl LossCounter {
         self.lost = lost;
         self.counted_at = Some(state);
         Ok(true)
+    }
+
+    fn is_quiet(&self) -> bool {
+        self.last_request.is_some_and(|last| last.first_seen.elapsed() >= BURST_END)
+    }
+
+    fn is_warning_due(&self, ongoing: Ongoing) -> bool {
+        self.is_quiet() || ongoing.first_seen.elapsed() >= MAX_WARNING_DELAY
+    }
+
+    /// Notes the `suspect` of the present counts, and returns whether it is a mass change whose
+    /// warning should wait for its end.
+    pub fn awaits_end(&mut self, suspect: Option<Suspect>) -> bool {
+        let Some(change) = suspect.filter(|suspect| suspect.is_mass_change) else {
+            self.ongoing = None;
+            return false;
+        };
+        let first = Ongoing { lost_files: change.lost_files, first_seen: Instant::now() };
+        let ongoing = *self.ongoing.get_or_insert(first);
+        !self.is_warning_due(ongoing)
     }
 
     /// Returns whether a request or a new point has come since the last count.
@@ -215,17 +253,20 @@ impl LossCounter {
     }
 
     /// Holds the points before a mass change whose suspect is `change`.
-    pub fn hold(&self, namespace: &Namespace, change: Suspect) -> Result<Held, MetadataError> {
+    pub fn hold(&mut self, namespace: &Namespace, change: Suspect) -> Result<Held, MetadataError> {
         let accident = point_before_accident(&namespace.points.list().all, &self.lost, change);
         let Suspect { point, lost_files, .. } = accident.unwrap_or(change);
         let earlier =
             (point != change.point).then(|| namespace.points.keep(change.point, HOLD_S, None));
-        let is_quiet = self.last_request.is_some_and(|last| last.first_seen.elapsed() >= BURST_END);
+        // A volume that is never quiet shows the end by losing no further files.
+        let has_stopped = self.ongoing.take().is_some_and(|ongoing| {
+            ongoing.first_seen.elapsed() >= BURST_END && change.lost_files <= ongoing.lost_files
+        });
         let held = Held {
             earlier: earlier.transpose()?,
             point: namespace.points.keep(point, HOLD_S, Some(lost_files))?,
             lost_files,
-            has_ended: accident.is_some() && is_quiet,
+            has_ended: accident.is_some() && (self.is_quiet() || has_stopped),
         };
         mark_judged(namespace, &self.lost)?;
         Ok(held)

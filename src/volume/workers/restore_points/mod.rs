@@ -79,6 +79,13 @@ impl UnsavedChanges {
     }
 }
 
+/// When a mass change is reported.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Warning {
+    AtOnce,
+    AtItsEnd,
+}
+
 /// The state that the worker thread keeps between polls.
 struct WorkerState {
     mountpoint: Option<PathBuf>,
@@ -185,7 +192,8 @@ impl RestorePointKeeper {
 
         // Removal frees space, so it runs even if the creation has failed.
         let advanced = self.advance_whole_points();
-        let removed = self.expire_points(&vfs, &mut state.losses, state.mountpoint.as_deref());
+        let mountpoint = state.mountpoint.as_deref();
+        let removed = self.expire_points(&vfs, &mut state.losses, mountpoint, Warning::AtItsEnd);
         let replicated = state.held_copies.step().map_err(failed);
 
         let points = self.namespace.points.list();
@@ -276,7 +284,7 @@ impl RestorePointKeeper {
     /// Holds the point before a mass change, and sends a warning with the command that undoes it.
     fn report_mass_change(
         &self,
-        losses: &LossCounter,
+        losses: &mut LossCounter,
         change: Suspect,
         mountpoint: Option<&Path>,
     ) -> Result<()> {
@@ -330,7 +338,7 @@ impl RestorePointKeeper {
 
     pub fn remove_expired(&self) -> Result<()> {
         let Some(vfs) = self.vfs.upgrade() else { return Ok(()) };
-        self.expire_points(&vfs, &mut LossCounter::default(), None)
+        self.expire_points(&vfs, &mut LossCounter::default(), None, Warning::AtOnce)
     }
 
     /// Looks for a mass change, and then removes the points that have expired and do not precede
@@ -340,6 +348,7 @@ impl RestorePointKeeper {
         vfs: &Vfs,
         losses: &mut LossCounter,
         mountpoint: Option<&Path>,
+        warning: Warning,
     ) -> Result<()> {
         let keep_s = self.runtime_settings.read().replication.collect_grace_s;
         let points = self.namespace.points.list();
@@ -358,7 +367,13 @@ impl RestorePointKeeper {
                 return Ok(());
             }
 
-            if let Some(suspect) = losses.suspect(&self.namespace) {
+            let suspect = losses.suspect(&self.namespace);
+            if warning == Warning::AtItsEnd && losses.awaits_end(suspect) {
+                self.registry.activity().note();
+                return Ok(());
+            }
+
+            if let Some(suspect) = suspect {
                 expired.retain(|number| *number != suspect.point);
                 if suspect.is_mass_change {
                     self.report_mass_change(losses, suspect, mountpoint)?;

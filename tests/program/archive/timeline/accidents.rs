@@ -68,3 +68,25 @@ fn printed_command_keeps_the_work_after_files_were_overwritten() {
     paths().for_each(|path| assert_eq!(history.read(&path), path));
     assert_eq!(history.read("work"), "after");
 }
+
+#[test]
+fn printed_command_keeps_the_work_on_a_volume_that_is_never_quiet() {
+    let world = World::mountable();
+    let history = History::new(&world);
+    let paths = || (0..60).map(|n| format!("{}/{n}", n % 2));
+    paths().for_each(|path| history.write(&path, &path));
+    history.write("work", "before");
+    await_point_with(&history, "work", "before");
+
+    paths().for_each(|path| history.write(&path, "encrypted"));
+    wait_until("the change is reported", || {
+        history.write("log", "busy");
+        history.volume.cairn(&["events", "--kind", "mass_change"]).ok().stdout.contains("run: ")
+    });
+    let command = await_command(&history);
+    history.write("work", "after");
+
+    world.cairn(&command.split_whitespace().collect::<Vec<_>>()).ok();
+    paths().for_each(|path| assert_eq!(history.read(&path), path));
+    assert_eq!(history.read("work"), "after");
+}
