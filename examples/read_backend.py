@@ -161,7 +161,7 @@ def state_of(place, manifest):
 
 
 def tree_of(state, root=ROOT):
-    """Paths and their inodes, parents before children."""
+    """Paths and their inodes, parents before children. Ignored ones were never uploaded, and are left out."""
     entries = {}
     for (parent, name), row in sorted(state["dentries"].items()):
         entries.setdefault(parent, []).append((name, row["ino"]))
@@ -172,6 +172,8 @@ def tree_of(state, root=ROOT):
         inode = state["inodes"].get((ino,))
         if inode is None:
             report.lose_path(path, f"inode {ino} has no row")
+            continue
+        if inode.get("ignored"):
             continue
         paths.append((path, inode))
         if inode["kind"] == "directory":
@@ -279,7 +281,7 @@ def load_newest(place: Backends, volume: str | None) -> tuple[dict, dict, dict]:
     for sequence, name in names:
         try:
             manifest = json.loads(place.block(parse_cid(name.read_text().strip())))
-            if manifest["format"] > 4:
+            if manifest["format"] > 5:
                 sys.exit(f"{name} has a newer format than this program knows")
             state, chains = state_of(place, manifest)
         except (Damaged, OSError, ValueError) as error:

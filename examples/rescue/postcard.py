@@ -7,6 +7,8 @@ from .cids import Cid, read_cid, read_varint
 Row = dict[str, Any]
 
 KINDS = ["file", "directory", "symlink", "fifo", "socket", "char_device", "block_device"]
+# The bit of a record's version byte that announces an extension.
+EXTENDED = 0x40
 
 
 class Decoder:
@@ -43,7 +45,7 @@ def record(value: bytes) -> Decoder:
 
 
 def inode_row(ino: int, value: bytes) -> Row:
-    """Returns the columns of the table `inodes` up to `target`."""
+    """Returns the columns of the table `inodes` up to `target`, and `ignored`."""
     decoder = record(value)
     row: Row = {"ino": ino, "kind": KINDS[decoder.number()]}
     for column in ("mode", "uid", "gid", "rdev", "nlink", "size"):
@@ -56,4 +58,6 @@ def inode_row(ino: int, value: bytes) -> Row:
     row["content"] = content and str(content)
     row["profile"] = decoder.byte_string().decode()
     row["target"] = decoder.byte_string()
+    # Only the record of an ignored inode has an extension.
+    row["ignored"] = bool(value[0] & EXTENDED)
     return row

@@ -47,6 +47,7 @@ const GROUPS: &[&[Registered]] = &[
     pin::unpin::OPERATIONS,
     pin::verify::OPERATIONS,
     policy::explain::OPERATIONS,
+    policy::ignore::OPERATIONS,
     policy::rules::OPERATIONS,
     quota::OPERATIONS,
     restore::OPERATIONS,

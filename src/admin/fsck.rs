@@ -322,7 +322,11 @@ fn check_pins(
         let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
-        for (root, record) in page.iter().filter(|(_, record)| record.is_pin()) {
+        // A follower lacks the data of the writer's ignored files.
+        let is_needed = |record: &ContentRecord| {
+            record.is_pin() || (record.ignored_refs > 0 && volume.follower.is_none())
+        };
+        for (root, record) in page.iter().filter(|(_, record)| is_needed(record)) {
             let is_local = volume.store.contains(root).map_err(failed)?;
             if !is_local && !record.is_elsewhere() {
                 add_damaged(*root, "it is not in the store and has no other copy".into());

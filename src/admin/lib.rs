@@ -29,7 +29,7 @@ mod gc_tests;
 pub(crate) mod inventory;
 pub mod operation;
 pub mod pin;
-pub(crate) mod policy;
+pub mod policy;
 pub(crate) mod quota;
 pub mod remote;
 pub(crate) mod restore;

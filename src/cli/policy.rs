@@ -4,6 +4,8 @@
 //! for everything below, and a named policy can stand in for such a text. The volume parses and
 //! stores policies; this module resolves the arguments and formats the responses.
 
+pub(crate) mod ignore;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 

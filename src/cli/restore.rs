@@ -72,11 +72,13 @@ pub(super) fn ask_about_newer(mixture: &str, output: &Output) -> Result<NewerNam
 }
 
 /// Says what a restore has done with the newer names.
-pub(super) fn newer_lines(removed: u64, kept: u64) -> Vec<String> {
+pub(super) fn newer_lines(removed: u64, kept: u64, ignored: u64) -> Vec<String> {
     let names = |count| counted(count, "newer name", "newer names");
     let removed = (removed > 0).then(|| format!("Deleted {}.", names(removed)));
     let kept = (kept > 0).then(|| format!("Kept {}.", names(kept)));
-    removed.into_iter().chain(kept).collect()
+    let ignored = (ignored > 0)
+        .then(|| format!("Left {} unchanged.", counted(ignored, "ignored path", "ignored paths")));
+    removed.into_iter().chain(kept).chain(ignored).collect()
 }
 
 /// Returns the command that takes `path` back to the restore point `undo_point`.
@@ -90,7 +92,7 @@ pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
     let from = describe_moment(&restored.from);
     let is_unchanged =
         restored.files + restored.directories + restored.removed + restored.lost_files == 0;
-    let summary = if is_unchanged && restored.existing > 0 {
+    let summary = if is_unchanged && restored.existing + restored.ignored > 0 {
         format!("{path} has nothing to bring back from {from}.")
     } else if is_unchanged && restored.blocked == 0 {
         format!("{path} already has every file that it had at {from}.")
@@ -111,7 +113,7 @@ pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
         let files = counted(restored.replaced, "existing file", "existing files");
         lines.push(format!("Replaced {files}."));
     }
-    lines.extend(newer_lines(restored.removed, restored.kept));
+    lines.extend(newer_lines(restored.removed, restored.kept, restored.ignored));
     if restored.blocked > 0 {
         let directories = counted(restored.blocked, "directory", "directories");
         lines.push(format!("Kept {directories} in place of a file; --delete replaces them."));

@@ -28,6 +28,7 @@ use super::mount::command::LogOptions;
 use super::output::Output;
 use super::pins::PinVerb;
 use super::policy::PolicyVerb;
+use super::policy::ignore::IgnoreVerb;
 use super::query::inventory::Inventory;
 use super::query::sql::Query;
 use super::queue::QueueVerb;
@@ -221,6 +222,11 @@ pub(super) enum Verb {
     Cache {
         #[command(subcommand)]
         verb: CacheVerb,
+    },
+    /// Keep files such as `node_modules` on this disk alone.
+    Ignore {
+        #[command(subcommand)]
+        verb: IgnoreVerb,
     },
     /// Manage size and inode limits.
     Quota {
@@ -458,6 +464,7 @@ fn dispatch(
         Verb::Queue { verb } => super::queue::queue(verb, output),
         Verb::Snapshot { verb } => super::snapshot::snapshot(verb, output),
         Verb::Cache { verb } => super::cache::cache(verb, output),
+        Verb::Ignore { verb } => super::policy::ignore::ignore(verb, output),
         Verb::Quota { verb } => super::quota::quota(verb, output),
         Verb::Backup { verb } => super::backup::command::backup(verb, output),
         Verb::Schedule { verb } => super::schedule::schedule(verb, output),

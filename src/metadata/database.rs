@@ -14,7 +14,7 @@
 //! the previous versions of the rows that they change.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use cairnfs_base::types::{BackendId, FileKind, Ino};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -25,6 +25,7 @@ use super::catalog::stats::{Stats, StatsDelta};
 use super::engine::scan::Scan;
 use super::engine::traits::{Commit, Engine, Reader, Transaction};
 use super::error::{MetadataError, Result};
+use super::ignored::rules::RuleSet;
 use super::journal::tracker::{JournalEffects, Tracker};
 use super::keys;
 use super::namespace::checks::Checks;
@@ -140,6 +141,12 @@ pub struct Database {
     /// The voting stores of the volume's cluster: the nodes' own disks, of which a majority must be
     /// available for writes. Empty if there are none.
     voters: RwLock<Vec<BackendId>>,
+    /// Its lock is taken before a transaction begins; see [`RuleSet`].
+    ignore_rules: RwLock<RuleSet>,
+    /// Whether the volume has ever had an ignore rule. Readers check this without that lock.
+    uses_ignore_rules: AtomicBool,
+    /// Whether the tree is another machine's, so that the data of its ignored files is not here.
+    hides_ignored: AtomicBool,
 }
 
 /// A transaction, with its pending changes to counters, quotas and dirty marks.
@@ -198,6 +205,10 @@ impl Tx<'_> {
 
     pub(super) fn put_inode(&mut self, ino: Ino, inode: &InodeRecord) {
         self.put(keys::inode(ino), inode);
+        // No backend is behind for lack of a change to an ignored inode.
+        if inode.is_ignored {
+            self.journal.unchanged.insert(ino.0);
+        }
     }
 
     /// Returns the first key that starts with `prefix`.
@@ -239,6 +250,9 @@ impl Database {
             add_derived_rows,
             policy_pruner: RwLock::default(),
             voters: RwLock::default(),
+            ignore_rules: RwLock::default(),
+            uses_ignore_rules: AtomicBool::default(),
+            hides_ignored: AtomicBool::default(),
         }))
     }
 
@@ -547,6 +561,37 @@ impl Database {
     /// Returns whether transactions must account for quotas.
     pub fn has_quotas(&self) -> bool {
         self.quotas.generation() > 0
+    }
+
+    pub(crate) fn ignore_rules(&self) -> &RwLock<RuleSet> {
+        &self.ignore_rules
+    }
+
+    pub(crate) fn uses_ignore_rules(&self) -> bool {
+        self.uses_ignore_rules.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn note_ignore_rules(&self) {
+        self.uses_ignore_rules.store(true, Ordering::Release);
+    }
+
+    /// Compiles the ignore rules, from rows that were just opened or loaded.
+    pub(super) fn load_ignore_rules(&self) -> Result<()> {
+        let rules = RuleSet::load(self.engine.as_ref())?;
+        if rules.is_in_use() {
+            self.note_ignore_rules();
+        }
+        *self.ignore_rules.write() = rules;
+        Ok(())
+    }
+
+    /// Sets whether lookups, listings and views omit ignored entries, as those of a follower do.
+    pub fn hide_ignored(&self, is_hidden: bool) {
+        self.hides_ignored.store(is_hidden, Ordering::Release);
+    }
+
+    pub(crate) fn hides_ignored(&self) -> bool {
+        self.uses_ignore_rules() && self.hides_ignored.load(Ordering::Acquire)
     }
 
     /// Returns the restore points as of the latest commit.

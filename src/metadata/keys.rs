@@ -14,6 +14,8 @@
 //! | `X` 0:8 … | restore points and earlier versions of rows (`restore_points::records`) |
 //! | `X` 0:8 `j` ino:8 | a file's patches in the journal (`journal::chain`) |
 //! | `X` 0:8 `c` … | the mounts that forward their calls to a cluster's leader (`catalog::clients`) |
+//! | `X` 0:8 `i`, `X` 0:8 `w` | the ignore rules, and the pending walks that apply them (`ignored`) |
+//! | `G` ino:8 | a file that is to be ignored once it has been downloaded |
 //! | `O` ino:8 | orphan: an inode that is unlinked or not yet linked |
 //! | `U` ino:8 | quota usage of a directory |
 //! | `T` ino:8 | staged bytes that are durable and not yet in blocks |
@@ -82,6 +84,7 @@ pub(crate) const SORTED: u8 = b'S';
 pub(crate) const BACKEND: u8 = b'H';
 pub(crate) const POLICY: u8 = b'N';
 pub(crate) const WALK: u8 = b'W';
+pub(crate) const FETCH: u8 = b'G';
 pub(crate) const MOVE: u8 = b'J';
 pub(crate) const EVENT: u8 = b'V';
 pub(crate) const MARK: u8 = b'M';

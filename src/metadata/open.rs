@@ -26,7 +26,8 @@ use super::database::{Database, read_row};
 use super::engine::traits::Engine;
 use super::error::MetadataError;
 use super::events::unsealed::EventRows;
-use super::format::{FORMAT, FORMAT_WITH_RESTORE_POINTS};
+use super::format::{FORMAT, FORMAT_WITH_IGNORE_RULES};
+use super::ignored::rows::IgnoreRows;
 use super::journal::capture::RecordSource;
 use super::journal::chains::Chains;
 use super::keys;
@@ -70,6 +71,7 @@ pub struct Namespace {
     pub notes: Arc<Notes>,
     pub backends: Arc<BackendRows>,
     pub policies: Arc<PolicyRows>,
+    pub ignored: Arc<IgnoreRows>,
     pub staging: Arc<StagedRows>,
     pub catalog: Arc<Catalog>,
     pub holdings: Arc<Holdings>,
@@ -108,8 +110,8 @@ impl Namespace {
     /// `Damaged`.
     pub fn open(engine: Arc<dyn Engine>, now: Timestamp) -> Result<Self, MetadataError> {
         let format: u32 = read_row(engine.as_ref(), keys::FORMAT)?.unwrap_or(EMPTY_ENGINE);
-        if format > FORMAT_WITH_RESTORE_POINTS {
-            let supported = FORMAT_WITH_RESTORE_POINTS;
+        if format > FORMAT_WITH_IGNORE_RULES {
+            let supported = FORMAT_WITH_IGNORE_RULES;
             return Err(MetadataError::TooNew { found: format, supported });
         }
         if format != EMPTY_ENGINE && format < FORMAT {
@@ -133,6 +135,7 @@ impl Namespace {
         }
 
         namespace.points.load()?;
+        namespace.db.load_ignore_rules()?;
         namespace.chains.open_journal()?;
         namespace.quota.open_quotas()?;
         namespace.holdings.open_coverage()?;
@@ -161,6 +164,7 @@ impl Namespace {
         let snapshots = SnapshotTrees::new(&db, &tree, &deltas);
         Ok(Self {
             policies: PolicyRows::new(&db),
+            ignored: IgnoreRows::new(&db, &tree, &views),
             marks: DirtyMarks::open(&db, &events)?,
             pins: PinIndexes::new(&db),
             holdings: Holdings::new(&db, &notes),

@@ -64,9 +64,23 @@ pub struct InodeRecord {
     /// Set to [`of_nothing`](cairnfs_base::types::cid::of_nothing) if the file has since been acknowledged
     /// as empty.
     pub former: Option<Cid>,
+    /// Whether an ignore rule applies to all of the inode's names.
+    #[serde(skip)]
+    pub is_ignored: bool,
 }
 
 impl InodeRecord {
+    /// Returns the content that counts in [`ContentRecord::ignored_refs`]. The original blocks of an
+    /// imported directory never do.
+    pub fn ignored_content(&self) -> Option<Cid> {
+        self.content.filter(|_| self.is_ignored && self.kind == FileKind::File)
+    }
+
+    /// Returns the content that counts in [`ContentRecord::refs`], and that saved states keep.
+    pub fn protected_content(&self) -> Option<Cid> {
+        self.content.filter(|_| self.ignored_content().is_none())
+    }
+
     /// Returns the ctime that the file gets when data with this `mtime` is committed.
     ///
     /// If the record already has that mtime, a call such as utimensat(2) has set it, possibly to a
@@ -231,6 +245,10 @@ pub struct ContentRecord {
     pub created_s: i64,
     /// Last read time in Unix seconds, or 0 if unknown. Lags by up to an hour.
     pub accessed_s: i64,
+    /// Number of ignored files with this root, which `refs` does not count. While there is one, the
+    /// local store keeps all blocks, whether or not `copies` lists it.
+    #[serde(skip)]
+    pub ignored_refs: u64,
 }
 
 /// Runtime state of a backend that persists across restarts.
@@ -443,6 +461,11 @@ impl ContentRecord {
         self.good_copies().any(|copy| copy.backend.is_local())
     }
 
+    /// Returns whether the local store has all blocks: as a replica, or for an ignored file.
+    pub fn is_complete_locally(&self) -> bool {
+        self.ignored_refs > 0 || self.is_here()
+    }
+
     /// Returns whether the content is *offloaded*: only history refers to it, and the local store
     /// has released its replica to make space.
     pub fn is_offloaded(&self) -> bool {
@@ -526,12 +549,34 @@ pub(crate) trait Stored: Serialize + DeserializeOwned {
     const VERSION: u8 = 1;
     /// For each older version, the postcard bytes to append to upgrade a row to the next version.
     const ADDED: &'static [&'static [u8]] = &[];
+
+    /// Returns the fields that only a volume with ignore rules needs.
+    fn extension(&self) -> Extension {
+        NO_EXTENSION
+    }
+
+    fn set_extension(&mut self, _: Extension) {}
 }
+
+/// Fields that follow a record only if one is not zero. A volume without ignore rules thus keeps
+/// its earlier format.
+pub(crate) type Extension = [u64; 2];
+const NO_EXTENSION: Extension = [0; 2];
+/// The bit of the version byte that announces an [`Extension`].
+const EXTENDED: u8 = 0x40;
 
 impl Stored for InodeRecord {
     const VERSION: u8 = 3;
     /// Version 2 adds `holes` (0), and version 3 adds `former` (`None`).
     const ADDED: &'static [&'static [u8]] = &[&[0], &[0]];
+
+    fn extension(&self) -> Extension {
+        [self.is_ignored.into(), 0]
+    }
+
+    fn set_extension(&mut self, [is_ignored, _]: Extension) {
+        self.is_ignored = is_ignored != 0;
+    }
 }
 
 impl Stored for ContentRecord {
@@ -539,6 +584,14 @@ impl Stored for ContentRecord {
     /// Version 2 adds `holes` (0). Version 3 adds `policies` (the volume's default), `created_s`
     /// and `accessed_s` (unknown).
     const ADDED: &'static [&'static [u8]] = &[&[0], &[0, 0, 0]];
+
+    fn extension(&self) -> Extension {
+        [self.ignored_refs, 0]
+    }
+
+    fn set_extension(&mut self, [ignored_refs, _]: Extension) {
+        self.ignored_refs = ignored_refs;
+    }
 }
 
 impl Stored for BackendRecord {
@@ -571,8 +624,14 @@ pub(crate) fn encode<T: Stored>(record: &T) -> Vec<u8> {
     // Postcard fails only on sequences of unknown length and on formatted text, which no record
     // contains. If it did fail, the empty value would be rejected on decode.
     let mut bytes = Vec::with_capacity(TYPICAL_RECORD_BYTES);
-    bytes.push(T::VERSION);
-    postcard::to_extend(record, bytes).unwrap_or_default()
+    let extension = record.extension();
+    if extension == NO_EXTENSION {
+        bytes.push(T::VERSION);
+        postcard::to_extend(record, bytes).unwrap_or_default()
+    } else {
+        bytes.push(T::VERSION | EXTENDED);
+        postcard::to_extend(&(record, extension), bytes).unwrap_or_default()
+    }
 }
 
 /// Decodes a value that [`encode`] wrote in this or an earlier version. Trailing bytes count as
@@ -581,6 +640,11 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
     let Some((&version, payload)) = value.split_first() else {
         return Err(damaged(key, "the value is empty"));
     };
+    if version == T::VERSION | EXTENDED {
+        let (mut record, extension): (T, Extension) = decode_payload(key, payload)?;
+        record.set_extension(extension);
+        return Ok(record);
+    }
     if version > T::VERSION {
         return Err(MetadataError::TooNew { found: version.into(), supported: T::VERSION.into() });
     }
@@ -592,7 +656,10 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
         upgraded = add_missing_fields::<T>(key, version, payload)?;
         &upgraded
     };
+    decode_payload(key, payload)
+}
 
+fn decode_payload<T: DeserializeOwned>(key: &[u8], payload: &[u8]) -> Result<T, MetadataError> {
     match postcard::take_from_bytes(payload) {
         Ok((record, [])) => Ok(record),
         Ok((_, trailing)) => Err(damaged(key, format!("{} trailing bytes", trailing.len()))),

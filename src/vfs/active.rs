@@ -20,7 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairnfs_base::runtime::{Step, buffers};
 use cairnfs_base::types::{Acl, Ino, Name, Timestamp, acl};
-use cairnfs_metadata::{Checks, InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags};
+use cairnfs_metadata::{
+    Checks, EntryName, InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags,
+};
 use parking_lot::{RwLock, RwLockReadGuard};
 use quick_cache::sync::Cache;
 use rustix::io::Errno;
@@ -36,6 +38,7 @@ use super::interface::{
 };
 use super::ops::attr::{SetAttr, StatFs};
 use super::ops::dir::DirEntry;
+use super::ops::dir::NewlyProtected;
 use super::ops::graft::HIDDEN;
 use super::ops::orphans::ReferencedInode;
 use super::ops::xattr::VIRTUAL_PREFIX;
@@ -232,6 +235,32 @@ impl ActiveVfs {
         Response::start(move || {
             let vfs = current.read_recursive();
             vfs.base.fetch.with_fetched(&fetched, || work(&vfs))
+        })
+    }
+
+    /// Like [`Self::retrying`], for a request that gives an inode a name. Its `reply` follows the
+    /// wait for the files that the `change` has protected.
+    fn change_name<T>(
+        &self,
+        change: impl Fn(&Vfs) -> Result<NewlyProtected> + Send + 'static,
+        reply: impl Fn(&Vfs) -> Result<T> + Send + 'static,
+    ) -> Response<T> {
+        let current = Arc::clone(&self.current);
+        let fetched = FetchedBlocks::default();
+        let mut protection = None;
+        Response::start(move || {
+            let vfs = current.read_recursive();
+            let steps = match &mut protection {
+                Some(steps) => steps,
+                slot @ None => match vfs.base.fetch.with_fetched(&fetched, || change(&vfs))? {
+                    Step::Done(files) => slot.insert(vfs.syncs.protect_steps(files)),
+                    Step::Wait(wait) => return Ok(Step::Wait(wait)),
+                },
+            };
+            match steps()? {
+                Step::Done(()) => reply(&vfs).map(Step::Done),
+                Step::Wait(wait) => Ok(Step::Wait(wait)),
+            }
         })
     }
 
@@ -586,10 +615,14 @@ impl Operations for ActiveVfs {
     }
 
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
-        self.change_inode(ino, move |vfs| {
-            let record = vfs.link(ino, parent, &name)?;
+        let version = self.get().cache_version();
+        let times = self.cache_times();
+        let link = move |vfs: &Vfs| vfs.directories.link(ino, parent, &name, Checks::All);
+        self.change_name(link, move |vfs| {
+            let record = vfs.attributes.get(ino)?;
             vfs.orphans.add_reference(ino);
-            Ok(record)
+            let times = times.only_if(vfs.may_cache(ino, version));
+            Ok(Entry { ino, record, times, prefers_large_io: false })
         })
     }
 
@@ -609,7 +642,12 @@ impl Operations for ActiveVfs {
         new_name: Name,
         mode: RenameMode,
     ) -> Response<()> {
-        self.retrying(move |vfs| vfs.rename((parent, &name), (new_parent, &new_name), mode))
+        let rename = move |vfs: &Vfs| {
+            let from = EntryName { parent, name: &name };
+            let to = EntryName { parent: new_parent, name: &new_name };
+            vfs.directories.rename(from, to, mode, Checks::All)
+        };
+        self.change_name(rename, |_| Ok(()))
     }
 
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {

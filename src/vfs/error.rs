@@ -35,6 +35,9 @@ pub enum VfsError {
     /// The text is not a valid policy for this volume (`EINVAL`).
     #[error("{0}")]
     InvalidPolicy(String),
+    /// A snapshot or backup was requested of an ignored path (`EINVAL`).
+    #[error("the path is ignored, and so has no history; see `cairn ignore ls`")]
+    Ignored,
     /// An earlier write to this file failed in the background. Reported once per handle.
     #[error("an earlier write failed: {1}")]
     Latched(Errno, String),
@@ -54,7 +57,7 @@ impl VfsError {
         let os = match self {
             Self::Latched(errno, _) => return *errno,
             Self::Posix(errno) => *errno,
-            Self::InvalidPolicy(_) => Os::INVAL,
+            Self::InvalidPolicy(_) | Self::Ignored => Os::INVAL,
             Self::Metadata(error) => errno_of_metadata(error),
             Self::Store(error) => errno_of_store(error),
             // Content that cannot be decoded counts as corruption.

@@ -128,6 +128,7 @@ impl Vfs {
             base,
             write,
         });
+        vfs.shared.namespace.db.hide_ignored(vfs.base.following.is_following());
         if vfs.base.following.is_following() {
             vfs.write.committer.start()?;
         } else {
@@ -142,7 +143,10 @@ impl Vfs {
         self.write.committer.start()?;
         self.write.hasher.start()?;
         if !self.is_read_only() {
-            self.base.policies.start_walks()?;
+            let ignoring = Arc::downgrade(&self.base.ignoring);
+            let catch_up =
+                move || ignoring.upgrade().map_or(Ok(()), |ignoring| ignoring.catch_up());
+            self.base.policies.start_walks(catch_up)?;
         }
         Ok(())
     }

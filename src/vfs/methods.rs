@@ -359,7 +359,9 @@ impl Vfs {
     /// # Errors
     /// `Exists`, `NotPermitted` or `TooManyLinks`.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord, VfsError> {
-        self.directories.link(ino, parent, name, Checks::All)
+        let protected = self.directories.link(ino, parent, name, Checks::All)?;
+        self.finish(self.syncs.protect_steps(protected))?;
+        self.attributes.get(ino)
     }
 
     /// Removes a directory entry that is not a directory.
@@ -394,7 +396,8 @@ impl Vfs {
         let (new_parent, new_name) = to;
         let from = EntryName { parent: old_parent, name: old_name };
         let to = EntryName { parent: new_parent, name: new_name };
-        self.directories.rename(from, to, mode, Checks::All)
+        let protected = self.directories.rename(from, to, mode, Checks::All)?;
+        self.finish(self.syncs.protect_steps(protected))
     }
 
     /// Sets an extended attribute.

@@ -23,6 +23,8 @@ use super::journal::sealer::ReleaseCause;
 use super::write::commit_interval::Uncommitted;
 use super::write::commit_timer::CommitIntervals;
 use super::write::crash_recovery::Rollback;
+use cairnfs_metadata::IgnoreRule;
+use parking_lot::MutexGuard;
 
 /// Inodes and names, as restores and imports change them.
 impl Vfs {
@@ -66,7 +68,8 @@ impl Vfs {
     /// Like [`Self::link`], but ignores the immutable and append-only flags.
     #[doc(hidden)]
     pub fn link_ignoring_flags(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
-        self.directories.link(ino, parent, name, Checks::IgnoreFlags)
+        self.directories.link(ino, parent, name, Checks::IgnoreFlags)?;
+        self.attributes.get(ino)
     }
 
     /// Renames `from` to `to`, which must not exist, and ignores the immutable and append-only
@@ -75,7 +78,7 @@ impl Vfs {
     pub fn rename_ignoring_flags(&self, parent: Ino, from: &Name, to: &Name) -> Result<()> {
         let from = EntryName { parent, name: from };
         let to = EntryName { parent, name: to };
-        self.directories.rename(from, to, RenameMode::NoReplace, Checks::IgnoreFlags)
+        self.directories.rename(from, to, RenameMode::NoReplace, Checks::IgnoreFlags).map(drop)
     }
 
     /// Returns the policy that the rules in `view` give an inode.
@@ -116,8 +119,36 @@ impl Vfs {
     }
 }
 
+/// Ignore rules.
+impl Vfs {
+    /// Returns a guard that excludes other changes of the rules.
+    #[doc(hidden)]
+    pub fn lock_ignore_rules(&self) -> MutexGuard<'_, ()> {
+        self.base.ignoring.lock_rules()
+    }
+
+    /// Replaces the rules, and applies them below `top`, which must cover all that differ.
+    #[doc(hidden)]
+    pub fn set_ignore_rules(&self, rules: Vec<IgnoreRule>, top: Ino) -> Result<()> {
+        self.base.ignoring.set_rules(rules, top)
+    }
+
+    /// Makes the metadata say which files are ignored, and how large the closed ones are.
+    #[doc(hidden)]
+    pub fn settle_ignored(&self) -> Result<()> {
+        self.write.committer.commit_closed_files();
+        self.base.ignoring.settle()
+    }
+}
+
 /// Cuts, their CIDs, and restore points.
 impl Vfs {
+    /// Like [`Self::cut_to_save`], for a backup, which has no ignored files.
+    #[doc(hidden)]
+    pub fn cut_protected(&self, top: Ino) -> Result<Cut<'_>> {
+        self.cuts.cut_protected(top)
+    }
+
     /// Takes a cut of the tree at `top`. It includes every change that ended before the call.
     #[doc(hidden)]
     pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {

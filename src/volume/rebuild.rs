@@ -6,6 +6,7 @@
 //!
 //! The new metadata is called the *stage* until it has been moved into place.
 
+mod ignored;
 pub mod repair;
 
 use std::collections::BTreeMap;
@@ -181,6 +182,8 @@ impl Stage {
             let is_cached = |root: &Cid| Ok(index.get(root)?.is_some());
             recovered.unsent.missing = remove_unsent(new, is_cached, SystemClock.now())?;
         }
+
+        ignored::carry_over(old, new)?;
 
         // If the check for missing blocks that follows a recovery has not ended, the new tree's
         // replica records need it too.
@@ -368,7 +371,8 @@ pub(crate) fn fast_forward(
         }
     };
 
-    let dropped = stage.count_dropped_contents(old.namespace).map_err(failed)?;
+    let dropped = stage.count_dropped_contents(old.namespace).map_err(failed)?
+        + ignored::count_dropped(old.namespace, &stage.namespace).map_err(failed)?;
     if dropped > 0 {
         let files = cairnfs_base::types::counted(dropped, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");

@@ -29,7 +29,7 @@ use cairnfs_backends::{
 use cairnfs_base::runtime::{Bridge, Clock, SystemClock, failpoint, in_parallel};
 use cairnfs_base::types::error::{Error, ErrorCode, Failure, Result, damaged, failed, usage};
 use cairnfs_base::types::{BackendId, FileKind, Ino, counted};
-use cairnfs_metadata::{EventKind, EventRecord, MetadataError, Namespace};
+use cairnfs_metadata::{EventKind, EventRecord, FileTally, MetadataError, Namespace};
 use cairnfs_replication::{
     BlockCheck, Loss, LossList, NamedFiles, PendingRollback, RecoverSource, Recovered,
     ReplicationError, SavedPatches, Survey, Surveyed, Unreadable, Unsent, Version, VolumeSummary,
@@ -80,6 +80,8 @@ pub struct Recovery {
     pub removed_files: u64,
     /// Number of unpinned files that were removed or rolled back.
     unpinned_files: u64,
+    /// The ignored files, which were left out.
+    pub ignored: FileTally,
     /// Number of files of which only the first block was looked for.
     pub unchecked_files: u64,
     /// Present if damage in the journal has lost changes. Lists the files that are known to be
@@ -559,6 +561,7 @@ fn load_volume(
         unreadable,
         removed_files,
         unpinned_files: rolled_back.unpinned_files,
+        ignored: rolled_back.ignored,
         unchecked_files,
         lost_changes,
         has_lost_checkpoint,

@@ -140,6 +140,7 @@ fn content(n: u64) -> (Cid, ContentRecord) {
         policies: Vec::new(),
         created_s: NOW.seconds,
         accessed_s: 0,
+        ignored_refs: 0,
     };
     (cid::of_raw(&n.to_le_bytes()), record)
 }

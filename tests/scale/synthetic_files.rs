@@ -57,6 +57,7 @@ fn commit_of(
         policies: Vec::new(),
         created_s: copy.at.seconds,
         accessed_s: 0,
+        ignored_refs: 0,
     };
 
     let root = Some(root.parse()?);

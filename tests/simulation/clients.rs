@@ -82,6 +82,7 @@ impl World {
             policies: vec![policy_number],
             created_s: now.seconds,
             accessed_s: now.seconds,
+            ignored_refs: 0,
         };
 
         let commit = ContentCommit {

@@ -259,7 +259,8 @@ impl<'a> Adoption<'a> {
             // A folder that was adopted before is now a mountpoint, whose restrictive mode must not
             // be copied to the volume's root.
             None => {
-                self.volume.namespace.stats().files > 0
+                let stats = self.volume.namespace.stats();
+                stats.files + stats.ignored_files > 0
                     || AdoptedFolder::of_volume(&self.volume.dir).is_some()
             }
         })
@@ -439,7 +440,9 @@ impl<'a> Adoption<'a> {
                 let mut roots = Vec::new();
                 for item in items {
                     if let Some(copy) = self.originals.copy_of(item)? {
-                        roots.extend(volume.namespace.inode(copy).map_err(failed)?.content);
+                        roots.extend(
+                            volume.namespace.inode(copy).map_err(failed)?.protected_content(),
+                        );
                     }
                 }
 

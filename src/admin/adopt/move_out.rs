@@ -232,12 +232,12 @@ fn check_space_to_undo(volume: &Volume, folder: &Path) -> Result<()> {
     check_space(volume, folder, bytes, &needs)
 }
 
-/// Returns the root CIDs of the items that have content.
+/// Returns the root CIDs of the items that have content, and are not ignored.
 fn content_roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
     let mut roots = Vec::new();
     for item in items {
         let record = volume.namespace.inode(item.inode().map_err(failed)?).map_err(failed)?;
-        roots.extend(record.content);
+        roots.extend(record.protected_content());
     }
     Ok(roots)
 }

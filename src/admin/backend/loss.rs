@@ -78,7 +78,13 @@ impl Operation for SimulateLoss {
         // Earlier versions of files, which restore points keep, are counted separately.
         let versions =
             Evacuation::new(&volume.replicator).only_at(&lost_locations).map_err(failed)?;
+        let loses_local = lost_locations.iter().any(BackendId::is_local);
         Ok(LossReport {
+            lost_ignored_files: if loses_local {
+                volume.namespace.stats().ignored_files
+            } else {
+                0
+            },
             lost_versions: versions.versions,
             lost_version_bytes: versions.bytes,
             ..build_report(volume, &lost_locations, &loss, &files, &search)
@@ -291,6 +297,7 @@ fn build_report(
         below_target: report_tally(&loss.below_target, files.below_target),
         lost_versions: 0,
         lost_version_bytes: 0,
+        lost_ignored_files: 0,
         heal,
         cost: HealCost { once: format_cost(one_time_cost), per_month: format_cost(monthly_cost) },
         paths,

@@ -158,7 +158,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     // A cut is a consistent view of the tree that includes the writes to files that are still open.
     let freeze = || {
         let sequence = volume.namespace.sequences.issue(volume.clock.now())?;
-        let cut = volume.vfs.cut_to_save(top);
+        let cut = volume.vfs.cut_protected(top);
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
         let first_new_inode = volume.namespace.db.numbers_from();
         Ok(Frozen { view: cut.view, time: cut.time, sequence, first_new_inode })

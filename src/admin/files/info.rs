@@ -17,6 +17,7 @@ use cairnfs_volume::protocol::operations::info::{GetInfo, Info, InfoCopy};
 
 use crate::operation::{Context, Operation, Registered, register};
 use crate::pin::format::rfc3339;
+use crate::policy::ignore::describe_rule_for;
 use crate::status::summary::unsynced_message;
 use crate::ticking::with_ticks;
 
@@ -46,7 +47,13 @@ impl Operation for SyncPath {
 /// Returns the details and replicas of a file or directory.
 pub fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     let (ino, display_path) = resolve(volume, path)?;
-    let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &display_path))?;
+    let mut info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &display_path))?;
+    let blocks = info.content.as_ref().map(|content| content.blocks);
+    let ignored_by = info.inode.is_ignored.then(|| describe_rule_for(volume, path)).transpose()?;
+    if ignored_by.is_some() {
+        // The replicas of an equal file do not protect this one.
+        info.content = None;
+    }
     let is_directory = info.inode.kind == FileKind::Directory;
     let states = volume.replicator.copy_states();
     let copies = info
@@ -75,11 +82,12 @@ pub fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         kind: info.inode.kind.as_str().to_owned(),
         cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
         size: info.inode.size,
-        blocks: info.content.as_ref().map_or(u64::from(!is_directory), |content| content.blocks),
+        blocks: blocks.unwrap_or(u64::from(!is_directory)),
         dag_bytes: info.link.tsize,
         pin: info.content.as_ref().map(|content| content.pin),
         status: pins.first().map(|pin| pin.status),
         policy: info.policy.to_string(),
+        ignored_by,
         copies,
         result: None,
     })

@@ -19,14 +19,14 @@ use crate::files::tree_walk::TreeWalk;
 /// Maximum number of pins remembered to skip duplicates. Beyond it, a pin may be visited twice.
 const MAX_DEDUPLICATED: usize = 1 << 18;
 
-/// Returns the pin of a file's last committed content.
+/// Returns the pin of a file's last committed content. An ignored file has none.
 pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, ContentRecord)>> {
     let inode = match volume.namespace.inode(ino) {
         // The file was removed concurrently.
         Err(cairnfs_metadata::MetadataError::NotFound) => return Ok(None),
         inode => inode.map_err(failed)?,
     };
-    let Some(root) = inode.content else { return Ok(None) };
+    let Some(root) = inode.protected_content() else { return Ok(None) };
     let record = volume.namespace.content(&root).map_err(failed)?;
     Ok(record.map(|record| (root, record)))
 }

@@ -144,6 +144,7 @@ impl InPlace<'_, '_> {
                     self.remove(&new, &names)?;
                 }
             }
+            Change::Ignored => self.report.ignored += 1,
             Change::Blocked { .. } => self.report.blocked += 1,
             Change::Newer(_) if !self.plan.deletes_newer() => self.report.kept += 1,
             Change::Newer(new) => self.remove(&new, &names)?,

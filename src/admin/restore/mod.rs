@@ -9,6 +9,7 @@ pub(crate) mod copier;
 pub(crate) mod earlier;
 pub(crate) mod effect;
 pub(crate) mod export;
+mod ignore_rules;
 mod in_place;
 mod other_snapshots;
 pub(crate) mod other_tree;
@@ -33,6 +34,7 @@ use cairnfs_volume::{Volume, record_event};
 
 use self::copier::{Copier, References};
 use self::earlier::Earlier;
+use self::ignore_rules::BeforeRestore;
 use self::parents::Parents;
 use self::plan::Plan;
 use crate::backup::damage::{Evidence, review};
@@ -143,6 +145,7 @@ pub(crate) fn restore(
     let interruption = Interruption::of_client(volume, client);
     let references = references_to(volume, earlier, &interruption, names)?;
 
+    volume.vfs.settle_ignored().map_err(failed)?;
     let plan = destination.plan(volume, earlier)?;
     if destination.is_new {
         resolve_new_entry(volume, &joined(names))?;
@@ -155,13 +158,16 @@ pub(crate) fn restore(
 
     // Bringing names back from the trash works even where no restore point can be made.
     let is_from_trash = matches!(earlier.open.state.source, Source::Trash(_));
-    let needs_undo = !(destination.is_new || (is_from_trash && plan.only_deleted));
+    // No restore point could bring an ignored path back.
+    let is_ignored = plan.is_of_ignored_path(&volume.namespace.views.now().map_err(failed)?)?;
+    let needs_undo = !(destination.is_new || is_ignored || (is_from_trash && plan.only_deleted));
     let mut report = RestoredPath {
         path: path_of(names),
         from: earlier.open.state.moment(),
         undo: needs_undo.then(|| ensure_undo_point(volume)).transpose()?,
         ..RestoredPath::default()
     };
+    let before = BeforeRestore::of(volume);
     let editor = NameEditor::new(mountpoint.map(Into::into));
     let saved_parents = if destination.is_elsewhere { &[][..] } else { &earlier.ancestors };
     let parent_names = &names[..names.len().saturating_sub(1)];
@@ -183,7 +189,13 @@ pub(crate) fn restore(
     if result.is_err() || report.replaced + report.removed > 0 {
         excuse_losses(&volume.namespace).map_err(failed)?;
     }
+    // Even a failed restore may have made folders, which a second attempt would not give their rules.
+    let ignored_note = before.conclude(volume, earlier, names);
     result?;
+    report.notes.extend(ignored_note?);
+    if is_ignored && report.replaced > 0 {
+        report.notes.push("the replaced file was ignored, so this cannot be undone".to_owned());
+    }
 
     parents.restore_times(volume)?;
     volume.namespace.engine().persist().map_err(failed)?;

@@ -36,6 +36,8 @@ pub(super) enum Change {
     Blocked { old: Node, new: Node },
     /// The path did not exist then.
     Newer(Node),
+    /// The path is ignored, and stays with everything below it.
+    Ignored,
     /// A sidecar that the restored database did not have.
     Stale(Node),
     /// The rest of a saved directory cannot be read.
@@ -115,7 +117,27 @@ fn node_at(view: &TreeView<'_>, names: &[Name]) -> Result<Option<Node>> {
     ino.map(|ino| Node::load(view, ino)).transpose().map_err(failed)
 }
 
+fn is_ignored(current: &TreeView<'_>, node: Option<&Node>) -> Result<bool> {
+    let Some(ino) = node.and_then(|node| node.inode) else { return Ok(false) };
+    Ok(current.inode(ino).map_err(failed)?.is_ignored)
+}
+
 impl<'p> Plan<'p> {
+    /// Returns whether the destination itself is ignored.
+    pub fn is_of_ignored_path(&self, current: &TreeView<'_>) -> Result<bool> {
+        is_ignored(current, node_at(current, self.destination)?.as_ref())
+    }
+
+    /// Returns whether there may be ignored entries that must stay. Only a restore that names an
+    /// ignored file replaces one.
+    fn spares_ignored(&self, current: &TreeView<'_>) -> Result<bool> {
+        if !self.volume.namespace.ignored.is_in_use() {
+            return Ok(false);
+        }
+        let top = node_at(current, self.destination)?;
+        Ok(!is_ignored(current, top.as_ref().filter(|top| !top.is_directory()))?)
+    }
+
     pub fn deletes_newer(&self) -> bool {
         self.newer == NewerNames::Delete
     }
@@ -175,6 +197,9 @@ impl<'p> Plan<'p> {
         tops: Pair,
         visit: &mut dyn FnMut(Planned) -> Result<()>,
     ) -> Result<()> {
+        let spares_ignored = self.spares_ignored(current)?;
+        // An ignored folder that is named gets its missing entries back, and keeps the others.
+        let is_in_ignored_folder = spares_ignored && is_ignored(current, tops.new.as_ref())?;
         let mut walk = Comparison::new(self.source.tree, current, tops);
         while let Some(step) = walk.step()? {
             let names = [self.destination, walk.names()].concat();
@@ -190,7 +215,17 @@ impl<'p> Plan<'p> {
                 }
                 Compared::Entry(pair) => {
                     database = self.database_of(current, &walk, &pair)?;
+                    // A sidecar shares the fate of its database.
+                    let decisive = database.as_ref().map_or(&pair.new, |database| &database.new);
+                    let is_spared = if is_in_ignored_folder {
+                        let sides = [&pair.old, &pair.new].map(Option::as_ref);
+                        decisive.is_some()
+                            && !sides.iter().all(|node| node.is_some_and(Node::is_directory))
+                    } else {
+                        spares_ignored && is_ignored(current, decisive.as_ref())?
+                    };
                     match &database {
+                        _ if is_spared => pair.new.map(|_| Change::Ignored),
                         Some(database) => self.sidecar_change(current, pair, database)?,
                         None => self.change_of(current, walk.parents(), &below_top, pair)?,
                     }
@@ -275,10 +310,17 @@ impl<'p> Plan<'p> {
     /// Returns whether the source would have left out anything below the current directory `new`.
     fn has_omitted(&self, current: &TreeView<'_>, path: &[u8], new: &Node) -> Result<bool> {
         let mut has_omitted = false;
-        if self.has_own_data && new.is_directory() {
+        if !new.is_directory() {
+            return Ok(false);
+        }
+
+        let spares_ignored = self.spares_ignored(current)?;
+        if self.has_own_data || spares_ignored {
             each_below(current, new, &mut |names, node| {
                 let path = join(path, &joined(names));
-                has_omitted |= !names.is_empty()
+                has_omitted |= spares_ignored && is_ignored(current, Some(node))?;
+                has_omitted |= self.has_own_data
+                    && !names.is_empty()
                     && self.source.tree.omits(None, &path, node.is_directory())?;
                 Ok(())
             })?;

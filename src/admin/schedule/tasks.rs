@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use cairnfs_archive::backup::create::Options;
 use cairnfs_archive::backup::manifest::Problems;
-use cairnfs_archive::backup::patterns::{Patterns, SourcePaths};
+use cairnfs_archive::backup::patterns::{SourcePaths, read_pattern_file};
 use cairnfs_archive::backup::prune::{Pruning, ScheduleScope, prune};
 use cairnfs_archive::backup::repository::Repository;
 use cairnfs_archive::backup::retention::Retention;
@@ -161,11 +161,11 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
     check_plaintext(job.volume, &planned)?;
     require_current_tree(job.volume)?;
     let exclude_lines = match spec.exclude_file.as_deref() {
-        Some(file) => Patterns::read_file(file.as_ref())?,
+        Some(file) => read_pattern_file(file.as_ref())?,
         None => Vec::new(),
     };
     let mounted_source = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
-    let file_patterns = Patterns::of_lines(exclude_lines, &SourcePaths::exactly(mounted_source));
+    let file_patterns = SourcePaths::exactly(mounted_source).patterns_of(exclude_lines);
     let options = Options {
         schedule: Some(spec.name.clone()),
         exclude: [file_patterns, spec.exclude.clone()].concat(),

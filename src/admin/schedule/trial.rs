@@ -7,7 +7,7 @@
 use cairnfs_archive::backup::Location;
 use cairnfs_archive::backup::create::is_backup_of;
 use cairnfs_archive::backup::error::BackupError;
-use cairnfs_archive::backup::patterns::Patterns;
+use cairnfs_archive::backup::patterns::read_pattern_file;
 use cairnfs_archive::backup::repository::{Access, Repository};
 use cairnfs_archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
 use cairnfs_base::types::FileKind;
@@ -43,7 +43,7 @@ fn check_source(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
     }
 
     if let Some(file) = &spec.exclude_file {
-        Patterns::read_file(file.as_ref())?;
+        read_pattern_file(file.as_ref())?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use cairnfs_base::types::{ByteSize, counted, grouped};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct HealthySummary {
     pub files: u64,
+    pub has_ignored_files: bool,
     /// Pins with a replica that its backend acknowledged but that has not been read back.
     pub unverified: u64,
     /// Target replica count of the volume's policy.
@@ -18,6 +19,9 @@ pub(super) struct HealthySummary {
 
 impl HealthySummary {
     pub fn sentence(self) -> String {
+        if self.files == 0 && self.has_ignored_files {
+            return "All files are ignored.".to_owned();
+        }
         if self.files == 0 {
             return "There are no files yet.".to_owned();
         }

@@ -248,6 +248,8 @@ fn collect_sections(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus 
         files: stats.files,
         directories: stats.directories,
         bytes: stats.bytes,
+        ignored_files: stats.ignored_files,
+        ignored_bytes: stats.ignored_bytes,
         policy: policy.to_string(),
         undefined_policies: volume.vfs.undefined_policies(),
         places: domain_count,
@@ -500,6 +502,11 @@ fn cache_use(volume: &Volume) -> Option<CacheUse> {
         waits_for_proof_bytes: state.waits_for_proof_bytes,
         looked_s: state.at_s,
         stuck: state.stuck,
-        above_budget: over_budget_reason(used_bytes, budget, &state),
+        above_budget: over_budget_reason(
+            used_bytes,
+            volume.namespace.stats().ignored_bytes,
+            budget,
+            &state,
+        ),
     })
 }

@@ -649,6 +649,7 @@ impl<'a> Diagnosis<'a> {
 
         HealthySummary {
             files: self.stats.files,
+            has_ignored_files: self.stats.ignored_files > 0,
             unverified: self.stats.unverified,
             target: self.policy.target.into(),
             complete_domains: domains.len(),

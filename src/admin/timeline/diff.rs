@@ -8,7 +8,8 @@ use cairnfs_archive::copy::compare::{Compared, Comparison, Pair};
 use cairnfs_archive::copy::node::Node;
 use cairnfs_base::types::error::{Result, damaged, failed, not_found};
 use cairnfs_base::types::{FileKind, Ino, Name};
-use cairnfs_metadata::Changes;
+use cairnfs_metadata::{Changes, EntryName};
+use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::split_path;
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
 use cairnfs_volume::protocol::operations::restore_points::{
@@ -20,6 +21,7 @@ use super::select::select;
 use super::state::{Source, State, joined, path_of};
 use super::trail::PathState;
 use crate::operation::{Context, Operation, Registered, register};
+use crate::policy::ignore::is_ignored_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<CompareTrees>()];
 
@@ -112,6 +114,18 @@ impl<'s> Side<'s> {
     }
 }
 
+/// Returns whether a rule covers the path `names` of an earlier `node`. Such a path has not been
+/// deleted, although later states lack it.
+fn is_ignored_now(volume: &Volume, names: &[Name], node: &Node) -> Result<bool> {
+    let rows = &volume.namespace.ignored;
+    let Some((name, parents)) = names.split_last().filter(|_| rows.is_in_use()) else {
+        return Ok(false);
+    };
+    let now = volume.namespace.views.now().map_err(failed)?;
+    let Some(parent) = now.resolve(Ino::ROOT, parents).map_err(failed)? else { return Ok(false) };
+    rows.is_ignored_name(EntryName { parent, name }, node.kind).map_err(failed)
+}
+
 fn compare(
     timeline: &Timeline<'_>,
     request: &CompareTrees,
@@ -124,7 +138,10 @@ fn compare(
     let old = Side::open(timeline, &from, &names)?;
     let new = Side::open(timeline, &to, &names)?;
     if old.top.is_none() && new.top.is_none() {
-        return Err(not_found(format!("{} exists at neither time", path_of(&names))));
+        let is_ignored = is_ignored_path(timeline.volume, &names);
+        let reason =
+            if is_ignored { "is ignored, and so has no history" } else { "exists at neither time" };
+        return Err(not_found(format!("{} {reason}", path_of(&names))));
     }
 
     let is_renamed =
@@ -161,7 +178,10 @@ fn compare(
 
         let is_unknown = match (&pair.old, &pair.new, walk.parents()) {
             (None, Some(node), Some(parents)) => old.omits(&walk, parents.old.as_ref(), node)?,
-            (Some(node), None, Some(parents)) => new.omits(&walk, parents.new.as_ref(), node)?,
+            (Some(node), None, Some(parents)) => {
+                new.omits(&walk, parents.new.as_ref(), node)?
+                    || is_ignored_now(timeline.volume, &[&names, walk.names()].concat(), node)?
+            }
             _ => false,
         };
         if is_unknown {

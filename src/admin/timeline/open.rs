@@ -226,7 +226,8 @@ impl Timeline<'_> {
     pub fn open_exactly<'s>(&'s self, state: &'s State) -> Result<OpenState<'s>> {
         let mut open = self.open(state)?;
         if state.is_current() {
-            open.tree = Tree::Volume(self.volume.vfs.cut(Ino::ROOT).map_err(failed)?.view);
+            let view = self.volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
+            open.tree = Tree::Volume(self.volume.namespace.views.protected_part(view));
         }
         Ok(open)
     }

@@ -23,6 +23,7 @@ use super::last_state::last_state_with;
 use super::open::{Contact, Timeline};
 use super::state::{NOW, Source, State, joined, path_of};
 use super::trail::{Found, PathState, add_trash, history, trash_state};
+use crate::policy::ignore::is_ignored_path;
 use crate::trash::tree::{TRASH, TrashTree};
 
 /// A path as one saved state has it.
@@ -59,6 +60,9 @@ pub(super) fn unless_unknown(timeline: &Timeline<'_>, sought: &str, absence: Err
 /// Returns the error for a path that no state has.
 pub(super) fn never_existed(timeline: &Timeline<'_>, names: &[Name]) -> Error {
     let path = path_of(names);
+    if is_ignored_path(timeline.volume, names) {
+        return not_found(format!("{path} is ignored, and so has no history"));
+    }
     let problem = format!("{path} does not exist, and is in no restore point, snapshot or backup");
     let hint = "`cairn find NAME` searches all earlier names, and `cairn trash ls` lists deleted \
                 data whose name is unknown";

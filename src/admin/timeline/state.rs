@@ -237,7 +237,7 @@ impl State {
         let (view, top) = match &self.source {
             Source::Point(point) => (views.at(point.number), Ino::ROOT),
             Source::Snapshot { top, .. } => (views.now(), *top),
-            _ => (views.now(), Ino::ROOT),
+            _ => (views.now().map(|view| views.protected_part(view)), Ino::ROOT),
         };
         match view {
             Ok(view) => Ok((view, top)),

@@ -18,6 +18,7 @@ use super::sources::VolumeSources;
 use super::state::path_of;
 use super::trail::{PathState, add_trash, history};
 use crate::operation::{Context, Operation, Registered, register};
+use crate::policy::ignore::is_ignored_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListVersions>()];
 
@@ -90,8 +91,15 @@ fn list(timeline: &Timeline<'_>, names: &[Name], stays_local: bool) -> Result<Ve
             }
         }
 
+        // The states since the rule lack the path, which has not been deleted.
+        let is_ignored = is_ignored_path(volume, names);
+        versions.pop_if(|last| is_ignored && last.kind == "deleted");
+
         let interval_s = volume.restore_points.interval().unwrap_or_default().as_secs();
-        let notes = if stays_local { Vec::new() } else { timeline.notes() };
+        let mut notes = if stays_local { Vec::new() } else { timeline.notes() };
+        notes.extend(
+            is_ignored.then(|| "it is ignored now, and gets no further versions".to_owned()),
+        );
         return Ok(Versions { path: path_of(names), versions, interval_s, notes });
     }
     Err(never_existed(timeline, names))

@@ -61,7 +61,10 @@ impl Batch {
 
 /// Returns whether a content is file data that nothing refers to, and of which a good copy remains.
 fn is_in_trash(record: &ContentRecord) -> bool {
-    record.refs == 0 && record.profile != DIRECTORY_PROFILE && record.good_copies().next().is_some()
+    record.refs == 0
+        && record.ignored_refs == 0
+        && record.profile != DIRECTORY_PROFILE
+        && record.good_copies().next().is_some()
 }
 
 fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> TrashEntry {

@@ -63,6 +63,7 @@ actions! {
     PreviewPolicy, Admin, "preview the policy";
     DefinePolicy, Admin, "define the policy";
     RemovePolicy, Admin, "remove the policy";
+    ChangeIgnoreRules, Admin, "change the ignore rules";
     SetSettings, Admin, "save the settings";
     CreateSnapshot, Admin, "create the snapshot";
     RestoreSnapshot, Admin, "restore the snapshot";

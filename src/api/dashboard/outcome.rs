@@ -186,6 +186,7 @@ fn describe(job: &Job) -> Option<Outcome> {
         Action::Rebalance => outcome_of(job, describe_rebalance),
         Action::SetPolicy | Action::PreviewPolicy => outcome_of(job, describe_set_policy),
         Action::DefinePolicy => outcome_of(job, describe_define_policy),
+        Action::ChangeIgnoreRules => None,
         Action::RemovePolicy => outcome_of(job, describe_remove_policy),
         Action::SetSettings => outcome_of(job, describe_set_settings),
         Action::CreateSnapshot => outcome_of(job, describe_create_snapshot),
@@ -268,6 +269,9 @@ fn describe_restore_version(response: &RestoredPath) -> Outcome {
             (restored_sentence(response.files, response.bytes, &response.path))
             @if response.removed > 0 {
                 " Deleted " (counted(response.removed, "newer entry", "newer entries")) "."
+            }
+            @if response.ignored > 0 {
+                " Left " (counted(response.ignored, "ignored path", "ignored paths")) " unchanged."
             }
             @if let Some(name) = undo {
                 " The previous files are in "

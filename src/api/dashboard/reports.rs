@@ -115,6 +115,8 @@ pub(super) fn loss(report: &LossReport) -> Markup {
                 }
             } @else if report.uncertain.contents > 0 {
                 (counted(report.uncertain.contents, "pin", "pins")) " would have no verified copy."
+            } @else if report.lost_ignored_files > 0 {
+                "no protected file would be lost."
             } @else if report.lost_versions > 0 {
                 "no present file would be lost."
             } @else {
@@ -123,6 +125,9 @@ pub(super) fn loss(report: &LossReport) -> Markup {
         }
         dl.said {
             (fact("Permanently lost", format_tally(&report.lost)))
+            @if report.lost_ignored_files > 0 {
+                (fact("Ignored, and lost", counted(report.lost_ignored_files, "file", "files")))
+            }
             @if report.lost_versions > 0 {
                 @let versions = counted(report.lost_versions, "earlier version", "earlier versions");
                 (fact("Lost from restore points", versions))

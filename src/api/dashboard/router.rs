@@ -11,7 +11,7 @@ use super::pages::backups::{create, schedules, target};
 use super::pages::past::{browse, deleted, restore, trash, versions};
 use super::pages::{
     activity, add_backend, backend, backends, cluster, drain, events, file, file_edits, files,
-    overview, pin, pins, policies, reference, sign_in, snapshots, trends,
+    ignore, overview, pin, pins, policies, reference, sign_in, snapshots, trends,
 };
 use super::response::ErrorPage;
 use crate::api::auth::middleware::wants_page;
@@ -56,6 +56,7 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/backends/{id}", get(backend::backend).post(backend::change))
         .route("/backends/{id}/drain", get(drain::preview_page))
         .route("/backends/{id}/remove", get(backend::removal))
+        .route("/policies/ignore", get(ignore::rules).post(ignore::change))
         .route("/policies", get(policies::policies).post(policies::change))
         .route("/activity", get(activity::activity).post(activity::change))
         .route("/events", get(events::events))

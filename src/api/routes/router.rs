@@ -15,7 +15,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::maintenance::{
-    backups, fsck, gc, quotas, restore_points, schedules, snapshots, tokens, trash,
+    backups, fsck, gc, ignore, quotas, restore_points, schedules, snapshots, tokens, trash,
 };
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
@@ -153,6 +153,7 @@ fn maintenance_routes() -> Vec<DocumentedRoute> {
         routes!(trash::list),
         routes!(trash::restore),
         routes!(quotas::list, quotas::set, quotas::remove),
+        routes!(ignore::list, ignore::change),
         routes!(gc::collect),
         routes!(fsck::check),
         routes!(tokens::list, tokens::create),

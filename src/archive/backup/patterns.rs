@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use cairnfs_base::types::input::encoding::decode_text;
 use cairnfs_base::types::printable;
+use cairnfs_metadata::Patterns;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::error::BackupError;
 
 /// The file that marks a directory as a cache, and what it must start with (bford.info/cachedir).
 pub(super) const CACHE_TAG: &[u8] = b"CACHEDIR.TAG";
-pub(super) const CACHE_SIGNATURE: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
+pub const CACHE_SIGNATURE: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
 /// The size limit of a file of patterns.
 const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -66,6 +66,18 @@ impl SourcePaths {
         None
     }
 
+    /// Returns the patterns for the `lines` of a pattern file. A full path below the source yields
+    /// two patterns: its anchored form, and the line as written, since a leading slash also stands
+    /// for the top of the backup.
+    pub fn patterns_of(&self, lines: Vec<String>) -> Vec<String> {
+        let mut patterns = Vec::new();
+        for line in lines {
+            patterns.extend(self.anchor(&line));
+            patterns.push(line);
+        }
+        patterns
+    }
+
     /// Returns whether a line looks like a full path, but one that is outside the source.
     pub fn misses(&self, line: &str) -> bool {
         if self.0.is_empty() || self.anchor(line).is_some() {
@@ -91,7 +103,7 @@ pub fn has_wildcard(text: &str) -> bool {
 }
 
 /// Returns the pattern that matches the path `text` alone.
-pub(super) fn literal_pattern(text: &str) -> String {
+pub fn literal_pattern(text: &str) -> String {
     let mut pattern = String::new();
     for (index, character) in text.char_indices() {
         let is_special = match character {
@@ -133,54 +145,28 @@ impl NamePattern {
     }
 }
 
-/// A compiled list of patterns.
-#[derive(Debug, Clone)]
-pub struct Patterns(Gitignore);
+/// Compiles patterns. Each line is one pattern, a comment or empty.
+pub fn parse_patterns<'l>(
+    lines: impl IntoIterator<Item = &'l str>,
+) -> Result<Patterns, BackupError> {
+    Patterns::parse(lines).map_err(|error| BackupError::Usage(error.to_string().into()))
+}
 
-impl Patterns {
-    /// Compiles patterns. Each line is one pattern, a comment or empty.
-    pub fn parse<'l>(lines: impl IntoIterator<Item = &'l str>) -> Result<Self, BackupError> {
-        let invalid =
-            |error: ignore::Error| BackupError::Usage(printable(&error.to_string()).into());
-        let mut builder = GitignoreBuilder::new(".");
-        for line in lines {
-            // For git, `./name` matches nothing, so it is rewritten to `/name`.
-            let line = line.strip_prefix('.').filter(|rest| rest.starts_with('/')).unwrap_or(line);
-            builder.add_line(None, line).map_err(invalid)?;
-        }
-        builder.build().map(Self).map_err(invalid)
+/// Returns the lines of a file of patterns. Fails if one is in the syntax of another program.
+pub fn read_pattern_file(path: &Path) -> Result<Vec<String>, BackupError> {
+    let shown = printable(&path.to_string_lossy());
+    let unreadable =
+        |reason: String| BackupError::Usage(format!("cannot read {shown}: {reason}").into());
+
+    let bytes = cairnfs_base::runtime::own_mount::read_file(path, MAX_FILE_BYTES)
+        .map_err(|error| unreadable(error.to_string()))?;
+    let text = decode_text(&bytes).map_err(|error| unreadable(error.into()))?;
+    for (number, line) in (1..).zip(text.lines()) {
+        Patterns::refuse_foreign(line).map_err(|error| {
+            BackupError::Usage(format!("{shown}, line {number}: {error}").into())
+        })?;
     }
-
-    /// Returns the lines of a file of patterns.
-    pub fn read_file(path: &Path) -> Result<Vec<String>, BackupError> {
-        let unreadable = |reason: String| {
-            let path = printable(&path.to_string_lossy());
-            BackupError::Usage(format!("cannot read {path}: {reason}").into())
-        };
-
-        let bytes = cairnfs_base::runtime::own_mount::read_file(path, MAX_FILE_BYTES)
-            .map_err(|error| unreadable(error.to_string()))?;
-        let text = decode_text(&bytes).map_err(|error| unreadable(error.into()))?;
-        Ok(text.lines().map(str::to_owned).collect())
-    }
-
-    /// Returns the patterns for the `lines` of a pattern file. A full path below the source yields
-    /// two patterns: its anchored form, and the line as written, since a leading slash also stands
-    /// for the top of the backup.
-    pub fn of_lines(lines: Vec<String>, source: &SourcePaths) -> Vec<String> {
-        let mut patterns = Vec::new();
-        for line in lines {
-            patterns.extend(source.anchor(&line));
-            patterns.push(line);
-        }
-        patterns
-    }
-
-    /// Returns whether a path, relative to the top of a backup, matches. Its parent
-    /// directories are not tested.
-    pub fn matches(&self, path: &[u8], is_directory: bool) -> bool {
-        self.0.matched(OsStr::from_bytes(path), is_directory).is_ignore()
-    }
+    Ok(text.lines().map(str::to_owned).collect())
 }
 
 #[cfg(test)]
@@ -201,21 +187,5 @@ mod tests {
         }
         assert!(source.misses("~/other/a") && source.misses("/usr/lib"));
         assert!(!source.misses("/build") && !source.misses("*.o"));
-    }
-
-    #[test]
-    fn patterns_follow_gitignore() {
-        let patterns = Patterns::parse(["# comment", "*.o", "!keep.o", "/top", "build/"]).unwrap();
-        for path in [&b"a.o"[..], b"dir/\xff.o", b"top", b".hidden.o"] {
-            assert!(patterns.matches(path, false), "{path:?}");
-        }
-
-        for path in [&b"keep.o"[..], b"dir/top", b"dir/build", b"# comment"] {
-            assert!(!patterns.matches(path, false), "{path:?}");
-        }
-        assert!(patterns.matches(b"dir/build", true));
-
-        let dotted = Patterns::parse(["./logs"]).unwrap();
-        assert!(dotted.matches(b"logs", true) && !dotted.matches(b"dir/logs", true));
     }
 }

@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 use super::check::parse_sample;
 use super::codec::Compression;
 use super::create::plaintext::PlannedTarget;
-use super::patterns::Patterns;
+use super::patterns::parse_patterns;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
 
@@ -366,7 +366,7 @@ impl ScheduleSpec {
         self.check_name()?;
         self.timing()?;
         self.fraction()?;
-        Patterns::parse(self.exclude.iter().map(String::as_str))
+        parse_patterns(self.exclude.iter().map(String::as_str))
             .map_err(|error| InvalidKey::new("exclude", Error::from(error)))?;
         let has_retention_rules = self.retention()? != Retention::default();
         self.check_paths()?;

@@ -35,6 +35,7 @@ fn inode_row(kind: FileKind, ino: u64, parent: u64) -> (Ino, InodeRecord) {
         version: 0,
         holes: 0,
         former: None,
+        is_ignored: false,
     };
     (Ino(ino), record)
 }

@@ -13,6 +13,7 @@ use cairnfs_admin::adopt::move_in;
 use cairnfs_admin::adopt::renew::renew;
 use cairnfs_admin::adopt::report::Moved;
 use cairnfs_admin::backend::membership::add_to_unmounted;
+use cairnfs_admin::policy::ignore::shown_pattern;
 use cairnfs_backends::BackendSpec;
 use cairnfs_base::runtime::{Directory, Reopened, Shutdown, UseKind, failpoint, uses_below};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, usage};
@@ -24,6 +25,7 @@ use cairnfs_volume::mountpoint::adopted::AdoptedFolder;
 use cairnfs_volume::mountpoint::hidden::HiddenFiles;
 use cairnfs_volume::mountpoint::memory::remember;
 use cairnfs_volume::mountpoint::transition::Transition;
+use cairnfs_volume::protocol::operations::policy::ignore::{ChangeIgnoreRules, ListIgnoreRules};
 use cairnfs_volume::protocol::operations::settings::SetSettings;
 use cairnfs_volume::protocol::operations::status::report::{GetStatus, VolumeState};
 use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
@@ -42,6 +44,7 @@ use super::offers::{
     wants_snapshots,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
+use super::rebuildable::propose_patterns;
 use super::refusals::{check_mountable, refuse_other_folders_volume};
 use crate::cli::args::local_store::Local;
 use crate::cli::client::Target;
@@ -52,6 +55,7 @@ use crate::cli::mount::unit::{Unit, boot_or_login, check_program, has_systemd};
 use crate::cli::mount::unmount::unmount_volume;
 use crate::cli::output::{Output, is_interactive, shown};
 use crate::cli::owner::enter_or_reserve;
+use crate::cli::policy::ignore::{change_rules, collect_patterns};
 use crate::cli::volume::setup::volume_dir;
 
 /// Time for which a new mount's state may stay the same before it is reported as not `ok`.
@@ -66,8 +70,8 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
         cairn adopt ~/Pictures     (continues after an interruption)\n\n\
         Without --volume, the volume is the one last mounted on the folder, the one that it has \
         left, or a new one on its filesystem.\n\
-        At a terminal and without --yes, it proposes --autostart and daily snapshots. With --yes, \
-        it sets up the snapshots.")]
+        At a terminal and without --yes, it proposes --autostart, daily snapshots, and ignoring \
+        rebuildable folders. With --yes, it sets up the snapshots.")]
 #[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct Adopt {
     /// The folder, which becomes the mountpoint.
@@ -88,6 +92,12 @@ pub(crate) struct Adopt {
     /// Do not keep a snapshot of each day for 30 days.
     #[arg(long)]
     no_snapshots: bool,
+    /// Keep what matches this gitignore pattern on this disk alone, as `cairn ignore add` does.
+    #[arg(long, value_name = "PATTERN")]
+    ignore: Vec<String>,
+    /// Read such patterns from a file.
+    #[arg(long, value_name = "FILE")]
+    ignore_file: Option<PathBuf>,
     /// Move a folder that is encrypted at rest into a volume directory that is not.
     #[arg(long)]
     allow_plaintext: bool,
@@ -137,7 +147,10 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         check_program()?;
     }
 
+    let mut patterns = collect_patterns(&request.ignore, request.ignore_file.as_deref())?;
     if let Some(volume) = mounted_at(&folder)? {
+        check_mounted(request, &folder, &volume)?;
+        add_ignore_rules(request, patterns, &volume, output)?;
         return set_up_mounted(request, &folder, &volume, output);
     }
 
@@ -159,10 +172,17 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     }
 
     check_mountable(folder)?;
-    confirm(&plan.describe()?, request.yes)?;
+    let mut description = plan.describe()?;
+    description.extend(describe_ignoring(&patterns, volume, output)?);
+    confirm(&description, request.yes)?;
     let extras = Extras::choose(request, folder, volume)?;
+    // An adoption that continues has asked before.
+    if !request.yes && is_interactive() && Transition::Adopting.folder(volume)?.is_none() {
+        patterns.extend(propose_patterns(folder, &patterns)?);
+    }
 
     prepare_volume(&plan, output)?;
+    add_ignore_rules(request, patterns, volume, output)?;
     let shell_note = stale_directory_note(folder);
     std::env::set_current_dir("/").map_err(failed)?;
 
@@ -195,11 +215,42 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     finish_and_report(&extras, folder, volume, &moved, output).and(autostart_result)
 }
 
+/// Returns the line of the plan that names the new `patterns` and the volume's rules, if any.
+fn describe_ignoring(
+    patterns: &[String],
+    volume: &Path,
+    output: &Output,
+) -> Result<Option<String>> {
+    let mut patterns = patterns.to_vec();
+    if Identity::exists(volume) {
+        let listing =
+            Target::of_volume(Some(volume.to_owned()))?.call(&ListIgnoreRules {}, output)?;
+        patterns.extend(listing.rules.into_iter().map(|rule| rule.pattern));
+    }
+    patterns.sort();
+    patterns.dedup();
+
+    let list = shown_pattern(&patterns.join(" "));
+    Ok((!patterns.is_empty())
+        .then(|| format!("What these ignore rules match gets no copy on a backend: {list}")))
+}
+
+fn add_ignore_rules(
+    request: &Adopt,
+    add: Vec<String>,
+    volume: &Path,
+    output: &Output,
+) -> Result<()> {
+    if add.is_empty() {
+        return Ok(());
+    }
+    let change = ChangeIgnoreRules { add, confirmed: request.yes, ..ChangeIgnoreRules::default() };
+    change_rules(&Target::of_volume(Some(volume.to_owned()))?, change, output).map(drop)
+}
+
 /// Sets up the [`Extras`] for a folder on which `volume` is mounted already.
 fn set_up_mounted(request: &Adopt, folder: &Path, volume: &Path, output: &Output) -> Result<()> {
     output.set_volume(volume);
-    check_mounted(request, folder, volume)?;
-
     let extras = Extras::choose(request, folder, volume)?;
     if extras.autostart {
         enable_autostart(folder, volume)?;
@@ -437,13 +488,19 @@ fn finish_and_report(
 
     let status = settled_status(volume, output)?;
     let is_done = is_protected(&status);
-    let VolumeStatus { state, files, bytes, summary, next_step, .. } = status;
+    let VolumeStatus {
+        state, files, bytes, ignored_files, ignored_bytes, summary, next_step, ..
+    } = status;
     let mut lines = vec![format!(
         "{} is a Cairn mount with {} ({}), not counting links.",
         shown(folder),
         counted(files, "regular file", "regular files"),
         ByteSize(bytes)
     )];
+    if ignored_files > 0 {
+        let files = counted(ignored_files, "ignored file", "ignored files");
+        lines.push(format!("It also has {files} ({}), without copies.", ByteSize(ignored_bytes)));
+    }
     if state == VolumeState::Ok {
         lines.push(format!("Its state is ok. {summary}"));
     } else if is_done {

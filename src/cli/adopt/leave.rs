@@ -92,7 +92,9 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     refuse_move_of_other_folder(folder, volume)?;
 
     let status = target.call(&GetStatus {}, output)?;
-    confirm(&describe_plan(folder, volume, status.files, status.bytes)?, request.yes)?;
+    let files = status.files + status.ignored_files;
+    let bytes = status.bytes + status.ignored_bytes;
+    confirm(&describe_plan(folder, volume, files, bytes)?, request.yes)?;
 
     // A working directory inside the mount would keep it busy.
     std::env::set_current_dir("/").map_err(failed)?;
@@ -132,8 +134,8 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     let result = LeaveOutput {
         folder: folder.display().to_string(),
         volume: named_path(volume).display().to_string(),
-        files: status.files,
-        bytes: status.bytes,
+        files,
+        bytes,
         moved,
     };
     output.lines(&result, &lines);
@@ -164,7 +166,7 @@ fn describe_plan(folder: &Path, volume: &Path, files: u64, bytes: u64) -> Result
         "The folder cannot be listed until it is complete, and later changes to it are not protected."
             .into(),
         format!("The volume {} becomes read-only.", shown(volume)),
-        "Its backends keep every file, snapshot and restore point.".into(),
+        "Its backends keep every protected file, snapshot and restore point.".into(),
     ];
     plan.extend(describe_users(folder)?);
     Ok(plan)

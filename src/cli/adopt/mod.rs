@@ -7,4 +7,5 @@ mod dialogue;
 pub(super) mod leave;
 pub(super) mod offers;
 mod plan;
+mod rebuildable;
 mod refusals;

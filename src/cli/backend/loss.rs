@@ -69,6 +69,8 @@ fn verdict(report: &LossReport) -> String {
         format!("Without {lost_ids}, {} would be lost.", format_tally(&report.lost))
     } else if report.uncertain.contents > 0 {
         format!("Without {lost_ids}, data might be lost.")
+    } else if report.lost_ignored_files > 0 {
+        format!("Without {lost_ids}, no protected file would be lost.")
     } else if report.lost_versions > 0 {
         format!("Without {lost_ids}, no present file would be lost.")
     } else {
@@ -93,6 +95,10 @@ fn report_lines(report: &LossReport) -> Vec<String> {
         }
     }
 
+    if report.lost_ignored_files > 0 {
+        let files = counted(report.lost_ignored_files, "ignored file", "ignored files");
+        lines.push(format!("{files} would be lost."));
+    }
     if report.lost_versions > 0 {
         let versions = counted(report.lost_versions, "earlier version", "earlier versions");
         let size = ByteSize(report.lost_version_bytes);

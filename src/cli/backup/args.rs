@@ -11,7 +11,7 @@ use std::time::Duration;
 use cairnfs_archive::backup::Compression;
 use cairnfs_archive::backup::check::parse_sample;
 use cairnfs_archive::backup::keys::Credentials;
-use cairnfs_archive::backup::patterns::{Patterns, SourcePaths};
+use cairnfs_archive::backup::patterns::{SourcePaths, read_pattern_file};
 use cairnfs_archive::backup::retention::{Retention, parse_within};
 use cairnfs_archive::copy::directory::OnConflict;
 use cairnfs_archive::copy::rules::NewerNames;
@@ -303,7 +303,7 @@ impl ExcludeArguments {
     /// Returns the patterns of `--exclude-file`, and warns of lines that name a path outside `source`.
     pub fn patterns_of_file(&self, source: Option<&Path>, output: &Output) -> Result<Vec<String>> {
         let source = SourcePaths::of(source);
-        let lines = self.exclude_file.as_deref().map(Patterns::read_file).transpose()?;
+        let lines = self.exclude_file.as_deref().map(read_pattern_file).transpose()?;
         let lines = lines.unwrap_or_default();
 
         let mut outside_lines =
@@ -315,7 +315,7 @@ impl ExcludeArguments {
                 printable(first)
             ));
         }
-        Ok(Patterns::of_lines(lines, &source))
+        Ok(source.patterns_of(lines))
     }
 }
 

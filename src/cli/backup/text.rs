@@ -216,7 +216,7 @@ pub(super) fn describe_restore(
         ));
     }
 
-    lines.extend(newer_lines(restored.removed, restored.kept));
+    lines.extend(newer_lines(restored.removed, restored.kept, restored.ignored));
     if let Some(undo_point) = &restored.undo {
         lines.push(format!(
             "To undo this: {}",

@@ -22,7 +22,18 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Backends",
-        &["backend", "key", "policy", "pin", "queue", "heal", "trim", "migrate", "simulate-loss"],
+        &[
+            "backend",
+            "key",
+            "policy",
+            "ignore",
+            "pin",
+            "queue",
+            "heal",
+            "trim",
+            "migrate",
+            "simulate-loss",
+        ],
     ),
     (
         "Backup and recovery",

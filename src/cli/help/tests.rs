@@ -73,8 +73,10 @@ fn every_command_takes_the_volume_in_the_same_ways() {
             ["mount", "path", "volume"].iter().any(|word| text.contains(word))
         };
 
-        // After an optional argument of another kind, a mount would be ambiguous.
-        let is_ambiguous = leaf.get_positionals().last().is_some_and(|arg| !arg.is_required_set());
+        // After an optional argument or a list of another kind, a mount would be ambiguous.
+        let is_ambiguous = leaf.get_positionals().last().is_some_and(|arg| {
+            !arg.is_required_set() || matches!(arg.get_action(), clap::ArgAction::Append)
+        });
         assert!(leaf.get_positionals().any(names_volume) || is_ambiguous, "{words:?}");
     }
 }

@@ -361,8 +361,13 @@ impl Report<'_> {
 
     /// Prints the totals, the backups and restorable states, and the progress of replication.
     fn print_counters(&self) {
-        let VolumeStatus { files, bytes, policy, .. } = self.status;
+        let VolumeStatus { files, bytes, ignored_files, ignored_bytes, policy, .. } = self.status;
         self.print_field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
+        if *ignored_files > 0 {
+            let files = counted(*ignored_files, "file", "files");
+            let size = ByteSize(*ignored_bytes);
+            self.print_field("ignored", &format!("{files} ({size}), without copies or history"));
+        }
         if self.verbose {
             self.print_field("policy", policy);
         }

@@ -45,8 +45,15 @@ fn info_lines(info: &Info, path_from_root: &Path, volume: &Path) -> Vec<String> 
     let mut lines = vec![
         format!("/{path}: {}, {size}", printable(&info.kind)),
         format!("cid     {}", printable(&info.cid)),
-        format!("policy  {}", printable(&info.policy)),
     ];
+    if let Some(rule) = &info.ignored_by {
+        lines.push(format!(
+            "ignored by {}: only this disk has it, and it has no history",
+            printable_once(rule)
+        ));
+        return lines;
+    }
+    lines.push(format!("policy  {}", printable(&info.policy)));
 
     let command_for_path = |verb| Suggestion::cairn(verb).path(path_from_root).on(volume);
     let copies = match info.pin {

@@ -461,6 +461,14 @@ fn report_files(recovery: &Recovery, dir: &Path, is_verified: bool) {
         print_file_list(paths.iter().map(|path| printable(path)), *count, dir);
     }
 
+    if recovery.ignored.files > 0 {
+        print_stderr(format_args!(
+            "cairn: left out {} ({}), which only the lost disk had",
+            counted(recovery.ignored.files, "ignored file", "ignored files"),
+            ByteSize(recovery.ignored.bytes)
+        ));
+    }
+
     if recovery.unreadable.files > 0 {
         report_unreadable(recovery, dir);
     }

@@ -93,6 +93,22 @@ fn end_former_voting(
     Ok(())
 }
 
+/// Fails if the volume has ignore rules, whose files the other nodes could not read.
+pub(super) fn refuse_ignore_rules(volume: &Volume) -> Result<()> {
+    let ignored = &volume.namespace.ignored;
+    if ignored.rules().map_err(failed)?.is_empty()
+        && ignored.pending_walks().map_err(failed)?.is_empty()
+    {
+        return Ok(());
+    }
+    let problem = "a volume with ignore rules cannot join a cluster, because the other nodes could \
+                   not read the ignored files";
+    Err(usage(problem).with_hint(format!(
+        "{} lists the rules, and `cairn ignore rm` removes them",
+        Suggestion::cairn("ignore ls").on(&volume.dir)
+    )))
+}
+
 /// A node that is about to join.
 pub(crate) struct Joining<'j> {
     pub dir: &'j Path,
@@ -358,7 +374,7 @@ impl Joining<'_> {
             if self.start.intent == Intent::TakeOver { Intent::TakeOver } else { Intent::Own };
         let start = StartOptions { intent, ..self.start.clone() };
         let volume = Volume::start(self.dir, &VolumeMode::default(), &start)?;
-        let record = VolumeRecord::of(&volume);
+        let record = refuse_ignore_rules(&volume).and_then(|()| VolumeRecord::of(&volume));
         let as_base = false;
         let checkpoint_result = volume.checkpointer.checkpoint(as_base).map_err(failed);
         volume.close()?;

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::directory::Member;
 use super::elector::Elector;
-use super::join::ALONE_HINT;
+use super::join::{ALONE_HINT, refuse_ignore_rules};
 use super::mount_link::MountLink;
 use super::node::{ClusterOptions, Node};
 use super::peer::server::router;
@@ -189,6 +189,7 @@ impl ClusterService {
         active: &Arc<ActiveVfs>,
     ) -> Result<Self> {
         let volume = state.volume()?;
+        refuse_ignore_rules(&volume)?;
         let node = Arc::new(Node::new(options.clone(), &volume)?);
         let mount = options.forwards.then(|| MountLink::new(&node, active)).transpose()?;
         if let Some(mount) = &mount {

@@ -224,7 +224,8 @@ impl Catalog {
     pub fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool> {
         let Some(record) = self.content(root)? else { return Ok(false) };
         // An identity CID contains its data, and needs no block.
-        if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
+        let is_inline = root.hash().code() == cid::IDENTITY;
+        if record.good_copies().next().is_some() || record.ignored_refs > 0 || is_inline {
             return Ok(true);
         }
         // A cache holds new files without a replica record.
@@ -236,7 +237,7 @@ impl Catalog {
 fn remove_if_unreferenced(tx: &mut Tx<'_>, root: &Cid, now_s: i64, oldest_s: i64) -> Result<bool> {
     let key = keys::of_cid(keys::CONTENT, root);
     let Some(record) = tx.get::<ContentRecord>(&key)? else { return Ok(false) };
-    if record.refs > 0 {
+    if record.refs > 0 || record.ignored_refs > 0 {
         return Ok(false);
     }
 

@@ -8,7 +8,7 @@
 //!
 //! Only a pin can have a queue row. In names, a *copy* is a replica.
 
-use cairnfs_base::types::{Cid, Ino, Timestamp};
+use cairnfs_base::types::{BackendId, Cid, Ino, Timestamp};
 
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;
@@ -23,8 +23,8 @@ use crate::journal::chain_rows::chain_of;
 use crate::keys;
 use crate::namespace::quota::charge::charge_resize;
 use crate::records::{
-    ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, damaged, decode,
-    encode,
+    ContentRecord, CopyRecord, CopyState, InodeRecord, PinState, QueueRecord, VerifyMethod,
+    damaged, decode, encode,
 };
 
 /// New content to commit for a file.
@@ -137,10 +137,92 @@ pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, released_s: i64) -> R
     Ok(tx.db.is_settled(&before))
 }
 
+/// Releases the content of a file that is deleted or gets another one.
+pub(crate) fn release_content_of(tx: &mut Tx<'_>, inode: &InodeRecord) -> Result<()> {
+    if let Some(root) = inode.ignored_content() {
+        release_ignored_content(tx, &root)?;
+    } else if let Some(root) = inode.content {
+        release_content(tx, &root, inode.ctime.seconds)?;
+    }
+    Ok(())
+}
+
+/// Counts another ignored file with the content `root`. `new` describes it, in case it has no
+/// record. No replica is recorded, so that the trash never offers the content.
+pub(crate) fn take_ignored_content(tx: &mut Tx<'_>, root: &Cid, new: &ContentRecord) -> Result<()> {
+    let before: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
+    let mut after = before.clone().unwrap_or_else(|| ContentRecord {
+        refs: 0,
+        ignored_refs: 0,
+        copies: Vec::new(),
+        ..new.clone()
+    });
+    after.ignored_refs += 1;
+    put_content(tx, root, before.as_ref(), &after)
+}
+
+/// Undoes [`take_ignored_content`], and returns the new record.
+fn release_ignored_content(tx: &mut Tx<'_>, root: &Cid) -> Result<Option<ContentRecord>> {
+    let Some(before) = tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))? else {
+        return Ok(None);
+    };
+    let after =
+        ContentRecord { ignored_refs: before.ignored_refs.saturating_sub(1), ..before.clone() };
+    put_content(tx, root, Some(&before), &after)?;
+    Ok(Some(after))
+}
+
+/// Turns a file's reference to `root` into that of an ignored file.
+pub(crate) fn ignore_content(tx: &mut Tx<'_>, root: &Cid, released_s: i64) -> Result<()> {
+    let Some(record) = tx.get(&keys::of_cid(keys::CONTENT, root))? else { return Ok(()) };
+    take_ignored_content(tx, root, &record)?;
+    release_content(tx, root, released_s).map(drop)
+}
+
+/// Turns an ignored file's hold on `root` into a reference, and queues the content as if the file
+/// had been written at `now`, under `policies`.
+pub(crate) fn protect_content(
+    tx: &mut Tx<'_>,
+    root: &Cid,
+    policies: &[u32],
+    now: Timestamp,
+) -> Result<()> {
+    let Some(stored) = release_ignored_content(tx, root)? else { return Ok(()) };
+    let written = Timestamp { seconds: stored.created_s, nanoseconds: 0 };
+    let local = CopyRecord {
+        backend: BackendId::local(),
+        state: CopyState::Verified,
+        at: written,
+        method: VerifyMethod::Written,
+    };
+    let is_cache = tx.db.engine().get(keys::CACHE)?.is_some();
+
+    // The queue evaluates the policies, and corrects the limits and the state.
+    let record = ContentRecord {
+        copies: if is_cache { Vec::new() } else { vec![local] },
+        policies: policies.to_vec(),
+        pin: PinState::BelowMin,
+        created_s: now.seconds,
+        ..stored
+    };
+    let commit = ContentCommit {
+        ino: Ino::ROOT,
+        version: 0,
+        root: Some(*root),
+        size: record.size,
+        record,
+        shared: false,
+        enqueue: true,
+        mtime: now,
+    };
+    tx.delta.has_requeued = true;
+    take_content(tx, root, &commit, Reference::New)
+}
+
 /// Returns the root that recovery can fall back on if the file's newest content is lost: the
 /// current root if it is settled, otherwise the previously recorded fallback.
 pub(crate) fn settled_content(tx: &Tx<'_>, inode: &InodeRecord) -> Result<Option<Cid>> {
-    let Some(root) = inode.content else { return Ok(inode.former) };
+    let Some(root) = inode.protected_content() else { return Ok(inode.former) };
     let record: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, &root))?;
     let settled = record.is_some_and(|record| tx.db.is_settled(&record));
     Ok(if settled { Some(root) } else { inode.former })
@@ -167,7 +249,10 @@ pub(crate) fn share_content(
         record.clone()
     } else {
         let missing = || damaged(&key, "a file refers to this content, but its record is missing");
-        decode(&key, &snapshot.get(&key)?.ok_or_else(missing)?)?
+        ContentRecord {
+            ignored_refs: 0,
+            ..decode(&key, &snapshot.get(&key)?.ok_or_else(missing)?)?
+        }
     };
 
     let refs = before.as_ref().map_or(0, |record| record.refs) + 1;
@@ -279,7 +364,7 @@ fn merge_records(
 ) -> ContentRecord {
     let mut merged = match stored {
         Some(record) => record.clone(),
-        None => ContentRecord { refs: 0, ..committed.clone() },
+        None => ContentRecord { refs: 0, ignored_refs: 0, ..committed.clone() },
     };
     merge_copies(&mut merged.copies, &committed.copies);
 
@@ -318,7 +403,8 @@ pub(crate) fn put_unreferenced(tx: &mut Tx<'_>, commit: &ContentCommit) -> Resul
     }
     let mut copies = before.as_ref().map(|record| record.copies.clone()).unwrap_or_default();
     merge_copies(&mut copies, &commit.record.copies);
-    let mut after = ContentRecord { refs: 0, copies, ..commit.record.clone() };
+    let ignored_refs = before.as_ref().map_or(0, |record| record.ignored_refs);
+    let mut after = ContentRecord { refs: 0, ignored_refs, copies, ..commit.record.clone() };
     after.forget_loss();
     put_content(tx, root, before.as_ref(), &after)
 }
@@ -336,6 +422,7 @@ pub(crate) fn update_content(
     let mut new_row = row.cloned();
     change(root, &mut after, &mut new_row);
     after.refs = before.refs;
+    after.ignored_refs = before.ignored_refs;
     if !after.is_lost() {
         after.forget_loss();
     }
@@ -362,7 +449,16 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
     };
 
     let is_new_content = before.content != commit.root;
-    if let Some(root) = &commit.root {
+    if before.is_ignored {
+        // The local store may lack the blocks of a shared content.
+        if commit.shared {
+            return Ok(false);
+        }
+        if let Some(root) = &commit.root {
+            take_ignored_content(tx, root, &commit.record)?;
+        }
+        release_content_of(tx, &before)?;
+    } else if let Some(root) = &commit.root {
         if is_new_content && commit.shared {
             let shared: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
             if shared.is_none_or(|record| record.refs == 0) {
@@ -382,7 +478,7 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
     }
 
     let mut inode = commit.applied_to(&before);
-    if is_new_content && let Some(old_root) = &before.content {
+    if is_new_content && let Some(old_root) = &before.protected_content() {
         let is_settled = release_content(tx, old_root, inode.ctime.seconds)?;
         if is_settled {
             // The replaced content becomes the file's fallback.

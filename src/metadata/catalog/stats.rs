@@ -14,23 +14,32 @@ use std::collections::BTreeMap;
 use cairnfs_base::types::{BackendId, FileKind, Timestamp};
 
 use super::coverage::{Coverage, TrustedSince};
-use crate::records::{ContentRecord, CopyState, InodeRecord, QueueRecord, Stored};
+use crate::records::{ContentRecord, CopyState, Extension, InodeRecord, QueueRecord, Stored};
 
 impl Stored for Stats {
     const VERSION: u8 = 3;
     /// The encoded defaults of the fields that older rows lack: first `corrupt` and `lost`, then
     /// `trusted` and `newest`. The upgrades to metadata formats 5 and 7 count their real values.
     const ADDED: &'static [&'static [u8]] = &[&[0, 0], &[0, 0]];
+
+    fn extension(&self) -> Extension {
+        [self.ignored_files, self.ignored_bytes]
+    }
+
+    fn set_extension(&mut self, [files, bytes]: Extension) {
+        self.ignored_files = files;
+        self.ignored_bytes = bytes;
+    }
 }
 
 /// Counters of the whole volume; exact after every commit.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Stats {
-    /// Number of regular files.
+    /// Number of regular files that are not ignored.
     pub files: u64,
     /// Number of directories.
     pub directories: u64,
-    /// Sum of file sizes.
+    /// Sum of the sizes of those files.
     pub bytes: u64,
     /// Number of content records with `refs > 0`, without lost ones that only snapshots have.
     pub pins: u64,
@@ -54,6 +63,12 @@ pub struct Stats {
     /// Latest replica check time per backend, including replicas that no longer exist. A new
     /// `trusted_since` must be later than this, regardless of the clock.
     pub newest: BTreeMap<BackendId, Timestamp>,
+    /// Number of ignored regular files.
+    #[serde(skip)]
+    pub ignored_files: u64,
+    /// Sum of their sizes.
+    #[serde(skip)]
+    pub ignored_bytes: u64,
 }
 
 /// The change to the number of replicas on one backend, and to their total size.
@@ -93,6 +108,8 @@ pub struct StatsDelta {
     files: i64,
     directories: i64,
     bytes: i64,
+    ignored_files: i64,
+    ignored_bytes: i64,
     pins: i64,
     pins_by_state: [i64; 4],
     unverified: i64,
@@ -123,7 +140,9 @@ pub struct StatsDelta {
 impl StatsDelta {
     /// Returns whether the commit can skip storing the counters.
     pub fn is_empty(&self) -> bool {
-        !self.touched && self.files == 0 && self.directories == 0 && self.bytes == 0
+        let counts =
+            [self.files, self.directories, self.bytes, self.ignored_files, self.ignored_bytes];
+        !self.touched && counts.iter().all(|count| *count == 0)
     }
 
     /// Counts a change to an inode record.
@@ -132,6 +151,10 @@ impl StatsDelta {
             let Some(record) = record else { continue };
             let sign = direction.sign();
             match record.kind {
+                FileKind::File if record.is_ignored => {
+                    self.ignored_files += sign;
+                    self.ignored_bytes += sign * record.size.cast_signed();
+                }
                 FileKind::File => {
                     self.files += sign;
                     self.bytes += sign * record.size.cast_signed();
@@ -151,8 +174,8 @@ impl StatsDelta {
     ) {
         if let Some(before) = before
             && let Some(after) = after
-            && before.refs > 0
-            && after.refs == 0
+            && before.refs + before.ignored_refs > 0
+            && after.refs + after.ignored_refs == 0
         {
             self.released += before.tsize;
         }
@@ -228,7 +251,8 @@ impl Stats {
         const BLOCK_BYTES: u64 = 256 << 10;
 
         let fullest_bytes = self.backends.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        self.pins.saturating_mul(2).saturating_add(self.bytes.max(fullest_bytes) / BLOCK_BYTES)
+        let bytes = self.bytes.max(fullest_bytes).saturating_add(self.ignored_bytes);
+        (self.pins + self.ignored_files).saturating_mul(2).saturating_add(bytes / BLOCK_BYTES)
     }
 
     /// Returns whether the counters are equal. Ignores `newest`, which may reflect deleted
@@ -260,6 +284,8 @@ impl Stats {
         add(&mut sum.files, delta.files);
         add(&mut sum.directories, delta.directories);
         add(&mut sum.bytes, delta.bytes);
+        add(&mut sum.ignored_files, delta.ignored_files);
+        add(&mut sum.ignored_bytes, delta.ignored_bytes);
         add(&mut sum.pins, delta.pins);
         for (value, change) in sum.pins_by_state.iter_mut().zip(delta.pins_by_state) {
             add(value, change);

@@ -25,7 +25,7 @@ use crate::database::{Attempt, Database, OpenTransaction, SideEffects, Tx};
 use crate::engine::row_buffer::scan_in_batches;
 use crate::engine::scan::Scan;
 use crate::error::{MetadataError, Result};
-use crate::format::FORMAT_WITH_RESTORE_POINTS;
+use crate::format::raise_loaded_format;
 use crate::journal::chain::Chain;
 use crate::keys;
 use crate::namespace::quota::manage::QuotaManager;
@@ -101,7 +101,7 @@ pub struct PreparedUpdate<'n> {
     updater: &'n TreeUpdater,
     transaction: OpenTransaction<'n>,
     effects: SideEffects,
-    /// Whether a row was written that may belong to a restore point.
+    /// Whether a row was written that may belong to a restore point, or be the ignore rules.
     changes_restore_points: bool,
 }
 
@@ -111,7 +111,11 @@ impl PreparedUpdate<'_> {
     pub fn commit(self) -> Result<()> {
         let Self { updater, transaction, effects, changes_restore_points } = self;
         updater.db.commit(&mut updater.db.lock(), transaction, &effects)?.require()?;
-        if changes_restore_points { updater.points.load() } else { Ok(()) }
+        if changes_restore_points {
+            updater.db.load_ignore_rules()?;
+            updater.points.load()?;
+        }
+        Ok(())
     }
 }
 
@@ -440,6 +444,8 @@ impl TreeUpdater {
     /// Rebuilds what updates do not maintain, so that this machine can write. New inode numbers
     /// start `ino_gap` above the highest known one, because the previous writer may have used more.
     pub fn make_writable(&self, ino_gap: u64) -> Result<()> {
+        self.db.hide_ignored(false);
+        self.db.load_ignore_rules()?;
         if self.notes.read::<bool>(&Note::StaleLinks)?.is_some() {
             self.delete_parent_rows()?;
             self.loader.count_links()?;
@@ -452,9 +458,7 @@ impl TreeUpdater {
             let after_points = points.newest().map_or(0, |point| point.first_new_ino);
             let next = stored.max(after_points).saturating_add(ino_gap);
             tx.inner.put(keys::NEXT_INO, &encode(&next));
-            if points.last_number > 0 {
-                tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
-            }
+            raise_loaded_format(tx)?;
 
             for key in [keys::POLICIES, keys::UNCHANGED_SINCE, &Note::StaleLinks.key()] {
                 tx.inner.delete(key);

@@ -27,7 +27,7 @@ fn golden(version: u64) -> PathBuf {
 }
 
 /// Resets the columns that `version` lacks. Version 2 added `holes`, 3 the content times, 4 the
-/// events' `severity`, `backend` and `count`, and 5 `former`.
+/// events' `severity`, `backend` and `count`, 5 `former`, and 6 `ignored` and `ignored_refs`.
 fn as_of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
     for row in &mut rows {
         match row {
@@ -38,6 +38,7 @@ fn as_of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
                 if version < 5 {
                     inode.former = None;
                 }
+                inode.is_ignored &= version >= 6;
             }
             Change::Content(_, Some(record)) => {
                 if version < 2 {
@@ -46,6 +47,9 @@ fn as_of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
                 if version < 3 {
                     record.created_s = 0;
                     record.accessed_s = 0;
+                }
+                if version < 6 {
+                    record.ignored_refs = 0;
                 }
             }
             Change::Event(_, event) if version < 4 => {
@@ -91,6 +95,7 @@ fn inode(ino: u64, kind: FileKind) -> Change {
         version: ino,
         holes: if content.is_some() { 3 << 40 } else { 0 },
         former: (ino == RICH_FILE).then(|| cid::of_raw(b"former")),
+        is_ignored: ino == EMPTY_FILE,
     };
     Change::Inode(Ino(ino), Some(record))
 }
@@ -124,6 +129,7 @@ fn content(seed: u64, pin: PinState, copies: Vec<CopyRecord>) -> Change {
         policies: Vec::new(),
         created_s: 1_700_000_000,
         accessed_s: -1,
+        ignored_refs: seed % 4,
     };
     Change::Content(cid::of_raw(&seed.to_le_bytes()), Some(record))
 }
@@ -290,13 +296,18 @@ fn reads_golden_checkpoint_with_event_severities() {
 
 #[test]
 fn reads_golden_checkpoint_with_former_contents() {
-    let dir = golden(5);
+    assert_golden_reads_back(5);
+}
+
+#[test]
+fn reads_golden_checkpoint_with_ignored_files() {
+    let dir = golden(6);
     // Golden files are generated once for a new format and never overwritten.
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !dir.exists() {
         fs::create_dir_all(&dir).unwrap();
         write(&dir);
     }
-    assert_golden_reads_back(5);
+    assert_golden_reads_back(6);
 }
 
 fn assert_golden_reads_back(version: u64) {
@@ -459,12 +470,12 @@ fn reads_golden_manifest_with_policies() {
 #[test]
 fn newer_manifest_is_not_reported_as_corrupt() {
     let text = fs::read_to_string(golden(1).join("manifest-000000000044.json")).unwrap();
-    let newer = text.replacen("\"format\": 1", "\"format\": 5, \"unknown\": 3", 1);
+    let newer = text.replacen("\"format\": 1", "\"format\": 6, \"unknown\": 3", 1);
     assert_ne!(newer, text);
 
     let error = Manifest::decode(newer.as_bytes()).unwrap_err();
     assert!(
-        matches!(error, super::super::MetadataError::TooNew { found: 5, supported: 4 }),
+        matches!(error, super::super::MetadataError::TooNew { found: 6, supported: 5 }),
         "{error}"
     );
 

@@ -18,7 +18,9 @@ const FORMAT_WITH_POLICIES: u32 = 2;
 /// the snapshots, which are in a reserved range.
 const FORMAT_WITH_SNAPSHOTS: u32 = 3;
 /// Marks a tree with restore points, which an older release would not maintain.
-const NEWEST_FORMAT: u32 = 4;
+const FORMAT_WITH_RESTORE_POINTS: u32 = 4;
+/// Marks a tree with ignore rules. An older release would report its ignored files as lost.
+const NEWEST_FORMAT: u32 = 5;
 
 /// A file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +53,8 @@ pub struct BaseEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Format version: 1, 2 with `policies`, 3 with snapshots, or 4 with restore points.
+    /// Format version: 1, 2 with `policies`, 3 with snapshots, 4 with restore points, or 5 with
+    /// ignore rules.
     pub format: u32,
     /// The volume that this checkpoint belongs to.
     pub volume: VolumeId,
@@ -85,10 +88,11 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    pub const FORMAT_WITH_RESTORE_POINTS: u32 = NEWEST_FORMAT;
+    pub const FORMAT_WITH_RESTORE_POINTS: u32 = FORMAT_WITH_RESTORE_POINTS;
+    pub const FORMAT_WITH_IGNORE_RULES: u32 = NEWEST_FORMAT;
 
     /// Returns the lowest format for a volume with these named `policies`, and with or without
-    /// `snapshots`. Restore points are not considered; they need the newest format.
+    /// `snapshots`. Restore points and ignore rules are not considered.
     #[must_use]
     pub fn format_for(policies: &BTreeMap<String, String>, snapshots: bool) -> u32 {
         if snapshots {

@@ -17,7 +17,7 @@ use crate::database::{Database, Tx};
 use crate::engine::row_buffer::scan_in_batches;
 use crate::engine::scan::Scan;
 use crate::error::Result;
-use crate::format::FORMAT_WITH_RESTORE_POINTS;
+use crate::format::raise_loaded_format;
 use crate::journal::chains::Chains;
 use crate::keys;
 use crate::namespace::quota::manage::QuotaManager;
@@ -68,6 +68,7 @@ impl Loader {
         }))?;
 
         self.points.load()?;
+        self.db.load_ignore_rules()?;
         self.chains.open_journal()?;
         self.skip_used_inode_numbers(highest_ino)?;
 
@@ -79,7 +80,7 @@ impl Loader {
     }
 
     /// Makes new inode numbers start well above all that the volume may have used. Also raises the
-    /// metadata format if the volume has ever had a restore point.
+    /// metadata format to what the rows need.
     fn skip_used_inode_numbers(&self, highest_loaded: u64) -> Result<()> {
         // A restore point may have versions of inodes that no longer have a row.
         let points = self.db.restore_points();
@@ -88,9 +89,7 @@ impl Loader {
         let next_ino = highest_ino.saturating_add(RECOVERY_INO_GAP);
 
         self.db.run(|tx| {
-            if points.last_number > 0 {
-                tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
-            }
+            raise_loaded_format(tx)?;
             tx.inner.put(keys::NEXT_INO, &encode(&next_ino));
             Ok(())
         })?;

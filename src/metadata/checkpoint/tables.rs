@@ -139,6 +139,7 @@ const INODES: &[Column] = &[
     column("holes", U64),
     // The CID of an earlier content, which a recovery uses if `content` is lost.
     column("former", Text),
+    column("ignored", Bool),
 ];
 const DENTRIES: &[Column] = &[
     column("parent", U64),
@@ -164,6 +165,7 @@ const CONTENTS: &[Column] = &[
     column("holes", U64),
     column("created_s", I64),
     column("accessed_s", I64),
+    column("ignored_refs", U64),
 ];
 const COPIES: &[Column] = &[
     column("cid", Text),
@@ -214,8 +216,8 @@ impl Table {
         matches!(
             (self, column),
             (Self::Inodes | Self::Contents, "holes")
-                | (Self::Inodes, "former")
-                | (Self::Contents, "created_s" | "accessed_s")
+                | (Self::Inodes, "former" | "ignored")
+                | (Self::Contents, "created_s" | "accessed_s" | "ignored_refs")
                 | (Self::Events, "severity" | "backend" | "count")
         )
     }
@@ -334,6 +336,7 @@ fn encode_inode(ino: Ino, inode: &InodeRecord, visit: &mut RowVisitor<'_>) {
         U64(inode.version),
         U64(inode.holes),
         root(inode.former),
+        Cell::Bool(inode.is_ignored),
     ];
     visit(Table::Inodes, Operation::Put, &row);
 }
@@ -355,6 +358,7 @@ fn encode_content(root: &str, record: &ContentRecord, visit: &mut RowVisitor<'_>
         U64(record.holes),
         I64(record.created_s),
         I64(record.accessed_s),
+        U64(record.ignored_refs),
     ];
     visit(Table::Contents, Operation::Put, &row);
 }
@@ -534,6 +538,7 @@ fn decode_inode(cells: &mut Cells<'_>) -> Result<InodeRecord> {
         version: cells.u64()?,
         holes: cells.u64_or_0()?,
         former: cells.optional_cid()?,
+        is_ignored: matches!(cells.row.next(), Some(Cell::Bool(true))),
     })
 }
 
@@ -581,6 +586,7 @@ fn decode_content(cells: &mut Cells<'_>) -> Result<ContentRecord> {
         policies: Vec::new(),
         created_s: cells.i64_or_0()?,
         accessed_s: cells.i64_or_0()?,
+        ignored_refs: cells.u64_or_0()?,
     })
 }
 

@@ -45,6 +45,7 @@ fn inode() -> impl Strategy<Value = InodeRecord> {
                 version: n / 3,
                 holes: size / 2,
                 former: content.map(|bytes| cid::of_raw(&bytes[1..])),
+                is_ignored: false,
             }
         })
 }
@@ -72,6 +73,7 @@ fn content(n: u8) -> ContentRecord {
         policies: Vec::new(),
         created_s: i64::from(n),
         accessed_s: -i64::from(n),
+        ignored_refs: 0,
     }
 }
 

@@ -22,6 +22,7 @@ use crate::database::Database;
 use crate::engine::scan::{Scan, continue_if};
 use crate::engine::traits::Reader;
 use crate::error::{MetadataError, Result};
+use crate::ignored::filter::is_ignored_in;
 use crate::keys;
 use crate::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode};
 use crate::restore_points::browse::Views;
@@ -67,6 +68,27 @@ pub(super) fn page(
     Ok(page)
 }
 
+/// Like [`page`], but skips the ignored entries.
+fn page_without_ignored(
+    reader: &dyn Reader,
+    ino: Ino,
+    mut after: u64,
+    limit: usize,
+) -> Result<DirectoryPage> {
+    let mut shown = DirectoryPage::default();
+    while !shown.last && shown.entries.len() < limit {
+        let next = page(reader, ino, after, limit - shown.entries.len())?;
+        shown.last = next.last;
+        for (name, dentry) in next.entries {
+            after = dentry.cookie;
+            if !is_ignored_in(reader, dentry.ino)? {
+                shown.entries.push((name, dentry));
+            }
+        }
+    }
+    Ok(shown)
+}
+
 /// Scans the directory `parent` for a name of `child`. Each other entry costs one unit of `budget`,
 /// and the scan stops once that is spent.
 fn find_name(
@@ -107,7 +129,11 @@ impl Tree {
         if ino.is_in_restore_points() {
             return self.views.read_browsed_directory(ino, after, limit);
         }
-        page(self.db.snapshot()?.as_ref(), ino, after, limit)
+        let rows = self.db.snapshot()?;
+        if self.db.hides_ignored() {
+            return page_without_ignored(rows.as_ref(), ino, after, limit);
+        }
+        page(rows.as_ref(), ino, after, limit)
     }
 
     /// Returns each directory that links to the inode, without duplicates.
@@ -172,7 +198,7 @@ impl Tree {
         Ok(Some(if path.is_empty() { b"/".to_vec() } else { path }))
     }
 
-    /// Visits every file with content at or below `top`, passing its inode number and the root CID
+    /// Visits every protected file with content at or below `top`, passing its inode number and the root CID
     /// of its content. Returns false if `visit` stopped the walk.
     ///
     /// Holds only the pending directories and one page of entries in memory.
@@ -183,7 +209,7 @@ impl Tree {
     ) -> Result<bool> {
         match self.inode_if_exists(top)? {
             Some(record) if record.kind == FileKind::Directory => {}
-            Some(InodeRecord { content: Some(root), .. }) => {
+            Some(InodeRecord { content: Some(root), is_ignored: false, .. }) => {
                 return Ok(visit(top, &root).is_continue());
             }
             _ => return Ok(true),
@@ -193,7 +219,7 @@ impl Tree {
             if dentry.kind == FileKind::Directory {
                 return Ok(ControlFlow::Continue(()));
             }
-            match self.inode_if_exists(dentry.ino)?.and_then(|inode| inode.content) {
+            match self.inode_if_exists(dentry.ino)?.and_then(|inode| inode.protected_content()) {
                 Some(root) => Ok(visit(dentry.ino, &root)),
                 None => Ok(ControlFlow::Continue(())),
             }
@@ -248,7 +274,11 @@ impl Tree {
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord> {
         let key = dentry_key(parent, name);
         if let Some(value) = self.views.tree_row(&key)? {
-            return decode(&key, &value);
+            let dentry: DentryRecord = decode(&key, &value)?;
+            if self.db.hides_ignored() && self.inode(dentry.ino)?.is_ignored {
+                return Err(MetadataError::NotFound);
+            }
+            return Ok(dentry);
         }
 
         let ino = self.hidden_folder(parent, name)?.ok_or(MetadataError::NotFound)?;

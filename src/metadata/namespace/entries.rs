@@ -16,6 +16,7 @@ use cairnfs_base::types::{FileKind, Ino, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::checks::Checks;
+use super::entry_name::EntryName;
 use super::flags::flags_of;
 use super::inodes::reap;
 use super::limits::{FIRST_COOKIE, MAX_LINKS};
@@ -24,6 +25,7 @@ use super::quota::ledger::QuotaChain;
 use super::quota::records::orphan_row;
 use crate::database::{Database, Tx};
 use crate::error::{MetadataError, Result};
+use crate::ignored::classify::{classify_name, classify_remaining_names, is_ignored_name};
 use crate::keys;
 use crate::records::{DentryRecord, InodeRecord, OrderRecord, encode};
 
@@ -102,6 +104,7 @@ pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
         version: 0,
         holes: 0,
         former: None,
+        is_ignored: false,
     }
 }
 
@@ -131,7 +134,7 @@ pub(super) fn inherit(
     Ok(inode)
 }
 
-pub(super) fn dentry_key(parent: Ino, name: &Name) -> Vec<u8> {
+pub(crate) fn dentry_key(parent: Ino, name: &Name) -> Vec<u8> {
     keys::under(keys::DENTRY, parent, name.as_bytes())
 }
 
@@ -175,7 +178,7 @@ pub(super) fn add_entry_at(
 }
 
 /// Removes an entry from a directory and updates `directory`. The caller must store that record.
-pub(super) fn remove_entry(
+pub(crate) fn remove_entry(
     tx: &mut Tx<'_>,
     parent: Ino,
     directory: &mut InodeRecord,
@@ -208,7 +211,7 @@ pub(super) fn count_link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, change: i32) ->
 }
 
 /// Removes one link from `ino`. Removing the last link makes it an orphan.
-pub(super) fn unlink_inode(
+pub(crate) fn unlink_inode(
     tx: &mut Tx<'_>,
     ino: Ino,
     parent: Ino,
@@ -275,21 +278,29 @@ impl Entries {
 
     /// Like [`Self::create`], with a number from [`Database::next_ino`].
     pub fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
-        self.db.run_with(self.checks, |tx| {
+        let is_directory = node.kind == FileKind::Directory;
+        let rules = self.db.ignore_rules().read();
+        let created = self.db.run_with(self.checks, |tx| {
             let mut directory = directory_without(tx, parent, name)?;
-            let is_directory = node.kind == FileKind::Directory;
             if is_directory && directory.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(parent));
             }
 
-            let inode = inherit(tx, parent, &directory, ino, node)?;
+            let mut inode = inherit(tx, parent, &directory, ino, node)?;
+            inode.is_ignored =
+                is_ignored_name(tx, &rules, &directory, EntryName { parent, name }, node.kind)?;
             add_entry(tx, parent, &mut directory, name, ino, node.kind, node.now);
             charge_new(tx, parent, &inode)?;
             tx.put_inode(parent, &directory);
             tx.put_inode(ino, &inode);
             tx.delta.inode(None, Some(&inode));
             Ok(Created { ino, inode, directory: Some(directory) })
-        })
+        })?;
+
+        if is_directory && !created.inode.is_ignored {
+            rules.note_directory(ino, parent, name);
+        }
+        Ok(created)
     }
 
     /// Creates an unnamed inode (`O_TMPFILE`). Until it is linked, it is an orphan and is not
@@ -308,6 +319,19 @@ impl Entries {
 
     /// Creates a hard link to an inode, and returns the inode's updated record.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name, now: Timestamp) -> Result<InodeRecord> {
+        self.link_under(ino, EntryName { parent, name }, now, &[])
+    }
+
+    /// Like [`Self::link`]. If the name protects an ignored file, its content gets `policies`.
+    pub fn link_under(
+        &self,
+        ino: Ino,
+        entry: EntryName<'_>,
+        now: Timestamp,
+        policies: &[u32],
+    ) -> Result<InodeRecord> {
+        let EntryName { parent, name } = entry;
+        let rules = self.db.ignore_rules().read();
         self.db.run_with(self.checks, |tx| {
             let mut inode = tx.inode(ino)?;
             if inode.kind == FileKind::Directory {
@@ -346,7 +370,12 @@ impl Entries {
             add_entry(tx, parent, &mut directory, name, ino, inode.kind, now);
             tx.put_inode(parent, &directory);
             tx.put_inode(ino, &inode);
-            Ok(inode)
+
+            // A further name cannot end the protection of a file.
+            if inode.is_ignored || inode.nlink == 1 {
+                classify_name(tx, &rules, entry, ino, policies)?;
+            }
+            tx.inode(ino)
         })
     }
 
@@ -371,6 +400,7 @@ impl Entries {
         now: Timestamp,
         is_unused: &mut dyn FnMut(Ino) -> bool,
     ) -> Result<(Removed, bool)> {
+        let rules = self.db.ignore_rules().read();
         self.db.run_with(self.checks, |tx| {
             let mut directory = tx.directory(parent)?;
             let dentry: DentryRecord =
@@ -383,6 +413,17 @@ impl Entries {
             remove_entry(tx, parent, &mut directory, name, &dentry, now);
             tx.put_inode(parent, &directory);
             let removed = unlink_inode(tx, dentry.ino, parent, now)?;
+            if removed.inode.nlink > 0
+                && !is_ignored_name(
+                    tx,
+                    &rules,
+                    &directory,
+                    EntryName { parent, name },
+                    dentry.kind,
+                )?
+            {
+                classify_remaining_names(tx, &rules, removed.ino, &removed.inode)?;
+            }
             // With quotas, unlinking and reaping must be charged in separate transactions.
             let reaped = removed.inode.nlink == 0 && !tx.db.has_quotas() && is_unused(removed.ino);
             if reaped {
@@ -422,6 +463,7 @@ impl Entries {
             let directory = tx.directory(parent)?;
             let mut inode = inherit(tx, parent, &directory, ino, node)?;
             inode.nlink = 0;
+            inode.is_ignored = directory.is_ignored;
             charge_new(tx, parent, &inode)?;
             let chain =
                 if self.db.has_quotas() { quotas_in(tx, parent)? } else { QuotaChain::default() };

@@ -9,7 +9,7 @@ use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{FileKind, Ino, Timestamp};
 
 use super::quota::charge::charge_reap;
-use crate::catalog::references::release_content;
+use crate::catalog::references::release_content_of;
 use crate::catalog::staged::remove_staged;
 use crate::database::{Database, Tx};
 use crate::error::{MetadataError, Result};
@@ -109,7 +109,7 @@ impl InodeEditor {
 }
 
 /// Removes the rows of an orphan.
-pub(super) fn reap(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<()> {
+pub(crate) fn reap(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<()> {
     debug_assert_eq!(inode.nlink, 0, "an inode that has a name is being reaped");
     if inode.has_xattrs {
         for (key, _) in tx.below(&keys::number(keys::XATTR, ino.0))? {
@@ -117,10 +117,10 @@ pub(super) fn reap(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<()>
         }
     }
 
-    if let Some(root) = &inode.content {
-        release_content(tx, root, inode.ctime.seconds)?;
+    release_content_of(tx, inode)?;
+    if inode.is_ignored {
+        tx.journal.unchanged.insert(ino.0);
     }
-
     if inode.kind == FileKind::File {
         remove_staged(tx, ino)?;
     }

@@ -8,7 +8,7 @@ pub(crate) const FIRST_COOKIE: u64 = 16;
 
 /// Maximum directory depth, beyond which the parents are assumed to form a cycle. A 4096-byte path
 /// is much shallower, but renames can build deeper trees.
-pub(super) const MAX_DEPTH: usize = 1 << 20;
+pub(crate) const MAX_DEPTH: usize = 1 << 20;
 
 /// Name of the unlisted snapshots directory in the root.
 pub const SNAPSHOTS_FOLDER: &[u8] = b".snapshots";

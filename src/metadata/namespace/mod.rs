@@ -7,6 +7,7 @@ pub(super) mod checks;
 mod cut;
 pub(super) mod directory;
 pub(super) mod entries;
+pub(crate) mod entry_name;
 pub(super) mod flags;
 pub(super) mod fsck;
 pub(super) mod inodes;

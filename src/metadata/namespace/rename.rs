@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use cairnfs_base::types::macros::component;
-use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp};
+use cairnfs_base::types::{Cid, FileKind, Ino, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::checks::Checks;
@@ -16,6 +16,7 @@ use super::entries::{
     NewNode, Removed, SETGID, add_entry, add_entry_at, count_link, dentry_key, new_inode,
     remove_entry, unlink_inode,
 };
+use super::entry_name::EntryName;
 use super::flags::flags_of;
 use super::limits::{MAX_DEPTH, MAX_LINKS};
 use super::quota::charge::{Limits, charge_move, charge_new, quotas_in};
@@ -26,6 +27,8 @@ use crate::catalog::policies::request_walk;
 use crate::catalog::references::settled_content;
 use crate::database::{Database, Tx};
 use crate::error::{MetadataError, Result};
+use crate::ignored::classify::{classify_move, classify_name, classify_remaining_names};
+use crate::ignored::rules::RuleSet;
 use crate::journal::chain_rows::inherit_chain;
 use crate::keys;
 use crate::records::{DentryRecord, InodeRecord, damaged};
@@ -56,12 +59,17 @@ impl RenameMode {
 }
 
 /// What a rename does about replication policies.
+#[derive(Default)]
 pub struct PolicyEffects {
     /// Requests a policy walk: a later pass that applies the policy of the new location to the
     /// moved inodes.
     pub walk: bool,
     /// Changes the rule of the source. Apart from this, a file inherits from one that it replaces.
     pub transfer: Option<RuleTransfer>,
+    /// The policy numbers that the source gets if the rename ends its being ignored.
+    pub policies: Vec<u32>,
+    /// The same for the target of an exchange.
+    pub exchanged_policies: Vec<u32>,
 }
 
 component! {
@@ -82,6 +90,37 @@ impl Renamer {
     /// Moves the entry `from` to `to`, and returns the inode that was replaced, if any.
     pub fn rename(
         &self,
+        from: EntryName<'_>,
+        to: EntryName<'_>,
+        mode: RenameMode,
+        now: Timestamp,
+        effects: &PolicyEffects,
+    ) -> Result<Option<Removed>> {
+        let rules = self.db.ignore_rules().read();
+        if !rules.is_in_use() || !(self.is_directory(from)? || self.is_directory(to)?) {
+            return self.rename_under(&rules, from, to, mode, now, effects);
+        }
+
+        // The verdicts of the rules depend on where the directories are.
+        drop(rules);
+        let rules = self.db.ignore_rules().write();
+        let removed = self.rename_under(&rules, from, to, mode, now, effects)?;
+        for EntryName { parent, name } in [from, to] {
+            if let Some(entry) = self.db.row::<DentryRecord>(&dentry_key(parent, name))? {
+                rules.note_directory(entry.ino, parent, name);
+            }
+        }
+        Ok(removed)
+    }
+
+    fn is_directory(&self, entry: EntryName<'_>) -> Result<bool> {
+        let entry: Option<DentryRecord> = self.db.row(&dentry_key(entry.parent, entry.name))?;
+        Ok(entry.is_some_and(|entry| entry.kind == FileKind::Directory))
+    }
+
+    fn rename_under(
+        &self,
+        rules: &RuleSet,
         from: EntryName<'_>,
         to: EntryName<'_>,
         mode: RenameMode,
@@ -128,6 +167,18 @@ impl Renamer {
                 RuleTransfer::Inherit(replaced).apply(tx, moved)?;
             }
 
+            classify_move(tx, rules, from.parent, to, moved, &effects.policies)?;
+            if let Some(exchanged) = rename.exchanged() {
+                let policies = &effects.exchanged_policies;
+                classify_move(tx, rules, to.parent, from, exchanged.ino, policies)?;
+            }
+            if let Some(whiteout) = &whiteout {
+                classify_name(tx, rules, from, whiteout.ino, &[])?;
+            }
+            if let Some(removed) = &removed {
+                classify_remaining_names(tx, rules, removed.ino, &removed.inode)?;
+            }
+
             if effects.walk {
                 request_walk(tx, moved);
                 if let Some(exchanged) = rename.exchanged() {
@@ -161,13 +212,6 @@ impl Renamer {
         let kept: Option<Vec<Ino>> = decode_note(&key, self.db.row(&key)?)?;
         Ok(kept.is_some_and(|kept| kept.contains(&ino)))
     }
-}
-
-/// A name in a directory.
-#[derive(Clone, Copy)]
-pub struct EntryName<'n> {
-    pub parent: Ino,
-    pub name: &'n Name,
 }
 
 /// The device node that [`RenameMode::Whiteout`] leaves at the old name.

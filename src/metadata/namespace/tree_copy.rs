@@ -16,12 +16,12 @@ use super::limits::FIRST_COOKIE;
 use super::origin::ATTRIBUTE as ORIGIN;
 use super::quota::charge::charge_new;
 use super::view::TreeView;
-use crate::catalog::references::share_content;
+use crate::catalog::references::{share_content, take_ignored_content};
 use crate::database::{Database, Tx};
 use crate::engine::traits::Reader;
 use crate::error::Result;
 use crate::keys;
-use crate::records::{DentryRecord, InodeRecord, OrderRecord, encode};
+use crate::records::{DentryRecord, InodeRecord, OrderRecord, damaged, decode, encode};
 use crate::restore_points::deltas::DeltaRows;
 use crate::restore_points::sources::{Availability, Sources};
 
@@ -51,6 +51,8 @@ pub struct Restoration {
     pub sources: Option<Arc<dyn Sources>>,
     /// The replication policy that the top of the next copy gets in place of its own.
     pub top_rule: Option<String>,
+    /// Whether ignored inodes are copied, and stay ignored. Their data must be in the local store.
+    pub copies_ignored: bool,
     /// The number of files that were left out.
     pub lost_files: u64,
     /// The number of omitted files whose content is on an unreachable backend.
@@ -212,6 +214,9 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
             for (name, DentryRecord { ino, cookie, .. }) in page {
                 let inode = self.source.inode(ino)?;
+                if inode.is_ignored && !self.copies_ignored() {
+                    continue;
+                }
                 if let InodeNumbering::Live { restoration, .. } = &mut self.numbering
                     && restoration.skips(self.rows.deltas, ino, &inode)?
                 {
@@ -220,6 +225,10 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 self.queue_inode(ino, inode, EntrySlot { parent: directory.copy, name, cookie })?;
             }
         }
+    }
+
+    fn copies_ignored(&self) -> bool {
+        matches!(&self.numbering, InodeNumbering::Live { restoration, .. } if restoration.copies_ignored)
     }
 
     /// Returns the inode number for the copy of `ino`. All links to one inode get the same number.
@@ -265,6 +274,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             parent: slot.parent,
             nlink: if is_directory { EMPTY_DIRECTORY_LINKS } else { 1 },
             has_xattrs: !xattrs.is_empty(),
+            is_ignored: original.is_ignored && self.copies_ignored(),
             ..original
         };
         if is_directory {
@@ -379,7 +389,11 @@ fn put_new_inode(
         counts.bytes += inode.size;
     }
 
-    if let Some(root) = &inode.content {
+    if let Some(root) = &inode.ignored_content() {
+        let key = keys::of_cid(keys::CONTENT, root);
+        let value = source.get(&key)?.ok_or_else(|| damaged(&key, "the row is missing"))?;
+        take_ignored_content(tx, root, &decode(&key, &value)?)?;
+    } else if let Some(root) = &inode.content {
         share_content(tx, root, source, now)?;
     }
 

@@ -22,7 +22,7 @@ const PAGE: usize = 512;
 /// The tree as it was when the view was created, or at a restore point. The engine retains old rows
 /// while it exists.
 pub struct TreeView<'n> {
-    pub(super) rows: Box<dyn Reader + 'n>,
+    pub(crate) rows: Box<dyn Reader + 'n>,
 }
 
 impl<'n> TreeView<'n> {

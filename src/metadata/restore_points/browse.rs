@@ -20,6 +20,7 @@ use crate::database::Database;
 use crate::engine::scan::Scan;
 use crate::engine::traits::Reader;
 use crate::error::{MetadataError, Result};
+use crate::ignored::filter::WithoutIgnored;
 use crate::keys;
 use crate::namespace::directory::DirectoryPage;
 use crate::namespace::entries::{NewNode, new_inode};
@@ -77,7 +78,7 @@ struct BrowsedPoint<'r> {
     slot: u64,
     /// The directory through which the point was entered.
     folder: Ino,
-    rows: PointReader<&'r dyn Reader>,
+    rows: Box<dyn Reader + 'r>,
 }
 
 impl BrowsedPoint<'_> {
@@ -106,7 +107,11 @@ impl BrowsingReader<'_> {
         let ShownPoint { folder, number } = self.views.browsing.lock().point_in(slot)?;
         // A slot outlives its point.
         self.views.db.restore_points().get(number)?;
-        Some(BrowsedPoint { slot, folder, rows: PointReader { rows: self.rows.as_ref(), number } })
+        let mut rows: Box<dyn Reader> = Box::new(PointReader { rows: self.rows.as_ref(), number });
+        if self.views.db.uses_ignore_rules() {
+            rows = Box::new(WithoutIgnored(rows));
+        }
+        Some(BrowsedPoint { slot, folder, rows })
     }
 }
 
@@ -162,11 +167,22 @@ component! {
 impl Views {
     /// Returns the tree as it is now.
     pub fn now(&self) -> Result<TreeView<'_>> {
-        Ok(TreeView::new(BrowsingReader { views: self, rows: self.db.snapshot()? }))
+        let view = TreeView::new(BrowsingReader { views: self, rows: self.db.snapshot()? });
+        Ok(if self.db.hides_ignored() { view.without_ignored() } else { view })
     }
 
-    /// Returns the tree at a restore point, or `NotFound` if that has been removed.
+    /// Returns `view` without its ignored entries.
+    pub fn protected_part<'v>(&self, view: TreeView<'v>) -> TreeView<'v> {
+        if self.db.uses_ignore_rules() { view.without_ignored() } else { view }
+    }
+
+    /// Returns the tree at a restore point, or `NotFound` if that has been removed. It lacks the
+    /// entries that were ignored then.
     pub fn at(&self, number: u64) -> Result<TreeView<'_>> {
+        Ok(self.protected_part(self.with_ignored_at(number)?))
+    }
+
+    fn with_ignored_at(&self, number: u64) -> Result<TreeView<'_>> {
         let rows = self.db.snapshot()?;
         // Checked afterwards: a point that still exists had all of its versions in the snapshot.
         let points = self.db.restore_points();
@@ -187,7 +203,7 @@ impl Views {
         uncommitted: &[Ino],
     ) -> Result<Option<Changes>> {
         let rows = self.db.snapshot()?;
-        Changes::since(point, &self.at(point.number)?, rows.as_ref(), uncommitted)
+        Changes::since(point, &self.with_ignored_at(point.number)?, rows.as_ref(), uncommitted)
     }
 
     /// Returns a snapshot in which the rows of `ino` can be read.

@@ -34,8 +34,9 @@ pub struct FileVersion<'v> {
     pub is_present: bool,
 }
 
+/// Returns whether an inode is a file that a restore point would show.
 fn is_linked_file(inode: &InodeRecord) -> bool {
-    inode.kind == FileKind::File && inode.nlink > 0
+    inode.kind == FileKind::File && inode.nlink > 0 && !inode.is_ignored
 }
 
 /// Returns the number of the newest version of the row with the key `row`, or 0 if it has none.
@@ -63,13 +64,14 @@ component! {
 }
 
 impl PointCensus {
-    /// Returns whether `old` is a version of the file `ino` that has been overwritten or deleted.
+    /// Returns whether `old` is a version of the file `ino` that has been overwritten or deleted, or
+    /// is ignored by now.
     fn is_lost(&self, ino: Ino, old: &InodeRecord) -> Result<bool> {
         if !is_linked_file(old) {
             return Ok(false);
         }
         let current = self.db.row::<InodeRecord>(&keys::inode(ino))?;
-        Ok(!current.is_some_and(|inode| inode.nlink > 0 && inode.content == old.content))
+        Ok(!current.is_some_and(|inode| is_linked_file(&inode) && inode.content == old.content))
     }
 
     /// Returns the directories in which the point `number` has files that are lost by now.
@@ -168,7 +170,8 @@ impl PointCensus {
         let rows = self.db.snapshot()?;
         rows.try_scan::<MetadataError>(&[keys::INODE], &[keys::INODE + 1], |row, value| {
             let inode: InodeRecord = decode(row, value)?;
-            if let Some(root) = inode.content.filter(|root| inode.nlink > 0 && roots.contains(root))
+            if let Some(root) =
+                inode.protected_content().filter(|root| inode.nlink > 0 && roots.contains(root))
             {
                 visit(Ino(keys::number_in(row).unwrap_or_default()), &root)?;
             }

@@ -84,7 +84,8 @@ impl Changes {
     /// Lists the names of `inodes` and of the directories above them. Returns false if one has
     /// several names, of which its record leads to only one.
     fn add_paths(&mut self, view: &TreeView<'_>, inodes: BTreeSet<Ino>) -> Result<bool> {
-        let mut children: HashMap<Ino, HashMap<Ino, FileKind>> = HashMap::new();
+        // For each child, whether only the names that are listed for it may have changed.
+        let mut children: HashMap<Ino, HashMap<Ino, bool>> = HashMap::new();
         for mut ino in inodes {
             // An inode that the point lacks has a new name, whose entry is listed already.
             while ino != Ino::ROOT
@@ -93,7 +94,9 @@ impl Changes {
                 if inode.kind != FileKind::Directory && inode.nlink > 1 {
                     return Ok(false);
                 }
-                if children.entry(inode.parent).or_default().insert(ino, inode.kind).is_some() {
+                // An ignored directory may have become protected as a whole.
+                let is_listed = inode.kind == FileKind::Directory && !inode.is_ignored;
+                if children.entry(inode.parent).or_default().insert(ino, is_listed).is_some() {
                     break;
                 }
                 ino = inode.parent;
@@ -103,8 +106,8 @@ impl Changes {
         for (directory, mut wanted) in children {
             let names = self.directories.entry(directory).or_default();
             view.each_entry(directory, &mut |name, ino| {
-                if let Some(kind) = wanted.remove(&ino) {
-                    let subdirectory = (kind == FileKind::Directory).then_some(ino);
+                if let Some(is_listed) = wanted.remove(&ino) {
+                    let subdirectory = is_listed.then_some(ino);
                     names.entry(name.clone()).or_insert(subdirectory);
                 }
                 if wanted.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

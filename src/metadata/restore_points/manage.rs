@@ -22,7 +22,7 @@ use crate::catalog::references::ContentCommit;
 use crate::database::{Database, Tx};
 use crate::engine::traits::transact;
 use crate::error::{MetadataError, Result};
-use crate::format::FORMAT_WITH_RESTORE_POINTS;
+use crate::format::{FORMAT_WITH_RESTORE_POINTS, raise_format};
 use crate::keys;
 use crate::records::encode;
 
@@ -260,7 +260,7 @@ impl RestorePoints {
             tx.put(LAST_NUMBER.to_vec(), &number);
             tx.inner.put(keys::SEQUENCE, &encode(&sequence.cast_unsigned()));
             tx.inner.put(keys::UNCHANGED_SINCE, &encode(&number));
-            tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
+            raise_format(tx, FORMAT_WITH_RESTORE_POINTS)?;
             points.last_number = number;
             points.unfinished = Some(point.clone());
             Ok(point)

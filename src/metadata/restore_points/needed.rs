@@ -114,7 +114,7 @@ impl NeededContents {
         let rows = self.db.snapshot()?;
         rows.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
             let inode: InodeRecord = decode(key, value)?;
-            if let Some(successor) = inode.content
+            if let Some(successor) = inode.protected_content()
                 && let Some(newest_fallback) = inode.former
             {
                 let ino = Ino(keys::number_in(key).unwrap_or_default());

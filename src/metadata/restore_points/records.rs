@@ -378,7 +378,7 @@ impl<'v> Version<'v> {
     /// Returns the content of [`Version::inode`]. A damaged inode has none, so that it blocks
     /// neither changes nor garbage collection; `check` reports it.
     pub fn content(self, key: &[u8]) -> Option<Cid> {
-        self.inode(key).ok().flatten().and_then(|inode| inode.content)
+        self.inode(key).ok().flatten().and_then(|inode| inode.protected_content())
     }
 }
 

@@ -201,7 +201,7 @@ impl Versions {
             seen_by.clear();
             seen_by.extend(points.that_see(key, predecessor.advance(key)));
             let Ok(Some(inode)) = version.inode(key.row) else { return Ok(()) };
-            let Some(root) = inode.content else { return Ok(()) };
+            let Some(root) = inode.protected_content() else { return Ok(()) };
             if seen_by.is_empty() {
                 return Ok(());
             }

@@ -43,6 +43,7 @@ fn sample(tree: &Namespace) -> Sample {
         policies: Vec::new(),
         created_s: 0,
         accessed_s: 0,
+        ignored_refs: 0,
     };
 
     let commit = ContentCommit {

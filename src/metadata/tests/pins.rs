@@ -33,6 +33,7 @@ fn record(pin: PinState, copies: Vec<CopyRecord>) -> ContentRecord {
         policies: Vec::new(),
         created_s: 40,
         accessed_s: 0,
+        ignored_refs: 0,
     }
 }
 

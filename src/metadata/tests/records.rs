@@ -60,6 +60,7 @@ fn inode() -> InodeRecord {
         version: 42,
         holes: 3 << 38,
         former: Some(cid::of_raw(b"former")),
+        is_ignored: false,
     }
 }
 
@@ -92,6 +93,7 @@ fn content() -> ContentRecord {
         policies: vec![1, 300],
         created_s: 1_700_000_000,
         accessed_s: 1_700_086_400,
+        ignored_refs: 0,
     }
 }
 
@@ -168,6 +170,8 @@ fn record_encodings_are_stable() {
     assert_pinned("alarms", &NoteRecord { json: b"[]".to_vec() });
 
     let stats = Stats {
+        ignored_files: 0,
+        ignored_bytes: 0,
         files: 1,
         directories: 2,
         bytes: 3,
@@ -216,6 +220,14 @@ fn record_encodings_are_stable() {
     assert_decodes(1, "backend", &BackendRecord { paused: false, ..older_backend });
 
     assert_pinned("orphan", &OrphanRecord { quotas: vec![Ino(1 << 40), Ino(1)] });
+}
+
+#[test]
+fn records_with_an_extension_are_pinned() {
+    assert_pinned("inode-ignored", &InodeRecord { is_ignored: true, ..inode() });
+    assert_pinned("content-ignored", &ContentRecord { ignored_refs: 300, ..content() });
+    let stats = Stats { ignored_files: 2, ignored_bytes: 5 << 40, ..Stats::default() };
+    assert_pinned("stats-ignored", &stats);
 }
 
 /// Returns the content record as versions 1 and 2 stored it.

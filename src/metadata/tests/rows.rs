@@ -41,6 +41,7 @@ pub(super) fn commit(ino: Ino, version: u64, n: u8) -> ContentCommit {
         policies: Vec::new(),
         created_s: 0,
         accessed_s: 0,
+        ignored_refs: 0,
     };
 
     let root = Some(cid::of_raw(&[n]));

@@ -5,8 +5,9 @@ use cairnfs_base::types::{Ino, Name, Timestamp};
 
 use crate::error::MetadataError;
 use crate::namespace::entries::Removed;
+use crate::namespace::entry_name::EntryName;
 use crate::namespace::quota::records::QuotaLimits;
-use crate::namespace::rename::{EntryName, PolicyEffects, RenameMode};
+use crate::namespace::rename::{PolicyEffects, RenameMode};
 use crate::namespace::snapshots::SnapshotNote;
 use crate::namespace::tree_copy::{CopyProgress, Restoration, TreeCounts};
 use crate::open::Namespace;
@@ -71,7 +72,13 @@ impl Namespace {
     ) -> Result<Option<Removed>, MetadataError> {
         let from = EntryName { parent: old_parent, name: old_name };
         let to = EntryName { parent: new_parent, name: new_name };
-        self.renamer.rename(from, to, mode, now, &PolicyEffects { walk, transfer: None })
+        self.renamer.rename(
+            from,
+            to,
+            mode,
+            now,
+            &PolicyEffects { walk, ..PolicyEffects::default() },
+        )
     }
 
     /// Creates a snapshot of the live directory `top`.

@@ -56,6 +56,7 @@ fn sample(tree: &Namespace) {
             policies: Vec::new(),
             created_s: 0,
             accessed_s: 0,
+            ignored_refs: 0,
         };
 
         let commit = ContentCommit {

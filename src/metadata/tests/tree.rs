@@ -282,11 +282,11 @@ fn concurrent_renames_never_form_cycle() {
 fn a_volume_of_a_newer_format_is_refused() {
     let engine: Arc<dyn super::super::Engine> = Arc::new(MemoryEngine::default());
     let mut tx = engine.begin().unwrap();
-    tx.put(b"Fformat", &super::super::records::encode(&14u32));
+    tx.put(b"Fformat", &super::super::records::encode(&15u32));
     tx.commit().unwrap();
 
     let error = Namespace::open(engine, at(0)).err().unwrap();
-    assert!(matches!(error, MetadataError::TooNew { found: 14, supported: 13 }), "{error}");
+    assert!(matches!(error, MetadataError::TooNew { found: 15, supported: 14 }), "{error}");
 }
 
 #[test]

@@ -443,7 +443,8 @@ impl Evictor {
         let mut downloaded = HashSet::new();
         let mut outcome = Ok(());
         self.shared.namespace.each_content(&mut |root, record| {
-            if record.refs == 0 || inline_block(root).is_some() || is_spared(root) {
+            let is_evictable = record.refs > 0 && record.ignored_refs == 0;
+            if !is_evictable || inline_block(root).is_some() || is_spared(root) {
                 return ControlFlow::Continue(());
             }
 
@@ -611,7 +612,8 @@ impl Evictor {
     fn mark(&self, stays: impl Fn(&Cid, &ContentRecord) -> bool) -> Result<Mark> {
         let namespace = &self.shared.namespace;
         let stats = namespace.stats();
-        let mut mark = Mark::new(stats.pins.saturating_add(stats.bytes / TYPICAL_BLOCK_BYTES));
+        let bytes = stats.bytes.saturating_add(stats.ignored_bytes);
+        let mut mark = Mark::new(stats.pins + stats.ignored_files + bytes / TYPICAL_BLOCK_BYTES);
         for (_, staged) in namespace.staged()? {
             if let Some(base) = staged.base {
                 self.mark_cached(&mut mark, &base)?;
@@ -621,7 +623,9 @@ impl Evictor {
         let is_writer = !self.shared.registry.is_following();
         let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
-            if record.refs > 0 && stays(root, record) {
+            if record.ignored_refs > 0 && is_writer {
+                outcome = self.mark_local_blocks(&mut mark, root);
+            } else if record.refs > 0 && stays(root, record) {
                 // A pin with no other replica must be marked completely, or the pass fails.
                 let has_replica = record.good_copies().next().is_some();
                 outcome = if record.is_lost() {

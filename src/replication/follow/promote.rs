@@ -99,6 +99,7 @@ impl Follower {
         mirror::prune(&self.checkpoints, manifest)?;
         let epoch = survey.highest_epoch();
         namespace.updater.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
+        namespace.ignored.remove_ignored()?;
 
         let Lineage { mut history, tip } = Lineage::of(manifest, progress.record);
         let rolled_back = self.roll_back_unsent(survey, &history, is_complete, absent_voters)?;

@@ -233,7 +233,7 @@ impl JournalCopy {
 
         let mut applied = Manifest {
             // The records may have added the first snapshot or restore point.
-            format: Manifest::FORMAT_WITH_RESTORE_POINTS,
+            format: manifest.format.max(Manifest::FORMAT_WITH_RESTORE_POINTS),
             writer: stream,
             sequence: position,
             created: last.created,

@@ -78,6 +78,7 @@ fn record(copies: &[(&str, CopyState)]) -> ContentRecord {
         policies: Vec::new(),
         created_s: NOW.seconds,
         accessed_s: NOW.seconds,
+        ignored_refs: 0,
     }
 }
 

@@ -205,6 +205,13 @@ pub enum WriteResult {
 }
 
 impl Policy {
+    /// Returns what applies to the writes of an ignored file, whatever the rules around it say.
+    #[must_use]
+    pub fn of_ignored_files() -> Self {
+        let level = Level::LocalDurability;
+        Self { min: 1, target: 1, max: 1, level, wait_on: WaitOn::Fsync, ..Self::default() }
+    }
+
     /// Returns the number of replicas that an acknowledgement waits for when `selected` locations
     /// are selected. Both numbers include the local store if `local_counts` is set, that is, unless
     /// it is a cache. `SINGLE` means one location besides the local disk, if there is one.

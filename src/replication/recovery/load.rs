@@ -158,8 +158,8 @@ impl Loaded {
         Self { patch_source: PatchSource::Final, ..self }
     }
 
-    /// Checks the replica records against the backends, and rolls back each file whose content
-    /// never reached one. Unless every backend has answered, the rollback is left pending.
+    /// Removes the ignored files, checks the replica records against the backends, and rolls back
+    /// each file whose content never reached one. Unless every backend has answered, the rollback is left pending.
     ///
     /// Returns the result of the recovery, and whether an acknowledged change may have been undone.
     pub fn check(self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
@@ -175,6 +175,7 @@ impl Loaded {
         survey: &Survey,
         losses: &mut LossList,
     ) -> Result<(Recovered, RolledBack)> {
+        let ignored = namespace.ignored.remove_ignored()?;
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;
         let is_covered = self.is_covered_by(survey);
@@ -194,6 +195,7 @@ impl Loaded {
         let incomplete =
             rewind_to_chains(namespace, &patches, survey, has_whole_journal, is_deferred)?;
         let mut rolled_back = roll_back(namespace, &unsent, &incomplete, losses)?;
+        rolled_back.ignored = ignored;
         for ino in patches.awaiting_files(&namespace.chains)? {
             let changed_s = namespace.inode(ino)?.ctime.seconds;
             rolled_back.has_undone_acknowledged |=

@@ -15,8 +15,8 @@ use std::ops::ControlFlow;
 use cairnfs_base::content::is_self_contained;
 use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name, Timestamp, cid};
 use cairnfs_metadata::{
-    Catalog, Chain, Chains, ContentCommit, ContentRecord, CopyState, Fallbacks, InodeRecord,
-    MetadataError, Namespace, PinState,
+    Catalog, Chain, Chains, ContentCommit, ContentRecord, CopyState, Fallbacks, FileTally,
+    InodeRecord, MetadataError, Namespace, PinState,
 };
 use cairnfs_store::StoreError;
 
@@ -194,6 +194,8 @@ pub struct RolledBack {
     /// The number of the `unsent` files that were unpinned. Their owner has given up their
     /// protection, so the other files are no less whole without them.
     pub unpinned_files: u64,
+    /// The ignored files, which were left out.
+    pub ignored: FileTally,
 }
 
 /// Returns whether a program may have been told that the present content of a file is safe.
@@ -244,7 +246,7 @@ pub(crate) fn roll_back(
         return Ok(report);
     }
 
-    let RolledBack { unsent, has_undone_acknowledged, unpinned_files } = &mut report;
+    let RolledBack { unsent, has_undone_acknowledged, unpinned_files, .. } = &mut report;
     // A file with several names is handled once.
     let mut visited = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, dentry| {
@@ -252,7 +254,7 @@ pub(crate) fn roll_back(
             Err(MetadataError::NotFound) => return Ok(ControlFlow::Continue(())),
             other => other?,
         };
-        let is_lost = inode.content.is_some_and(|root| lost.contains(&root));
+        let is_lost = inode.protected_content().is_some_and(|root| lost.contains(&root));
         if is_lost && inode.kind == FileKind::Directory {
             // A directory has a content only if it was imported. Its entries are not affected.
             namespace.catalog.set_directory_blocks(dentry.ino, None)?;
@@ -328,7 +330,8 @@ pub fn names_of_contents(
     }
 
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
-        let content = namespace.tree.linked_inode(entry.ino)?.and_then(|inode| inode.content);
+        let content =
+            namespace.tree.linked_inode(entry.ino)?.and_then(|inode| inode.protected_content());
         if let Some(root) = content.filter(|root| roots.contains(root)) {
             names.push(ContentName {
                 parent,

@@ -278,6 +278,7 @@ fn hypothetical_record(policy: &Policy, locations: &Locations, now: Timestamp) -
         policies: Vec::new(),
         created_s: now.seconds,
         accessed_s: now.seconds,
+        ignored_refs: 0,
     }
 }
 

@@ -79,6 +79,7 @@ mod tests {
             policies: Vec::new(),
             created_s: 0,
             accessed_s: 0,
+            ignored_refs: 0,
         }
     }
 

@@ -365,7 +365,7 @@ fn recovery_rolls_back_unreplicated_content() {
         let from = EntryName { parent: Ino::ROOT, name: &name(4) };
         let to = EntryName { parent: Ino::ROOT, name: &name(2) };
         let now = world.clock.now();
-        let effects = PolicyEffects { walk: false, transfer: None };
+        let effects = PolicyEffects::default();
         let renamer = &world.namespace.renamer;
         let overwritten =
             renamer.rename(from, to, RenameMode::Replace, now, &effects).unwrap().unwrap();

@@ -246,6 +246,7 @@ impl World {
             policies: self.number_of(policy),
             created_s: 0,
             accessed_s: 0,
+            ignored_refs: 0,
         };
 
         let commit = ContentCommit {

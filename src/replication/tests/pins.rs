@@ -491,6 +491,7 @@ fn generated_pins(
             policies: Vec::new(),
             created_s: now.seconds,
             accessed_s: 0,
+            ignored_refs: 0,
         };
         Ok(Change::Content(cid::of_raw(&n.to_le_bytes()), Some(record)))
     })

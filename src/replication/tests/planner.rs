@@ -52,6 +52,7 @@ fn record(n: u64, one_in: u64) -> ContentRecord {
         policies: Vec::new(),
         created_s: NOW.seconds,
         accessed_s: 0,
+        ignored_refs: 0,
     }
 }
 

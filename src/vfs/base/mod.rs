@@ -5,10 +5,12 @@ pub(super) mod atimes;
 pub(super) mod budget;
 pub(super) mod file_exclusions;
 pub(super) mod following;
+pub(super) mod ignoring;
 pub(super) mod inodes;
 pub(super) mod last_reads;
 pub(super) mod locks;
 pub(super) mod policies;
+mod policy_batches;
 pub(super) mod policy_walker;
 pub(super) mod read_times;
 pub(super) mod rule_transfers;
@@ -19,6 +21,7 @@ use self::access::WriteAccess;
 use self::budget::DirtyBudget;
 use self::file_exclusions::FileExclusions;
 use self::following::FollowedTree;
+use self::ignoring::Ignoring;
 use self::inodes::Inodes;
 use self::locks::FileLocks;
 use self::policies::Policies;
@@ -47,6 +50,8 @@ pub struct Base {
     pub read_times: Arc<ReadTimes>,
     /// Resolves the replication policy of each file.
     pub policies: Arc<Policies>,
+    /// Applies the ignore rules.
+    pub ignoring: Arc<Ignoring>,
     /// Carries rules across saves, and policies into a trash.
     pub rule_transfers: Arc<RuleTransfers>,
     /// Finds the single files that a rule keeps off a backend.
@@ -69,6 +74,7 @@ impl Base {
         Self {
             budget: DirtyBudget::new(shared),
             read_times: ReadTimes::new(shared),
+            ignoring: Ignoring::new(shared, &access, &inodes, &policies),
             rule_transfers: RuleTransfers::new(shared, &inodes, &policies),
             file_exclusions: FileExclusions::new(shared, &policies),
             reader: ContentReader::new(shared, &locks, &following, &inodes, &fetch),

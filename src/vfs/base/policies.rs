@@ -7,18 +7,18 @@
 //! so a crash repeats the walk. A commit that resolved its policy before such a change checks again
 //! afterwards, which covers the files that the walk missed.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use cairnfs_base::types::macros::component;
-use cairnfs_base::types::{BackendId, Cid, FileKind, Ino};
+use cairnfs_base::types::{BackendId, FileKind, Ino};
 use cairnfs_metadata::{
     EventKind, InodeRecord, MetadataError, PolicyRows, Tree, TreeView, merge_policies,
 };
 use cairnfs_replication::{
-    Assignment, Policy, ReplicationError, Replicator, canonical_rule, expression,
-    single_file_refusal, split_rule,
+    Policy, ReplicationError, Replicator, canonical_rule, expression, single_file_refusal,
+    split_rule,
 };
 use parking_lot::RwLock;
 use rustix::io::Errno;
@@ -26,17 +26,13 @@ use rustix::io::Errno;
 use super::access::WriteAccess;
 use super::inodes::Inodes;
 use super::locks::FileLocks;
+use super::policy_batches::Walk;
 use super::policy_walker::PolicyWalker;
 use crate::error::{Result, VfsError};
 use crate::node::Node;
 use crate::options::VfsOptions;
 use crate::shared::Shared;
 
-/// Maximum pins per transaction.
-const BATCH_PINS: usize = 512;
-/// Maximum number of shared pins (those of several files) that a walk remembers, at 8 bytes each.
-/// Once it is reached, the walk only adds policies to pins, and removes none.
-const MAX_SHARED_PINS: usize = 1 << 20;
 /// The number of directory entries that a walk reads at a time.
 const PAGE_ENTRIES: usize = 1024;
 /// The policy number that stands for the volume's own policy.
@@ -45,16 +41,6 @@ const VOLUME_POLICY: u32 = 0;
 const NO_RULE: &str = "";
 /// The start of the name under which `cairn backup restore` writes a file.
 const RESTORE_PREFIX: &[u8] = b".cairn-restore-";
-
-/// Returns the first 8 bytes of the digest, which is uniformly distributed. A collision can only
-/// keep an extra policy, never drop one.
-fn digest_prefix(root: &Cid) -> u64 {
-    let mut bytes = [0; 8];
-    for (to, from) in bytes.iter_mut().zip(root.hash().digest()) {
-        *to = *from;
-    }
-    u64::from_be_bytes(bytes)
-}
 
 fn has_one_name(record: &InodeRecord) -> bool {
     record.nlink <= 1 || record.kind == FileKind::Directory
@@ -75,55 +61,6 @@ struct UnvisitedDirectory {
     ino: Ino,
     /// The rules in effect in the directory, root first.
     rules: Arc<Vec<String>>,
-}
-
-/// A policy walk in progress.
-struct Walk<'v> {
-    policies: &'v Policies,
-    /// The walk starts at the root, so it visits every file that uses a pin.
-    is_from_root: bool,
-    /// Digest prefixes of the shared pins visited so far.
-    visited: HashSet<u64>,
-    /// The assignments that have not been written yet, by pin.
-    batch: HashMap<Cid, Assignment>,
-    /// The number of pins visited so far.
-    pin_count: u64,
-}
-
-impl Walk<'_> {
-    /// Adds the policy `numbers` of one file to the pin `root`, and writes the batch when it is
-    /// full.
-    fn add_pin(&mut self, root: Cid, numbers: Vec<u32>) -> Result<()> {
-        if let Some(assignment) = self.batch.get_mut(&root) {
-            merge_policies(&mut assignment.numbers, &numbers);
-            return Ok(());
-        }
-
-        let is_first_visit = !self.visited.contains(&digest_prefix(&root));
-        // The numbers may replace those that the pin has only if the walk will see all of its
-        // files, and has certainly seen none of them yet. Otherwise they are added to them.
-        let whole = self.is_from_root && is_first_visit && self.visited.len() < MAX_SHARED_PINS;
-        self.batch.insert(root, Assignment { numbers, whole });
-        self.pin_count += u64::from(is_first_visit);
-
-        debug_assert!(self.batch.len() <= BATCH_PINS, "a full batch was not written");
-        if self.batch.len() == BATCH_PINS {
-            self.write_batch()?;
-        }
-        Ok(())
-    }
-
-    /// Stores the policies of the pins in the batch.
-    fn write_batch(&mut self) -> Result<()> {
-        if self.policies.policy_walker.is_stopped() {
-            return Err(Errno::SHUTDOWN.into());
-        }
-        let shared = self.policies.replicator.assign(&std::mem::take(&mut self.batch))?;
-        if self.is_from_root && self.visited.len() < MAX_SHARED_PINS {
-            self.visited.extend(shared.iter().map(digest_prefix));
-        }
-        Ok(())
-    }
 }
 
 component! {
@@ -150,12 +87,16 @@ component! {
 
 impl Policies {
     /// Starts the walker's thread, which resumes the walks that an earlier mount left unfinished.
-    pub(crate) fn start_walks(self: &Arc<Self>) -> Result<()> {
+    /// It runs `other_work` after them.
+    pub(crate) fn start_walks(
+        self: &Arc<Self>,
+        other_work: impl Fn() -> Result<()> + Send + 'static,
+    ) -> Result<()> {
         let pending_walks = !self.policy_rows.walks_due()?.is_empty();
         let weak = Arc::downgrade(self);
-        let started = self
-            .policy_walker
-            .start(pending_walks, move || Some(weak.upgrade()?.run_requested_walks()));
+        let started = self.policy_walker.start(pending_walks, move || {
+            Some(weak.upgrade()?.run_requested_walks().and(other_work()))
+        });
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
@@ -223,9 +164,12 @@ impl Policies {
         Ok(self.replicator.policies().resolve(&base, &rules).policy)
     }
 
-    /// Returns the policy of a file whose state the caller has locked. Its ancestors must not be
-    /// locked.
+    /// Returns the policy that applies to the writes of a file, whose state the caller may have
+    /// locked. Its ancestors must not be locked.
     pub(crate) fn policy_of_locked(&self, record: &InodeRecord) -> Result<Policy> {
+        if record.is_ignored {
+            return Ok(Policy::of_ignored_files());
+        }
         self.policy_in_directory(Some(record.parent), &record.policy)
     }
 
@@ -642,13 +586,7 @@ impl Policies {
         let pending_walks = self.policy_rows.walks_due()?;
         let token = pending_walks.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
 
-        let mut walk = Walk {
-            policies: self,
-            is_from_root: top == Ino::ROOT,
-            visited: HashSet::new(),
-            batch: HashMap::new(),
-            pin_count: 0,
-        };
+        let mut walk = Walk::new(&self.replicator, &self.policy_walker, top == Ino::ROOT);
         match self.tree.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
                 self.walk_inode(
@@ -741,7 +679,7 @@ impl Policies {
             self.policy_walker.note_file_rule(ino, &inode.policy);
         }
 
-        let Some(root) = inode.content else { return Ok(()) };
+        let Some(root) = inode.protected_content() else { return Ok(()) };
         let numbers = match rules {
             Some(rules) if has_one_name(inode) => stored_numbers(self.number_of(NO_RULE, rules)?),
             _ => self.collect_numbers(ino, inode, |parent| self.uncached_rules(parent))?,
@@ -768,6 +706,10 @@ impl Policies {
         self.policy_walker.stop();
     }
 
+    pub(crate) fn are_walks_stopped(&self) -> bool {
+        self.policy_walker.is_stopped()
+    }
+
     /// Wakes the walker's thread to run the pending walks. It does not undo [`Self::stop_walks`].
     pub(crate) fn resume_walks(&self) {
         self.policy_walker.wake();
@@ -788,6 +730,7 @@ impl Policies {
     /// Returns whether a file's policy wants copies on backends.
     pub(crate) fn needs_copies(&self, node: &Node) -> bool {
         // The commit reports a policy that cannot be read.
-        self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
+        !node.row().is_ignored
+            && self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))
     }
 }

@@ -149,12 +149,16 @@ impl PointMaker {
     /// Begins a restore point if the removal of `record` starts a burst. It must be called with no
     /// lock held, before the file loses a name or is truncated.
     pub fn before_removal(self: &Arc<Self>, record: &InodeRecord) {
-        self.before_burst(self.bursts.note_removal(record, self.clock.now()));
+        if !record.is_ignored {
+            self.before_burst(self.bursts.note_removal(record, self.clock.now()));
+        }
     }
 
     /// [`Self::before_removal`] for a file that is opened to be written in place.
     pub fn before_overwrite(self: &Arc<Self>, record: &InodeRecord) {
-        self.before_burst(self.bursts.note_overwrite(record, self.clock.now()));
+        if !record.is_ignored {
+            self.before_burst(self.bursts.note_overwrite(record, self.clock.now()));
+        }
     }
 
     /// Begins a point if a change has given a `sign` of a burst. A failure is only logged.
@@ -183,6 +187,9 @@ impl PointMaker {
         let mut bytes = 0u64;
         for node in self.nodes.all().iter().filter(|node| node.pending.get().is_some()) {
             let record = node.row();
+            if record.is_ignored {
+                continue;
+            }
             bytes = bytes.saturating_add(record.size);
             if records.len() == QUICK_FILES || bytes > QUICK_BYTES {
                 return false;
@@ -335,7 +342,8 @@ impl PointMaker {
         let previous_tips = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
         let mut deltas = DeltaWriter::new(&self.deltas, previous_tips);
         for (ino, file) in files {
-            let Some(record) = record_below(&view, ino, Ino::ROOT)? else { continue };
+            let record = record_below(&view, ino, Ino::ROOT)?;
+            let Some(record) = record.filter(|record| !record.is_ignored) else { continue };
             let commit = match self.cuts.seal(&view, ino, &record, file) {
                 // A pinned point stores every file as blocks, never as a delta.
                 Ok(SealedFile { commit, .. }) if point.is_pinned() => commit,

@@ -19,6 +19,7 @@ use super::delta::Deltas;
 use super::followed::FollowerCuts;
 use super::{Cut, record_below, roots_of};
 use crate::base::Base;
+use crate::base::ignoring::Ignoring;
 use crate::base::inodes::Inodes;
 use crate::base::policies::Policies;
 use crate::error::{Result, VfsError};
@@ -68,6 +69,7 @@ component! {
         awaited: Arc<AwaitedChains> = Arc::clone(&shared.awaited),
         inodes: Arc<Inodes> = Arc::clone(&base.inodes),
         policies: Arc<Policies> = Arc::clone(&base.policies),
+        ignoring: Arc<Ignoring> = Arc::clone(&base.ignoring),
         reader: Arc<ContentReader> = Arc::clone(&base.reader),
         builder: Arc<ContentBuilder> = Arc::clone(&write.builder),
         committer: Arc<Committer> = Arc::clone(&write.committer),
@@ -98,6 +100,23 @@ impl Cuts {
             }
         }
         Ok(cut)
+    }
+
+    /// Like [`Self::cut_to_save`], for a snapshot or a backup, which has no ignored files.
+    pub fn cut_protected(&self, top: Ino) -> Result<Cut<'_>> {
+        self.ignoring.settle()?;
+        let Cut { view, time, sealed: all_sealed, hold } = self.cut_to_save(top)?;
+        if view.inode(top)?.is_ignored {
+            return Err(VfsError::Ignored);
+        }
+
+        let mut sealed = Vec::new();
+        for commit in all_sealed {
+            if !view.inode(commit.ino)?.is_ignored {
+                sealed.push(commit);
+            }
+        }
+        Ok(Cut { view: self.views.protected_part(view), time, sealed, hold })
     }
 
     /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].

@@ -232,7 +232,7 @@ impl Sealer {
         if !chain.is_sealed(&inode) {
             return Ok(false);
         }
-        let Some(root) = inode.content else { return Ok(true) };
+        let Some(root) = inode.protected_content() else { return Ok(true) };
 
         let policy = self.policies.policy_of_locked(&inode)?;
         let Some(copies) = self.journal.progress(&root, &policy)? else { return Ok(false) };

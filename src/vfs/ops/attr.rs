@@ -366,7 +366,7 @@ impl Attributes {
         // Dirty data in memory will need disk space too.
         let free_locally = usage.available_bytes.saturating_sub(self.budget.owed_bytes());
         let (capacity, available) = match self.remote_free_bytes(free_locally) {
-            Some(free) => (stats.bytes.saturating_add(free), free),
+            Some(free) => ((stats.bytes + stats.ignored_bytes).saturating_add(free), free),
             None => (usage.capacity_bytes, free_locally),
         };
 
@@ -374,7 +374,7 @@ impl Attributes {
             capacity,
             free: available,
             available,
-            inodes: stats.files + stats.directories,
+            inodes: stats.files + stats.ignored_files + stats.directories,
             free_inodes: u64::from(u32::MAX),
         };
 

@@ -25,6 +25,7 @@ use super::attr::Attributes;
 use super::orphans::Orphans;
 use crate::base::Base;
 use crate::base::access::WriteAccess;
+use crate::base::ignoring::Ignoring;
 use crate::base::inodes::Inodes;
 use crate::base::locks::FileLocks;
 use crate::base::policies::Policies;
@@ -69,6 +70,10 @@ impl DirEntry {
     }
 }
 
+/// The ignored files that a call has protected, by giving them a new name. The call is complete once
+/// it has waited for them as a `close` would.
+pub(crate) type NewlyProtected = Vec<Ino>;
+
 component! {
     /// Changes names, each under its directory's lock.
     pub(crate) struct Directories(
@@ -94,6 +99,7 @@ component! {
         inodes: Arc<Inodes> = Arc::clone(&base.inodes),
         read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
         policies: Arc<Policies> = Arc::clone(&base.policies),
+        ignoring: Arc<Ignoring> = Arc::clone(&base.ignoring),
         rule_transfers: Arc<RuleTransfers> = Arc::clone(&base.rule_transfers),
         committer: Arc<Committer> = Arc::clone(&write.committer),
         restore_points: Arc<PointMaker> = Arc::clone(restore_points),
@@ -191,13 +197,24 @@ impl Directories {
         }
     }
 
-    /// Gives an inode another name, and returns its new attributes.
-    pub fn link(&self, ino: Ino, parent: Ino, name: &Name, checks: Checks) -> Result<InodeRecord> {
+    /// Gives an inode another name.
+    pub fn link(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: &Name,
+        checks: Checks,
+    ) -> Result<NewlyProtected> {
+        let entry = EntryName { parent, name };
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
+        self.refuse_unprotectable(ino, entry)?;
+
         let _directory_lock = self.inodes.lock_directory(parent);
-        let old_parent = self.inodes.record(ino)?.parent;
-        self.entries.with_checks(checks).link(ino, parent, name, self.clock.now())?;
+        let before = self.inodes.record(ino)?;
+        let old_parent = before.parent;
+        let policies = self.policies_if_protected(Some(ino), parent)?;
+        self.entries.with_checks(checks).link_under(ino, entry, self.clock.now(), &policies)?;
         self.inodes.reload(&[ino, parent])?;
 
         // A file from `O_TMPFILE` that was closed without a name has not been committed.
@@ -211,7 +228,71 @@ impl Directories {
         let is_walk_requested = false;
         self.policies.reapply_policy_after_move(&[ino], old_parent, parent, is_walk_requested)?;
         self.inodes.invalidate_directory_cids(parent)?;
-        self.attributes.get(ino)
+        self.ignoring.note_name_change()?;
+        self.newly_protected(before.is_ignored.then_some(ino))
+    }
+
+    /// Returns the policy numbers that an inode needs in case its name in `directory` ends its being
+    /// ignored.
+    fn policies_if_protected(&self, ino: Option<Ino>, directory: Ino) -> Result<Vec<u32>> {
+        match ino.filter(|_| self.ignoring.is_in_use()) {
+            Some(ino) => self.ignoring.policies_in(directory, ino, &self.inodes.record(ino)?),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Fails if `entry` would protect an ignored file, but its policy fails writes during the present
+    /// outage. The kernel takes an error to mean that no name has changed, so this must come first.
+    fn refuse_unprotectable(&self, ino: Ino, entry: EntryName<'_>) -> Result<()> {
+        let inode = self.inodes.record(ino)?;
+        if !inode.is_ignored
+            || inode.kind != FileKind::File
+            || self.ignoring.is_ignored_name(entry, inode.kind)?
+            || !self.ignoring.fails_when_degraded(entry.parent, &inode)?
+        {
+            return Ok(());
+        }
+
+        if let Some(node) = self.nodes.get(ino) {
+            self.replicator.block_on(self.committer.begin_commit(&node))?;
+        }
+        self.ignoring.refuse_outage(entry.parent, &self.inodes.record(ino)?)
+    }
+
+    /// Returns the files among the inodes that `were_ignored` that no longer are, and has their
+    /// replication begin.
+    fn newly_protected(
+        &self,
+        were_ignored: impl IntoIterator<Item = Ino>,
+    ) -> Result<NewlyProtected> {
+        let mut files = Vec::new();
+        for ino in were_ignored {
+            let inode = self.inodes.record(ino)?;
+            if inode.kind == FileKind::File && !inode.is_ignored {
+                self.replicator.submit(inode.content.as_slice());
+                self.ignoring.note_unsynced(ino);
+                files.push(ino);
+            }
+        }
+        Ok(files)
+    }
+
+    /// Prepares the move of whatever has the name `from`, which may take it across an ignore rule.
+    /// Returns its inode, if the volume has had a rule.
+    fn before_move(&self, from: EntryName<'_>, to: EntryName<'_>) -> Result<Option<Ino>> {
+        if !self.ignoring.is_in_use() {
+            return Ok(None);
+        }
+        let Some(ino) = self.find(from.parent, from.name)? else { return Ok(None) };
+
+        let inode = self.inodes.record(ino)?;
+        if inode.is_ignored {
+            self.refuse_unprotectable(ino, to)?;
+        } else if self.ignoring.is_ignored_name(to, inode.kind)? {
+            // To history, this is a deletion.
+            self.restore_points.before_removal(&inode);
+        }
+        Ok(Some(ino))
     }
 
     /// Removes a name that is not a directory's. An inode that is left unused is deleted with it.
@@ -246,6 +327,9 @@ impl Directories {
         if is_deleted {
             return Ok(());
         }
+        if removed.inode.nlink > 0 {
+            self.ignoring.note_name_change()?;
+        }
         self.orphans.after_unlink(removed)
     }
 
@@ -268,7 +352,7 @@ impl Directories {
         to: EntryName<'_>,
         mode: RenameMode,
         checks: Checks,
-    ) -> Result<()> {
+    ) -> Result<NewlyProtected> {
         let EntryName { parent: old_parent, name: old_name } = from;
         let EntryName { parent: new_parent, name: new_name } = to;
         self.access.refuse_read_only(&[old_parent, new_parent])?;
@@ -279,13 +363,23 @@ impl Directories {
             self.restore_points.before_unlink(new_parent, new_name);
         }
 
+        let source = self.before_move(from, to)?;
+        let exchanged =
+            if mode == RenameMode::Exchange { self.before_move(to, from)? } else { None };
+
         let _directory_locks = self.inodes.lock_two_directories(old_parent, new_parent);
         // If the two directories have different replication rules, a background walk has to apply
         // the new policy to everything that is moved.
         let effects = PolicyEffects {
             walk: self.policies.have_different_rules(old_parent, new_parent)?,
             transfer: self.rule_transfers.plan(from, to, mode)?,
+            policies: self.policies_if_protected(source, new_parent)?,
+            exchanged_policies: self.policies_if_protected(exchanged, old_parent)?,
         };
+        let mut were_ignored = Vec::new();
+        for ino in source.into_iter().chain(exchanged) {
+            were_ignored.extend(self.tree.inode(ino)?.is_ignored.then_some(ino));
+        }
         let renamer = self.renamer.with_checks(checks);
         let removed = renamer.rename(from, to, mode, self.clock.now(), &effects)?;
 
@@ -307,10 +401,9 @@ impl Directories {
         self.inodes.invalidate_directory_cids(old_parent)?;
         self.inodes.invalidate_directory_cids(new_parent)?;
 
-        match removed {
-            Some(removed) => self.orphans.after_unlink(removed),
-            None => Ok(()),
-        }
+        self.ignoring.note_name_change()?;
+        removed.map(|removed| self.orphans.after_unlink(removed)).transpose()?;
+        self.newly_protected(were_ignored)
     }
 
     /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.

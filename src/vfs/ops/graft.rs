@@ -12,7 +12,7 @@ use cairnfs_base::runtime::Clock;
 use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{FileKind, Ino, Name, Timestamp, acl};
 use cairnfs_metadata::{
-    Catalog, ContentCommit, Created, DIRECTORY_PROFILE, Database, Entries, InodeEditor,
+    Catalog, ContentCommit, Created, DIRECTORY_PROFILE, Database, Entries, IgnoreRows, InodeEditor,
     InodeRecord, NewNode, Origin, Restoration, SetAttributes, SnapshotTrees, Tree, TreeCounts,
     TreeView, XattrEditor, XattrFlags,
 };
@@ -163,6 +163,7 @@ component! {
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         db: Arc<Database> = Arc::clone(&shared.namespace.db),
         entries: Arc<Entries> = Arc::clone(&shared.namespace.entries),
+        ignore_rows: Arc<IgnoreRows> = Arc::clone(&shared.namespace.ignored),
         inode_editor: Arc<InodeEditor> = Arc::clone(&shared.namespace.inodes),
         snapshot_trees: Arc<SnapshotTrees> = Arc::clone(&shared.namespace.snapshots),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
@@ -280,6 +281,7 @@ impl Making {
         grafts.inodes.reload(&[parent])?;
         grafts.inodes.invalidate_directory_cids(parent)?;
         let (ino, counts) = copied?;
+        grafts.ignore_rows.request_walk(ino)?;
         grafts.policies.follow_policies(std::iter::once(ino));
         Ok(counts)
     }

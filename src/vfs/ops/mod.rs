@@ -8,5 +8,6 @@ pub(super) mod graft;
 pub(super) mod orphans;
 pub(super) mod snapshots;
 pub(super) mod sync;
+mod tree_sync;
 pub(super) mod write;
 pub(super) mod xattr;

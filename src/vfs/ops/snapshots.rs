@@ -60,7 +60,7 @@ impl Snapshots {
     ) -> Result<SnapshotNote, VfsError> {
         self.access.refuse_read_only(&[top])?;
         let sequence = self.sequences.issue(self.clock.now())?;
-        let cut = self.cuts.cut_to_save(top)?;
+        let cut = self.cuts.cut_protected(top)?;
         let path = self.tree.path_of(top)?.ok_or(MetadataError::NotFound)?;
         let note = self.save(&cut, name, top, &printable_path(&path), progress)?;
 
@@ -79,7 +79,7 @@ impl Snapshots {
         created: Timestamp,
     ) -> Result<(), VfsError> {
         self.access.refuse_read_only(&[top])?;
-        let mut cut = self.cuts.cut_to_save(top)?;
+        let mut cut = self.cuts.cut_protected(top)?;
         cut.time = created;
         self.save(&cut, name, top, path, &mut |_| Ok(()))?;
         Ok(self.db.persist()?)

@@ -12,28 +12,31 @@
 //! If another writer's commit replaces the content meanwhile, the sync also waits for the new
 //! content, because the metadata that it makes durable refers to the newest one.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use cairnfs_base::runtime::{Clock, Step, failpoint};
 use cairnfs_base::types::macros::component;
-use cairnfs_base::types::{Cid, FileKind, Ino};
-use cairnfs_metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
+use cairnfs_base::types::{Cid, Ino};
+use cairnfs_metadata::{Catalog, Chain, Chains, VolumeFacts};
 use cairnfs_replication::{
-    Checkpointer, Journal, Level, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
+    Checkpointer, Journal, Level, Policy, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
     WaitProgress, WriteResult,
 };
 use cairnfs_store::Staging;
 use rustix::io::Errno;
 
+use super::dir::NewlyProtected;
+use super::tree_sync::TreeSyncs;
 use crate::base::Base;
 use crate::base::budget::DirtyBudget;
 use crate::base::following::FollowedTree;
+use crate::base::ignoring::Ignoring;
 use crate::base::inodes::Inodes;
 use crate::base::locks::FileLocks;
 use crate::base::policies::Policies;
 use crate::error::{Result, VfsError};
-use crate::handle::{Handle, HandleId, HandleTable};
+use crate::handle::{Handle, HandleId, HandleTable, OpenOptions};
 use crate::journal::patch::{PatchOutcome, Patcher};
 use crate::journal::sealer::{ReleaseCause, Sealer};
 use crate::shared::Shared;
@@ -44,8 +47,6 @@ use crate::write::staged::Flusher;
 /// Maximum number of times that a sync waits for content that other writers keep replacing, or for
 /// a file that they keep busy.
 const MAX_ROUNDS: u32 = 64;
-/// The number of directory entries that a sync of a tree reads at a time.
-const PAGE_ENTRIES: usize = 1024;
 /// The bytes of file data in a wait that concerns only metadata.
 const NO_FILE_DATA: u64 = 0;
 
@@ -56,6 +57,8 @@ enum Stage {
     Committed,
     /// The changes are in a journal record.
     Journaled(RecordWait),
+    /// Like `Committed`, for an ignored file, which needs only the local disk.
+    CommittedIgnored,
     /// The content is replicated, and the metadata with the file's name is next.
     SyncingMetadata(MetadataSync),
 }
@@ -79,7 +82,6 @@ component! {
     pub(crate) struct Syncs(shared: &Shared, base: &Base, write: &WritePath) {
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         chains: Arc<Chains> = Arc::clone(&shared.namespace.chains),
-        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         facts: Arc<VolumeFacts> = Arc::clone(&shared.namespace.facts),
         clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
@@ -91,6 +93,8 @@ component! {
         following: Arc<FollowedTree> = Arc::clone(&base.following),
         inodes: Arc<Inodes> = Arc::clone(&base.inodes),
         policies: Arc<Policies> = Arc::clone(&base.policies),
+        ignoring: Arc<Ignoring> = Arc::clone(&base.ignoring),
+        trees: Arc<TreeSyncs> = TreeSyncs::new(shared, base, write),
         flusher: Arc<Flusher> = Arc::clone(&write.flusher),
         committer: Arc<Committer> = Arc::clone(&write.committer),
         patcher: Arc<Patcher> = Arc::clone(&write.patcher),
@@ -120,6 +124,50 @@ impl Syncs {
     /// Like an `fsync`, but puts the data into blocks even if it is small or the file has no name.
     pub fn seal_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> SyncStep + Send + use<> {
         self.sync_steps(id, |_| Some(()), |request, ()| request.seal())
+    }
+
+    /// Returns the steps that wait for `files` as their `close` would.
+    ///
+    /// The files have their new names already, and an error would tell the kernel otherwise. So a
+    /// failure is left to the file's next `fsync` or `close`, and to an `fsync` of its directory.
+    pub fn protect_steps(
+        self: &Arc<Self>,
+        mut files: NewlyProtected,
+    ) -> impl FnMut() -> SyncStep + Send + use<> {
+        let syncs = Arc::clone(self);
+        let mut in_progress: Option<SyncRequest> = None;
+        let has_failed = Arc::new(AtomicBool::default());
+        move || loop {
+            let Some(request) = &mut in_progress else {
+                let Some(ino) = files.pop() else { return Ok(Step::Done(())) };
+                let handle = Handle::new(syncs.inodes.node(ino)?, OpenOptions::default());
+                in_progress = Some(SyncRequest::new(&syncs, Arc::new(handle))?);
+                continue;
+            };
+
+            let node = Arc::clone(&request.handle.node);
+            let latch = move |error: VfsError| {
+                tracing::warn!(ino = %node.ino, %error, "cannot protect a renamed file yet");
+                node.failures.lock().add(error.errno(), error.to_string());
+            };
+            if !has_failed.swap(false, Ordering::AcqRel) {
+                match request.flush() {
+                    Ok(Step::Done(())) if request.quorum.policy.wait_on == WaitOn::Close => {
+                        syncs.ignoring.note_synced(request.handle.node.ino);
+                    }
+                    Ok(Step::Done(())) => {}
+                    Ok(Step::Wait(wait)) => {
+                        let has_failed = Arc::clone(&has_failed);
+                        return Ok(Step::wait(async move {
+                            has_failed.store(wait.await.map_err(latch).is_err(), Ordering::Release);
+                            Ok(())
+                        }));
+                    }
+                    Err(error) => latch(error),
+                }
+            }
+            in_progress = None;
+        }
     }
 
     /// Calls `prepare` once, before the first step, and passes its result to every step. `None`
@@ -158,7 +206,8 @@ impl Syncs {
         }
     }
 
-    /// Returns the steps that make all names as durable as the policy of `ino` requires.
+    /// Returns the steps that make all names as durable as the policy of `ino` requires. They first
+    /// wait for the files there that have stopped being ignored.
     pub fn sync_directory_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -170,14 +219,20 @@ impl Syncs {
             if syncs.following.is_following() {
                 return Ok(Step::Done(()));
             }
-            let quorum = match &mut quorum {
-                Some(quorum) => quorum,
-                slot @ None => {
-                    let policy = syncs.policies.policy_of(ino)?;
-                    slot.insert(Quorum { policy, with_metadata: true })
-                }
-            };
-            metadata_sync.step(&syncs, quorum)
+            if let Some(quorum) = &quorum {
+                return metadata_sync.step(&syncs, quorum);
+            }
+
+            syncs.ignoring.settle()?;
+            if syncs.inodes.record(ino)?.is_ignored {
+                return syncs.flusher.persist().map(Step::Done);
+            }
+            let policy = syncs.policies.policy_of(ino)?;
+            let quorum = quorum.insert(Quorum { policy, with_metadata: true });
+            match syncs.trees.await_newly_protected(ino)? {
+                Step::Done(()) => metadata_sync.step(&syncs, quorum),
+                wait @ Step::Wait(_) => Ok(wait),
+            }
         }
     }
 
@@ -191,58 +246,30 @@ impl Syncs {
         before_metadata: &dyn Fn(),
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<WriteResult> {
-        // A file that cannot be committed fails only the syncs that include it.
-        let mut failures = self.committer.commit_named_files();
-        self.flusher.persist()?;
-
-        let mut worst = WriteResult::TargetAchieved;
-        let mut stack = vec![ino];
-        let mut synced_inodes = 0;
-        while let Some(current) = stack.pop() {
-            if let Some(error) = failures.remove(&current) {
-                return Err(self.committer.with_path(current, error));
-            }
-
-            let inode = self.inodes.record(current)?;
-            if inode.kind == FileKind::Directory {
-                self.push_children(current, &mut stack)?;
-            }
-
-            if let Some(root) = &inode.content {
-                let level = self.replicator.level(root, &self.policies.policy_of(current)?);
-                worst = worst.max(self.replicator.block_on(level)?);
-            }
-            synced_inodes += 1;
-            progress(synced_inodes, synced_inodes + stack.len() as u64);
-        }
-
+        let worst = self.trees.sync_data(ino, progress)?;
         self.sealer.release_chains(self.chains.all(), ReleaseCause::Acknowledgement)?;
         before_metadata();
         let policy = self.policies.policy_of(ino)?;
         Ok(worst.max(self.checkpointer.acknowledge(&policy)?))
     }
 
-    fn push_children(&self, directory: Ino, stack: &mut Vec<Ino>) -> Result<()> {
-        let mut cookie = 0;
-        loop {
-            let page = self.tree.read_directory(directory, cookie, PAGE_ENTRIES)?;
-            stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
-            cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
-            if page.last {
-                return Ok(());
-            }
+    /// Returns the policy that applies to the writes at `ino`.
+    fn write_policy(&self, ino: Ino) -> Result<Policy> {
+        if self.ignoring.is_in_use() && self.inodes.record(ino)?.is_ignored {
+            return Ok(Policy::of_ignored_files());
         }
+        self.policies.policy_of(ino)
     }
 
     /// Returns whether the policy of `ino` makes a close wait for durability.
     pub fn waits_on_close(&self, ino: Ino) -> Result<bool> {
-        Ok(self.policies.policy_of(ino)?.wait_on == WaitOn::Close)
+        Ok(self.write_policy(ino)?.wait_on == WaitOn::Close)
     }
 
     /// Returns whether a close at `ino` waits, and uses the journal, so that it makes the name
     /// durable too.
     pub fn journals_on_close(&self, ino: Ino) -> Result<bool> {
-        let policy = self.policies.policy_of(ino)?;
+        let policy = self.write_policy(ino)?;
         Ok(policy.wait_on == WaitOn::Close
             && self.journal.serves(&Quorum { policy, with_metadata: false }))
     }
@@ -305,8 +332,7 @@ impl Syncs {
 
 impl SyncRequest {
     fn new(syncs: &Arc<Syncs>, handle: Arc<Handle>) -> Result<Self> {
-        let quorum =
-            Quorum { policy: syncs.policies.policy_of(handle.node.ino)?, with_metadata: false };
+        let quorum = Quorum { policy: syncs.write_policy(handle.node.ino)?, with_metadata: false };
         let syncs = Arc::clone(syncs);
         Ok(Self {
             syncs,
@@ -356,6 +382,14 @@ impl SyncRequest {
                 return Ok(Step::Done(()));
             }
 
+            if self.is_ignored()? {
+                if !self.syncs.try_record_staged(&self.handle)? {
+                    return Ok(self.start_ignored_commit());
+                }
+                self.syncs.flusher.persist()?;
+                return self.complete();
+            }
+
             let needs_no_backend =
                 self.needs_only_local_disk() || self.syncs.journal.is_met_locally(&self.quorum);
             if needs_no_backend && self.handle.options.write {
@@ -379,7 +413,8 @@ impl SyncRequest {
     fn seal(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             self.quorum.with_metadata = true;
-            return Ok(self.start_commit());
+            let is_ignored = self.is_ignored()?;
+            return Ok(if is_ignored { self.start_ignored_commit() } else { self.start_commit() });
         }
         match self.replicate()? {
             Step::Done(()) => self.complete(),
@@ -402,6 +437,7 @@ impl SyncRequest {
                     }
                     return Ok(Step::Done(()));
                 }
+                Stage::CommittedIgnored => return self.syncs.flusher.persist().map(Step::Done),
                 Stage::Committed => {
                     if let Some(wait) = self.wait_for_replicas()? {
                         return Ok(wait);
@@ -488,6 +524,27 @@ impl SyncRequest {
             }
             PatchOutcome::Busy | PatchOutcome::Unsuitable => Ok(self.start_commit()),
         }
+    }
+
+    /// Returns whether the file is ignored. If it seems so, but its directory has just been moved,
+    /// this waits for the verdict, and adopts the policy that follows from it.
+    fn is_ignored(&mut self) -> Result<bool> {
+        if !self.syncs.ignoring.is_in_use() {
+            return Ok(false);
+        }
+        if self.handle.node.row().is_ignored {
+            self.syncs.ignoring.settle()?;
+        }
+
+        let inode = self.handle.node.row();
+        self.quorum.policy = self.syncs.policies.policy_of_locked(&inode)?;
+        Ok(inode.is_ignored)
+    }
+
+    fn start_ignored_commit(&mut self) -> Step<(), VfsError> {
+        let committed = self.start_commit();
+        self.stage = Stage::CommittedIgnored;
+        committed
     }
 
     fn needs_only_local_disk(&self) -> bool {

@@ -402,8 +402,12 @@ impl FileWriter {
         if state.is_dirty() || state.staging().is_some() || state.record().size > 0 {
             return Ok(None);
         }
+        // An ignored file needs all of its blocks in the local store, and has no replicas to share.
+        if record.is_ignored || state.record().is_ignored {
+            return Ok(None);
+        }
 
-        // The replica limits come from the destination's policy.
+        // The policy and its replica limits are the destination's.
         let policy = self.policies.policy_of_locked(state.record())?;
         let pin_state = self.replicator.judge(&policy, &content.copies);
 
@@ -417,6 +421,7 @@ impl FileWriter {
                 target: policy.target,
                 max: policy.max,
                 pin: pin_state,
+                policies: self.policies.policy_numbers(target.ino, state.record())?,
                 ..content
             },
             enqueue: self.replicator.wants_copies(&policy),

@@ -153,6 +153,7 @@ impl Xattrs {
             b"policy" => Ok(self.policies.policy_of(ino)?.to_string().into_bytes()),
             b"copies" => self.copies_json(ino),
             b"state" => self.state_text(ino).map(String::into_bytes),
+            b"ignored" if self.inodes.record(ino)?.is_ignored => Ok(b"1".to_vec()),
             b"volume" if ino == Ino::ROOT => Ok(self.options.volume_dir.clone()),
             _ => Err(Errno::NODATA.into()),
         }
@@ -160,7 +161,7 @@ impl Xattrs {
 
     /// Returns the value of `user.cairn.copies`: a JSON array with one element for each replica.
     fn copies_json(&self, ino: Ino) -> Result<Vec<u8>> {
-        let content = match &self.inodes.record(ino)?.content {
+        let content = match &self.inodes.record(ino)?.protected_content() {
             Some(root) => self.catalog.content(root)?,
             None => None,
         };
@@ -175,7 +176,11 @@ impl Xattrs {
     /// without content has only the first.
     fn state_text(&self, ino: Ino) -> Result<String> {
         let local = self.local_state(ino);
-        let Some(root) = self.inodes.record(ino)?.content else { return Ok(local.to_owned()) };
+        let inode = self.inodes.record(ino)?;
+        if inode.is_ignored {
+            return Ok(format!("{local} ignored"));
+        }
+        let Some(root) = inode.content else { return Ok(local.to_owned()) };
         let Some(content) = self.catalog.content(&root)? else { return Ok(local.to_owned()) };
         let pin = match content.pin {
             PinState::BelowMin => "below_min",

@@ -382,7 +382,7 @@ impl Committer {
             if !state.is_dirty() {
                 node.pending.clear();
             }
-            if is_applied && file.commit.enqueue {
+            if is_applied && file.commit.enqueue && !state.record().is_ignored {
                 roots.extend(file.commit.root);
             }
         }
@@ -560,6 +560,7 @@ impl Committer {
             self.quota_meter.stage_growth(commit.ino, growth, forced)?;
         } else if let Some(old_root) = old_root
             && let Some(new_root) = commit.root
+            && !state.record().is_ignored
         {
             self.replicator.note_edit(old_root, new_root);
         }

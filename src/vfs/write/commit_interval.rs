@@ -230,7 +230,7 @@ impl IntervalFlush {
 
         let mut total = Uncommitted::default();
         for DirtyFile { node, changes } in self.dirty_files() {
-            if changes.journaled {
+            if changes.journaled || node.row().is_ignored {
                 continue;
             }
 

@@ -232,7 +232,7 @@ impl ContentBuilder {
         }
         let Some(record) = self.catalog.content(&root)? else { return Ok(None) };
 
-        let is_local = record.is_here();
+        let is_local = record.is_complete_locally();
         let verified_at =
             record.good_copies().find(|copy| copy.backend.is_local()).map(|copy| copy.at);
         let link = Link { cid: root, size: file.original_size, tsize: record.tsize };
@@ -356,6 +356,7 @@ impl ContentBuilder {
             policies: policy_numbers,
             created_s: now.seconds,
             accessed_s: now.seconds,
+            ignored_refs: 0,
         }
     }
 

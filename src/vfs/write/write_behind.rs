@@ -238,7 +238,7 @@ impl LeafHasher {
         }
 
         let policy = self.policies.policy_of_locked(state.record()).ok()?;
-        (!self.replicator.wants_copies(&policy)).then_some(reader)
+        (state.record().is_ignored || !self.replicator.wants_copies(&policy)).then_some(reader)
     }
 
     /// Hashes the `dirty` leaves that have no valid entry in `cached_hashes`, in parallel when

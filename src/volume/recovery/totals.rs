@@ -22,7 +22,7 @@ impl Totals {
         let mut bytes = stats.bytes;
         for ino in namespace.orphans()? {
             let inode = namespace.inode(ino)?;
-            if inode.kind == FileKind::File && !ino.is_frozen() {
+            if inode.kind == FileKind::File && !inode.is_ignored && !ino.is_frozen() {
                 files = files.saturating_sub(1);
                 bytes = bytes.saturating_sub(inode.size);
             }

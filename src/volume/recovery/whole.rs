@@ -176,7 +176,7 @@ pub(super) fn examine(
     gaps: Gaps<'_>,
     wanted: Wanted,
 ) -> Result<Wholeness, MetadataError> {
-    let RolledBack { unsent, has_undone_acknowledged, unpinned_files } = gaps.rolled_back;
+    let RolledBack { unsent, has_undone_acknowledged, unpinned_files, .. } = gaps.rolled_back;
     let undone_files = unsent.earlier.count + unsent.missing.count;
     if undone_files > 0 {
         // The rollbacks must not raise the alarm about a mass change of files.
@@ -241,7 +241,7 @@ pub(crate) fn hold_after_rollback(
     has_undone_acknowledged: bool,
 ) -> Result<(), MetadataError> {
     let rolled_back =
-        RolledBack { unsent: unsent.clone(), has_undone_acknowledged, unpinned_files: 0 };
+        RolledBack { unsent: unsent.clone(), has_undone_acknowledged, ..RolledBack::default() };
     let gaps = Gaps { rolled_back: &rolled_back, has_unreadable_files: false };
     let wholeness = examine(namespace, reachable, gaps, Wanted::Newest)?;
 

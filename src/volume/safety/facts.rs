@@ -52,6 +52,7 @@ pub(super) struct SafetyFacts {
 
     // Replication and recovery.
     /// Some syncs were acknowledged from the local disk alone, and no checkpoint has them yet.
+    /// Also set until the files of a directory that is no longer ignored have been queued.
     pub has_local_syncs: bool,
     /// Some backend on another host is meant to hold files.
     pub has_off_machine_destination: bool,

@@ -278,7 +278,8 @@ impl Assessor {
             unreplayed_files: unreplayed.unwrap_or(0),
             has_local_syncs: metadata.local_syncs
                 || uncommitted.acknowledged
-                || self.has_stranded_bytes(),
+                || self.has_stranded_bytes()
+                || self.has_pending_ignore_walk(),
             withheld: self.registry.specs().iter().filter_map(Withheld::of).collect(),
             has_unplugged_disk: !locations.unplugged.is_empty(),
             is_block_check_pending: BlockCheck::is_pending(&self.namespace).unwrap_or(true),
@@ -390,6 +391,11 @@ impl Assessor {
                 Some(LockExpiry::new(id.to_string(), backend.object_service()?.locked_until()?))
             })
             .collect()
+    }
+
+    /// Returns whether files may have left an ignored directory, and are not queued yet.
+    fn has_pending_ignore_walk(&self) -> bool {
+        self.namespace.ignored.pending_walks().map_or(true, |walks| !walks.is_empty())
     }
 
     /// Returns whether a crash has left written data that this mount could not return to its file.

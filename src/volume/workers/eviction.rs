@@ -139,9 +139,14 @@ impl EvictionWorker {
 }
 
 /// Explains why the cache exceeds its budget. Returns `None` if it is within budget or eviction is
-/// making progress.
-pub fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> Option<String> {
-    if used <= budget || !state.stuck {
+/// making progress. Ignored files are never evicted, and are no cause for an alarm.
+pub fn over_budget_reason(
+    used: u64,
+    ignored: u64,
+    budget: u64,
+    state: &CacheState,
+) -> Option<String> {
+    if used.saturating_sub(ignored) <= budget || !state.stuck {
         return None;
     }
 

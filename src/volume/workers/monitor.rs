@@ -386,7 +386,8 @@ impl Monitor {
         self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
 
         if let Some(budget) = self.store.budget() {
-            let reason = eviction::over_budget_reason(used, budget, &self.evictor.state());
+            let ignored = self.namespace.stats().ignored_bytes;
+            let reason = eviction::over_budget_reason(used, ignored, budget, &self.evictor.state());
             let reason = reason.map(|reason| format!("{reason}; writes continue"));
             let delay = Duration::from_secs(self.config.alarm_after_s);
             self.events.observe(AlarmKind::Capacity, "cache", reason.as_deref(), delay);

@@ -233,3 +233,23 @@ fn no_takeover_is_promised_while_etcd_is_out_of_space() {
     site.etcd.control(&["alarm", "disarm"]).ok();
     wait_until("the node can lead again", || obstacle_of_b(&site).is_empty());
 }
+
+#[test]
+fn cluster_and_ignore_rules_exclude_each_other() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    site.init();
+    site.cairn("a", &["ignore", "add", "build/"]).ok();
+    let mountpoint = world.text("refused");
+    fs::create_dir(&mountpoint).unwrap();
+
+    let refused = site.cairn("a", &["mount", &mountpoint, "--cluster", &site.url("a")]);
+    assert!(refused.code == 2 && refused.stderr.contains("ignore rules"), "{refused:?}");
+    // The volume has not become a member.
+    site.cairn("a", &["ignore", "add", "*.part"]).ok();
+
+    site.cairn("a", &["ignore", "rm", "build/", "*.part"]).ok();
+    let _a = site.mount("a", "master", &[]);
+    let refused = site.cairn("a", &["ignore", "add", "build/"]);
+    assert!(refused.code == 2 && refused.stderr.contains("a cluster cannot"), "{refused:?}");
+}

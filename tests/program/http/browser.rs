@@ -70,6 +70,7 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("form", "/add-backend?kind=s3"),
         ("cluster", "/cluster"),
         ("policies", "/policies"),
+        ("ignore", "/policies/ignore"),
         ("activity", "/activity"),
         ("events", "/events"),
         ("trends", "/trends"),

@@ -133,6 +133,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         "/backends/local",
         "/cluster",
         "/policies",
+        "/policies/ignore",
         "/activity",
         "/events",
         "/events?severity=notice&since=1h",

@@ -1,4 +1,5 @@
-//! Tests of the routes for snapshots, the trash, quotas, garbage collection, fsck and tokens.
+//! Tests of the routes for snapshots, the trash, quotas, ignore rules, garbage collection, fsck and
+//! tokens.
 
 use std::fs;
 
@@ -6,6 +7,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::api::changed;
+use super::dashboard::Browser;
 use super::unknown_input::assert_rejected;
 use crate::support::{HttpMount, World, token};
 
@@ -121,4 +123,34 @@ fn created_token_never_exceeds_its_creator() {
     assert_eq!(site.by(&admin, Method::DELETE, "/api/tokens/day", "").json()["name"], "day");
     site.by(day, Method::GET, "/api/tokens", "").is(401, "unauthenticated");
     site.by(&admin, Method::DELETE, "/api/tokens/day", "").is(404, "not_found");
+}
+
+#[test]
+fn ignore_rules_are_edited_over_http_and_in_the_dashboard() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = token(&volume, "ann", "admin");
+    let rules = || site.by(&site.viewer, Method::GET, "/api/ignore", "").json()["rules"].clone();
+    let post = |body: Value| site.by(&admin, Method::POST, "/api/ignore", &body.to_string());
+    let change = |body: Value| changed(&site, &admin, Method::POST, "/api/ignore", &body);
+    fs::create_dir_all(site.mount.path("d/build")).unwrap();
+    fs::write(site.mount.path("d/build/<i>.o"), "object").unwrap();
+    volume.cairn(&["sync"]).ok();
+
+    post(json!({ "add": ["build/"] })).is(400, "usage");
+    post(json!({ "add": ["- build"] })).is(400, "usage");
+    assert_eq!(change(json!({ "add": ["build/"], "dry_run": true }))["unprotected_files"], 1);
+    assert_eq!(rules(), json!([]));
+    change(json!({ "add": ["build/"], "folder": "d", "confirmed": true }));
+    assert_eq!(rules(), json!([{ "pattern": "build/", "folder": "/d", "files": 1, "bytes": 6 }]));
+
+    let page = "/policies/ignore";
+    let browser = Browser { site: &site, cookie: site.sign_in(&admin) };
+    browser.after(page, "do=remove&pattern=build/&folder=/d");
+    assert!(browser.post(page, "do=add&pattern=<i>*").body.contains("Ignore these files?"));
+    assert_eq!(rules(), json!([]));
+    let listing = browser.after(page, "do=add&pattern=<i>*&confirmed=1");
+    assert!(listing.contains("<code>&lt;i&gt;*</code>"), "{listing}");
+    assert_eq!(rules()[0]["files"], 1);
 }

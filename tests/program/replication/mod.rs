@@ -8,6 +8,7 @@ mod degraded;
 mod evidence;
 mod gc;
 mod healing;
+mod ignored;
 mod outages;
 mod pins;
 mod policies;

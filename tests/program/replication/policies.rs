@@ -175,6 +175,24 @@ fn moved_files_follow_new_policy() {
 }
 
 #[test]
+fn copy_that_shares_its_content_gets_the_policy_of_its_folder() {
+    let world = World::mountable();
+    let volume = two_places_more(&world);
+    let mount = volume.mount();
+    fs::create_dir(mount.path("strict")).unwrap();
+    set_xattr(&mount, "strict", "min=2,target=3").unwrap();
+    fs::write(mount.path("original"), "text".repeat(10_000)).unwrap();
+    volume.cairn(&["sync"]).ok();
+
+    // This uses copy_file_range(2), which shares the content of a whole file.
+    fs::copy(mount.path("original"), mount.path("strict/copy")).unwrap();
+    volume.cairn(&["sync"]).ok();
+
+    assert_eq!(asked_by(&explain(&mount, "strict/copy")), ["", "min=2,target=3"]);
+    assert_eq!(places(&mount, "strict/copy").len(), 3);
+}
+
+#[test]
 fn explain_shows_rule_sources_and_shortfalls() {
     let world = World::mountable();
     let volume = two_places_more(&world);

@@ -14,6 +14,7 @@ pub(super) mod events;
 pub(super) mod file;
 pub(super) mod file_edits;
 pub(super) mod files;
+pub(super) mod ignore;
 pub(super) mod overview;
 pub(super) mod past;
 pub(super) mod pin;

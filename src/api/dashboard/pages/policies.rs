@@ -231,6 +231,13 @@ async fn page(view: &View, submitted: Submitted) -> Page {
                 (settings_form::form(&settings))
             }
         }
+        section aria-labelledby="ignored" {
+            h2 #ignored { "Ignored files" }
+            p {
+                a href="/policies/ignore" { "Ignore rules" }
+                " keep files such as " code { "node_modules" } " on this disk alone."
+            }
+        }
         section aria-labelledby="named" {
             h2 #named { "Named policies" }
             p.quiet { "To assign one, open a file or folder under " a href="/files" { "Files" } "." }

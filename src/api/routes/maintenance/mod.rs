@@ -7,6 +7,7 @@
 pub(super) mod backups;
 pub(super) mod fsck;
 pub(super) mod gc;
+pub(super) mod ignore;
 pub(super) mod quotas;
 pub(super) mod restore_points;
 pub(super) mod schedules;

@@ -8,13 +8,14 @@ use std::io::{self, Read, Seek};
 use bytes::Bytes;
 use cairnfs_base::content::inline_block;
 use cairnfs_base::types::{Block, Cid, Ino, Name, cid, printable_path};
+use cairnfs_metadata::Patterns;
 
 use super::Browser;
 use super::catalog::{BlockPlaces, Catalog};
 use crate::backup::error::{BackupError, Result};
 use crate::backup::index::PARTS;
 use crate::backup::manifest::{Manifest, Problems};
-use crate::backup::patterns::{CACHE_TAG, Patterns};
+use crate::backup::patterns::{CACHE_TAG, parse_patterns};
 use crate::backup::reader::{FileWalk, Listing, missing};
 use crate::backup::repository::Repository;
 use crate::copy::node::{Content, Node};
@@ -200,7 +201,7 @@ pub struct BackupTree<'b, 't> {
 impl<'b, 't> BackupTree<'b, 't> {
     pub fn new(reader: &'b TargetReader<'t>, manifest: &'b Manifest) -> Result<Self> {
         let patterns = manifest.excludes.iter().flat_map(|excludes| &excludes.patterns);
-        Ok(Self { reader, manifest, excluded: Patterns::parse(patterns.map(String::as_str))? })
+        Ok(Self { reader, manifest, excluded: parse_patterns(patterns.map(String::as_str))? })
     }
 
     /// Returns the subtree at a path from the backup's top directory. Fails if it has none.

@@ -4,10 +4,10 @@ use std::collections::HashSet;
 
 use cairnfs_base::content::{Load, Node, inline_block, parse_node};
 use cairnfs_base::types::{FileKind, Ino, Name};
-use cairnfs_metadata::TreeView;
+use cairnfs_metadata::{Patterns, TreeView};
 
 use crate::backup::error::Result;
-use crate::backup::patterns::{CACHE_SIGNATURE, CACHE_TAG, Patterns, literal_pattern};
+use crate::backup::patterns::{CACHE_SIGNATURE, CACHE_TAG, literal_pattern, parse_patterns};
 
 /// The exclusions of one backup.
 pub(super) struct Exclusions {
@@ -72,12 +72,12 @@ impl Exclusions {
                     || exists(view, top, line)?);
             if is_literal {
                 effective.push(literal);
-            } else if !line.trim().is_empty() && !line.starts_with('#') {
+            } else if Patterns::is_pattern(line) {
                 effective.push(line.clone());
             }
         }
 
-        let patterns = Patterns::parse(effective.iter().map(String::as_str))?;
+        let patterns = parse_patterns(effective.iter().map(String::as_str))?;
         Ok(Self { lines: effective, patterns, excludes_caches: caches })
     }
 

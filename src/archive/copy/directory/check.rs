@@ -107,8 +107,8 @@ impl Removals<'_> {
         Err(error.with_hint("limit the restore with --include, or pass --keep-newer").into())
     }
 
-    /// Adds a newer name with everything below it, except what the source would have omitted.
-    /// Returns whether all of it goes.
+    /// Adds a newer name with everything below it, except what is ignored or what the source would
+    /// have omitted. Returns whether all of it goes.
     fn add(&self, name: &NewerName) -> Result<bool> {
         self.insert(&name.path, name.is_directory, name)?;
         let mut is_whole = true;
@@ -122,7 +122,9 @@ impl Removals<'_> {
                 let entry = entry?;
                 let path = join(&directory, entry.file_name().as_bytes());
                 let is_directory = entry.file_type()?.is_dir();
-                if self.job.source.omits(None, &path, is_directory)? {
+                if self.job.source.omits(None, &path, is_directory)?
+                    || self.destination.is_ignored(&path)
+                {
                     is_whole = false;
                     self.keep_ancestors(&path)?;
                     continue;

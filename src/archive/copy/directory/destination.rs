@@ -22,6 +22,9 @@ use rustix::io::Errno;
 
 use crate::backup::error::{BackupError, Message, Result};
 
+/// The extended attribute that only the ignored entries of a Cairn mount have.
+const IGNORED_ATTRIBUTE: &str = "user.cairn.ignored";
+
 /// A path that reaches one name through its open parent directory. It is valid only while this
 /// value exists.
 pub(super) struct ResolvedPath {
@@ -164,6 +167,15 @@ impl Destination {
         let directory = self.directory(path.parent().unwrap_or(path).as_os_str().as_bytes())?;
         let path = directory.entry(path.file_name().unwrap_or_default());
         Ok(ResolvedPath { _directory: directory, path })
+    }
+
+    /// Returns whether a Cairn mount ignores `path`, but not the whole destination. A restore leaves
+    /// such a path alone, because nothing could bring it back.
+    pub fn is_ignored(&self, path: &[u8]) -> bool {
+        let has_mark =
+            |path: &Path| rustix::fs::lgetxattr(path, IGNORED_ATTRIBUTE, &mut [0u8; 8]).is_ok();
+        self.resolve(path).is_ok_and(|path| has_mark(&path))
+            && !self.directory(b"").is_ok_and(|top| has_mark(&top.itself().join(".")))
     }
 }
 

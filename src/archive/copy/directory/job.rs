@@ -146,6 +146,9 @@ pub struct Restored {
     /// Number of newer names that were kept beside replaced files. A directory counts once.
     #[serde(default)]
     pub kept: u64,
+    /// Number of ignored names in a mount that were left as they are. A directory counts once.
+    #[serde(default)]
+    pub ignored: u64,
     /// The restore point that has the state before files in a mount were replaced or deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<String>,

@@ -126,6 +126,11 @@ impl Planner<'_> {
     ) -> Result<Option<Placement>> {
         let path = parent.path.join(name.as_bytes()).to_bytes();
         let existing = if parent.exists { self.inspect(&path, node)? } else { PathState::Nothing };
+        if existing != PathState::Nothing && self.destination.is_ignored(&path) {
+            self.report.ignored += 1;
+            return Ok(None);
+        }
+
         match self.job.options.on_conflict {
             _ if !existing.is_conflict() => return Ok(Some(Placement { path, existing })),
             OnConflict::Overwrite => return Ok(Some(Placement { path, existing })),
@@ -356,16 +361,25 @@ impl Planner<'_> {
         if !is_complete || options.on_conflict != OnConflict::Overwrite {
             return Ok(());
         }
+        let mut ignored = 0;
         self.each_other_name(directory, &mut |name, is_directory| {
             let path = join(source_path, name.as_bytes());
-            if options.selection.contains(&path, is_directory)
-                && !source.omits(Some(node), &path, is_directory)?
+            if !options.selection.contains(&path, is_directory)
+                || source.omits(Some(node), &path, is_directory)?
             {
+                return Ok(());
+            }
+
+            if self.destination.is_ignored(&path) {
+                ignored += 1;
+            } else {
                 let mut insert = db.prepare_cached("INSERT INTO newer VALUES (?, ?, NULL)")?;
                 insert.execute(params![path, is_directory])?;
             }
             Ok(())
-        })
+        })?;
+        self.report.ignored += ignored;
+        Ok(())
     }
 
     /// Plans the names in `directory` that look like sidecars of `stem`.

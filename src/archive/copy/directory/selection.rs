@@ -7,11 +7,12 @@
 use std::collections::BTreeSet;
 
 use cairnfs_base::types::printable_path;
+use cairnfs_metadata::Patterns;
 
 use super::destination::is_within;
 use crate::backup::error::Result;
 use crate::backup::manifest::join;
-use crate::backup::patterns::{Patterns, has_wildcard};
+use crate::backup::patterns::has_wildcard;
 use crate::copy::source::{Source, Step};
 
 /// The subtrees to copy. The default is the whole source.

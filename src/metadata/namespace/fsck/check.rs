@@ -15,6 +15,7 @@ use cairnfs_base::types::{BackendId, Cid, FileKind, Ino, Name};
 
 use super::problem::Problem;
 use super::repair::{Fixes, Repairer};
+use super::tallies::{LinkSummary, References, count_entry, is_top, references_to};
 use crate::catalog::coverage::TrustedSince;
 use crate::catalog::pins::PinOrder;
 use crate::catalog::stats::{Stats, StatsDelta};
@@ -39,41 +40,6 @@ use crate::restore_points::records::{OWNER, each_inode_version};
 /// Inodes and content records held in memory per pass, at about 100 bytes each. A larger volume is
 /// checked in several passes, each covering a share of the inode numbers and CIDs.
 const ITEMS_PER_PASS: u64 = 1 << 20;
-
-/// An inode's link information, as derived from directory entries.
-#[derive(Default)]
-struct LinkSummary {
-    /// The number of entries that refer to the inode.
-    names: u32,
-    /// The directory that contains one of its links.
-    parent: u64,
-    /// For a directory, the number of its entries.
-    entries: u64,
-    /// For a directory, the total length of its entries' names.
-    name_bytes: u64,
-    subdirectories: u32,
-    /// For a directory, the first unused cookie.
-    next_cookie: u64,
-}
-
-impl LinkSummary {
-    /// Returns the number of names of `ino`, where a top directory counts as having one.
-    fn name_count(&self, ino: Ino) -> u32 {
-        self.names + u32::from(is_top(ino))
-    }
-}
-
-/// Returns whether `ino` is one of the two directories that have no entry.
-fn is_top(ino: Ino) -> bool {
-    matches!(ino, Ino::ROOT | Ino::SNAPSHOTS)
-}
-
-/// The references to one content that a pass has found.
-struct References {
-    count: u64,
-    /// The first file that refers to it.
-    ino: Ino,
-}
 
 /// A decoded directory entry, with the parts of its key.
 struct Entry {
@@ -139,8 +105,9 @@ impl Fsck {
             (self.db.snapshot()?, commit_state.stats().clone())
         };
 
-        let max_items =
-            stats.pins.max(stats.files.saturating_add(stats.directories + snapshot_inodes));
+        let max_items = stats.pins.max(
+            stats.files.saturating_add(stats.ignored_files + stats.directories + snapshot_inodes),
+        );
         let mut checker = Checker {
             reader: snapshot.as_ref(),
             report,
@@ -274,7 +241,11 @@ impl Checker<'_> {
         }
 
         if let Some(root) = inode.content.filter(|root| self.is_content_in_pass(root)) {
-            count_reference(refs, root, ino);
+            if inode.ignored_content().is_some() {
+                references_to(refs, root, ino).ignored += 1;
+            } else {
+                references_to(refs, root, ino).count += 1;
+            }
         }
 
         if self.is_in_pass(ino.0) {
@@ -299,11 +270,18 @@ impl Checker<'_> {
             return Ok(());
         }
 
-        let found = refs.remove(&root).map_or(0, |references| references.count);
-        let Some(record) = self.decode_or_report::<ContentRecord>(key, value) else {
+        let references = refs.remove(&root);
+        let found = references.as_ref().map_or(0, |references| references.count);
+        let ignored = references.map_or(0, |references| references.ignored);
+        let Some(mut record) = self.decode_or_report::<ContentRecord>(key, value) else {
             return Ok(());
         };
         self.recount.content(None, Some(&record), &self.trusted_since);
+        if ignored != record.ignored_refs {
+            let said = std::mem::replace(&mut record.ignored_refs, ignored);
+            self.report_problem(Problem::ReferenceCount { root, found: ignored, said });
+            self.fixes.put(key, encode(&record));
+        }
         if found != record.refs {
             self.report_problem(Problem::ReferenceCount { root, found, said: record.refs });
             if found == 0 {
@@ -335,7 +313,7 @@ impl Checker<'_> {
             match version.inode(key.row).map(|inode| inode.and_then(|inode| inode.content)) {
                 Ok(Some(root)) if version.has_reference && self.is_content_in_pass(&root) => {
                     let ino = Ino(keys::number_in(key.row).unwrap_or(0));
-                    count_reference(refs, root, ino);
+                    references_to(refs, root, ino).count += 1;
                 }
                 Err(error) if self.pass == 0 => {
                     self.report_problem(Problem::Damaged(format!("in a restore point, {error}")));
@@ -349,7 +327,7 @@ impl Checker<'_> {
         // A version that is stored as a difference from another content holds references too.
         for delta in load_deltas(self.reader)?.values() {
             for root in delta.references().filter(|root| self.is_content_in_pass(root)) {
-                count_reference(refs, root, delta.ino);
+                references_to(refs, root, delta.ino).count += 1;
             }
         }
         Ok(())
@@ -782,15 +760,4 @@ impl Checker<'_> {
         }
         Ok(())
     }
-}
-
-fn count_reference(refs: &mut HashMap<Cid, References>, root: Cid, ino: Ino) {
-    refs.entry(root).or_insert(References { count: 0, ino }).count += 1;
-}
-
-fn count_entry(directory: &mut LinkSummary, name: &Name, dentry: &DentryRecord) {
-    directory.entries += 1;
-    directory.name_bytes += name.as_bytes().len() as u64;
-    directory.subdirectories += u32::from(dentry.kind == FileKind::Directory);
-    directory.next_cookie = directory.next_cookie.max(dentry.cookie.saturating_add(1));
 }

@@ -15,6 +15,7 @@ use crate::database::Database;
 use crate::engine::scan::Scan;
 use crate::engine::traits::Reader;
 use crate::error::{MetadataError, Result};
+use crate::ignored::walks::request_ignore_walk;
 use crate::keys;
 use crate::namespace::checks::Checks;
 use crate::namespace::directory::Tree;
@@ -201,6 +202,9 @@ impl Repairer {
             add_entry(tx, folder, &mut directory, &name, ino, inode.kind, now);
             tx.put_inode(folder, &directory);
             tx.put_inode(ino, &inode);
+            if tx.db.uses_ignore_rules() {
+                request_ignore_walk(tx, folder)?;
+            }
             Ok(())
         })
     }

@@ -150,6 +150,7 @@ fn record(n: u8) -> ContentRecord {
         policies: Vec::new(),
         created_s: 0,
         accessed_s: 0,
+        ignored_refs: 0,
     }
 }
 

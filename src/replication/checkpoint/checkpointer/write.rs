@@ -215,6 +215,9 @@ impl Checkpointer {
 
     /// Returns the format of a manifest with these named `policies`.
     fn manifest_format(&self, policies: &BTreeMap<String, String>) -> Result<u32> {
+        if self.namespace.ignored.is_in_use() {
+            return Ok(Manifest::FORMAT_WITH_IGNORE_RULES);
+        }
         if self.namespace.points.list().last_number > 0 {
             return Ok(Manifest::FORMAT_WITH_RESTORE_POINTS);
         }

@@ -128,6 +128,7 @@ fn entry() -> Entry {
         version: 16,
         holes: 17,
         former: Some(of_raw(b"former")),
+        is_ignored: false,
     };
     let times = CacheTimes { attributes: Duration::new(18, 19), entry: Duration::new(20, 21) };
     Entry { ino: INO, record, times, prefers_large_io: false }

@@ -45,6 +45,9 @@ pub struct Info {
     pub status: Option<ReplicationStatus>,
     /// The effective replication policy.
     pub policy: String,
+    /// The ignore rule that keeps the path on this disk alone, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ignored_by: Option<String>,
     /// The known replicas.
     pub copies: Vec<InfoCopy>,
     /// Replication result, present only after an upload: `TARGET_ACHIEVED`, `QUORUM_ACHIEVED`,

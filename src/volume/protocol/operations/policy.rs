@@ -4,6 +4,8 @@
 //! volume has a default policy, and a rule on a path overrides it for the tree below that path.
 //! Policies travel in their text form, such as `min=1,target=2`. They are enforced per pin.
 
+pub mod ignore;
+
 use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{FileKind, counted};
 use cairnfs_metadata::{CopyRecord, PinState};

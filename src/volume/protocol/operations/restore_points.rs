@@ -332,6 +332,9 @@ pub struct RestoredPath {
     pub removed: u64,
     /// Number of newer names that were kept. A directory counts once.
     pub kept: u64,
+    /// Number of ignored names that were left as they are. A directory counts once.
+    #[serde(default)]
+    pub ignored: u64,
     /// Number of files that were left out, because their content cannot be read.
     pub lost_files: u64,
     /// The first of those files.

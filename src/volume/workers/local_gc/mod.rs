@@ -433,7 +433,9 @@ impl Collector {
         let short_since = self.shortage_start();
 
         let _reclaiming = self.namespace.engine().reclaiming();
-        let is_candidate = |record: &ContentRecord| record.is_pin() && !record.is_offloaded();
+        let is_candidate = |record: &ContentRecord| {
+            record.is_pin() && !record.is_offloaded() && record.ignored_refs == 0
+        };
         let found = self.namespace.history_only.search(u64::MAX, &is_candidate).map_err(failed)?;
         let offloaded = offload_history(
             &self.replicator,
@@ -533,8 +535,8 @@ impl Collector {
         }
     }
 
-    /// Marks every block reachable from a referenced pin, from the base of a staged file, or from
-    /// content that a restore point needs here.
+    /// Marks every block reachable from a referenced pin, from an ignored file, from the base of a
+    /// staged file, or from content that a restore point needs here.
     fn mark(&self, attempt: Attempt) -> Result<Marked, MarkError> {
         let stats = self.namespace.stats();
         let mut mark = Mark::new(stats.blocks_estimate());
@@ -544,7 +546,9 @@ impl Collector {
         let mut droppable = has_points.then(HashSet::new);
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
-            if record.refs > 0 {
+            if record.ignored_refs > 0 {
+                outcome = self.mark_local_blocks(&mut mark, root);
+            } else if record.refs > 0 {
                 if !(record.is_offloaded() && record.is_elsewhere()) {
                     outcome = self.mark_content(&mut mark, root, Some(record));
                 }

@@ -132,6 +132,9 @@ pub struct LossReport {
     /// Their size in bytes.
     #[serde(default)]
     pub lost_version_bytes: u64,
+    /// Ignored files that are lost with the local store.
+    #[serde(default)]
+    pub lost_ignored_files: u64,
     /// The replication needed to recover.
     pub heal: HealEstimate,
     /// The price of that replication.

@@ -33,6 +33,12 @@ pub struct VolumeStatus {
     pub directories: u64,
     /// Total size of the files, in bytes.
     pub bytes: u64,
+    /// Number of ignored files, which only this disk has. `files` does not include them.
+    #[serde(default)]
+    pub ignored_files: u64,
+    /// Their total size, in bytes.
+    #[serde(default)]
+    pub ignored_bytes: u64,
     /// The volume's default replication policy.
     pub policy: String,
     /// Policy names that are in use but not defined.

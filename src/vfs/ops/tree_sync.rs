@@ -1,0 +1,140 @@
+//! Waits until the data of all protected files in a tree has the replicas that their levels require.
+
+use std::sync::Arc;
+
+use cairnfs_base::runtime::{Step, Worker};
+use cairnfs_base::types::macros::component;
+use cairnfs_base::types::{FileKind, Ino};
+use cairnfs_metadata::{InodeRecord, MetadataError, Tree};
+use cairnfs_replication::{Replicator, WriteResult};
+use rustix::io::Errno;
+use tokio::sync::oneshot;
+
+use crate::base::Base;
+use crate::base::ignoring::Ignoring;
+use crate::base::inodes::Inodes;
+use crate::base::policies::Policies;
+use crate::error::{Result, VfsError};
+use crate::node::NodeTable;
+use crate::shared::Shared;
+use crate::write::WritePath;
+use crate::write::commit::Committer;
+use crate::write::staged::Flusher;
+
+/// The number of directory entries that are read at a time.
+const PAGE_ENTRIES: usize = 1024;
+
+/// Receives an inode, and the number of those that have been found and not visited yet.
+type Visit<'v> = &'v mut dyn FnMut(Ino, &InodeRecord, u64) -> Result<()>;
+
+component! {
+    /// Waits for the data of trees.
+    pub(super) struct TreeSyncs(shared: &Shared, base: &Base, write: &WritePath) {
+        tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
+        nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
+        inodes: Arc<Inodes> = Arc::clone(&base.inodes),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        ignoring: Arc<Ignoring> = Arc::clone(&base.ignoring),
+        flusher: Arc<Flusher> = Arc::clone(&write.flusher),
+        committer: Arc<Committer> = Arc::clone(&write.committer),
+    }
+}
+
+impl TreeSyncs {
+    /// Commits the files, waits for the data at and below `top`, and returns the worst outcome.
+    /// `progress` receives the number of inodes synced, and the number found so far.
+    pub fn sync_data(&self, top: Ino, progress: &mut dyn FnMut(u64, u64)) -> Result<WriteResult> {
+        self.ignoring.settle()?;
+        // A file that cannot be committed fails only the syncs that include it.
+        let mut failures = self.committer.commit_named_files();
+        self.flusher.persist()?;
+
+        let mut worst = WriteResult::TargetAchieved;
+        let mut synced_inodes = 0;
+        self.each_inode(top, &mut |ino, inode, remaining| {
+            if let Some(error) = failures.remove(&ino) {
+                return Err(self.committer.with_path(ino, error));
+            }
+
+            if let Some(root) = &inode.protected_content() {
+                let level = self.replicator.level(root, &self.policies.policy_of(ino)?);
+                worst = worst.max(self.replicator.block_on(level)?);
+            }
+            synced_inodes += 1;
+            progress(synced_inodes, synced_inodes + remaining);
+            Ok(())
+        })?;
+        Ok(worst)
+    }
+
+    /// Returns the wait of an `fsync` of `directory` for the files that have become protected with
+    /// it, or as its entries. It runs on a thread, which stops if it is dropped.
+    pub fn await_newly_protected(self: &Arc<Self>, directory: Ino) -> Result<Step<(), VfsError>> {
+        let trees = self.ignoring.unsynced_trees(directory)?;
+        if trees.is_empty() {
+            return Ok(Step::Done(()));
+        }
+
+        let syncs = Arc::clone(self);
+        let (sender, receiver) = oneshot::channel();
+        let wait = move || {
+            let is_cancelled = || sender.is_closed();
+            let outcome = trees.iter().try_for_each(|top| syncs.await_writes(*top, &is_cancelled));
+            drop(syncs);
+            // The caller may have been interrupted.
+            drop(sender.send(outcome));
+        };
+        Worker::new("cairn-sync").run(wait).map_err(|error| VfsError::Replication(error.into()))?;
+        Ok(Step::wait(async move { receiver.await.map_err(|_| Errno::IO)? }))
+    }
+
+    fn await_writes(&self, top: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<()> {
+        self.each_inode(top, &mut |ino, inode, _| {
+            if is_cancelled() {
+                return Err(Errno::INTR.into());
+            }
+
+            let mut inode = inode.clone();
+            if let Some(node) = self.nodes.get(ino).filter(|_| !inode.is_ignored) {
+                self.replicator.block_on(self.committer.begin_commit(&node))?;
+                inode = node.row();
+            }
+            if let Some(root) = &inode.protected_content() {
+                let policy = self.policies.policy_of_locked(&inode)?;
+                self.replicator.block_on(self.replicator.level_of_write(root, &policy))?;
+            }
+            Ok(())
+        })?;
+        self.ignoring.note_synced(top);
+        Ok(())
+    }
+
+    /// Visits `top` and everything below it, apart from what is deleted meanwhile.
+    fn each_inode(&self, top: Ino, visit: Visit<'_>) -> Result<()> {
+        let mut stack = vec![top];
+        while let Some(ino) = stack.pop() {
+            let inode = match self.inodes.record(ino) {
+                Err(VfsError::Metadata(MetadataError::NotFound)) if ino != top => continue,
+                inode => inode?,
+            };
+            if inode.kind == FileKind::Directory {
+                self.push_children(ino, &mut stack)?;
+            }
+            visit(ino, &inode, stack.len() as u64)?;
+        }
+        Ok(())
+    }
+
+    fn push_children(&self, directory: Ino, stack: &mut Vec<Ino>) -> Result<()> {
+        let mut cookie = 0;
+        loop {
+            let page = self.tree.read_directory(directory, cookie, PAGE_ENTRIES)?;
+            stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
+            cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
+            if page.last {
+                return Ok(());
+            }
+        }
+    }
+}
