@@ -62,6 +62,8 @@ class Site:
         self.disks = work / "disks"
         self.layout = self.random.choice(LAYOUTS[seed % len(LAYOUTS)])
         self.config = draw_config(self.random, work, len(self.layout))
+        # The ignore rules have a generator of their own, which leaves a seed's other draws as they are.
+        self.rule_random = random.Random(f"rules {seed}")
         self.machine = Machine(cairn, work, self.config)
         self.writers = programs.Writers(self.machine.data)
         self.stores = []
@@ -118,10 +120,22 @@ class Site:
         for program in programs.PROGRAMS:
             program.create(seed)
         wait_until(lambda: self.copy_in(seed), lambda: "the first files cannot be written")
+        self.draw_rules()
         self.machine.await_ok()
         self.sample_floors()
         self.claims.observe(self.machine.status())
         self.writers.start()
+
+    def draw_rules(self):
+        """Gives the volume most of the ignore rules, for all of it or for one folder."""
+        present = json.loads(self.machine.cairn("--json", "ignore", "ls"))["rules"]
+        for pattern in programs.Builder.RULES:
+            is_wanted = self.rule_random.random() < 0.8
+            folder = self.rule_random.choice(["/", f"/data/{programs.Builder.name}"])
+            if is_wanted != any(rule["pattern"] == pattern for rule in present):
+                words = ["add", pattern, "--in", folder] if is_wanted else ["rm", pattern]
+                self.note(f"ignore {' '.join(words)}")
+                self.command("ignore", *words, "--yes")
 
     def sample_floors(self):
         floors = self.writers.floors()
@@ -136,6 +150,8 @@ class Site:
 
     def step(self, is_last):
         self.writers.advance(self.random.uniform(4, 24), self.sample_floors)
+        if not self.faults:
+            self.draw_rules()
         weights, events = zip(*(pair for pair in EVENTS if self.is_possible(pair[1])), strict=True)
         event = self.random.choices(events, weights)[0]
         self.note(event.__name__)

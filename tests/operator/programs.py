@@ -7,6 +7,7 @@ import contextlib
 import multiprocessing
 import os
 import random
+import shutil
 import signal
 import sqlite3
 import time
@@ -249,7 +250,82 @@ class Model:
         require(not pending, f"{path.name} has {len(pending)} pages that are older than the acknowledged generation {floor}")
 
 
-PROGRAMS = [Database("delete"), Database("wal"), Repository(), Model()]
+class Builder:
+    """Moves files and folders across the ignore rules in `RULES`, whichever of them the volume has."""
+
+    name = "builder"
+    RULES = ("*.part", "scratch/")
+    # The offsets of the counters, each of which holds the newest acknowledged generation of its kind.
+    RENAMED, MOVED, LINKED = range(3)
+    counters = 3
+    SIZE = 30_000
+    TREE = ("top", "sub/one", "sub/two")
+    # A tree is moved back into `scratch` this many generations later.
+    LIFETIME = 40
+
+    def create(self, data):
+        (data / self.name / "trees").mkdir(parents=True)
+        for name in ("renamed", "linked"):
+            (data / self.name / name).write_bytes(content(0, self.SIZE))
+
+    def save(self, path, generation):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)
+        with open(path, "wb", buffering=0) as file:
+            Model.write_all(file, content(generation, self.SIZE), 0)
+
+    def write(self, data, acknowledged, latest):
+        folder = data / self.name
+        scratch = folder / "scratch"
+        while True:
+            generation = latest.value
+            self.save(folder / "download.part", generation)
+            (folder / "download.part").rename(folder / "renamed")
+            sync_directory(folder)
+            acknowledged[self.RENAMED] = generation
+            yield 0.2
+
+            self.move_trees(folder, generation)
+            acknowledged[self.MOVED] = generation
+            yield 0.2
+
+            # The file keeps its ignored name, and the previous one is left with no other.
+            self.save(scratch / f"linked{generation % 2}", generation)
+            (folder / "link").unlink(missing_ok=True)
+            (folder / "link").hardlink_to(scratch / f"linked{generation % 2}")
+            (folder / "link").rename(folder / "linked")
+            sync_directory(folder)
+            acknowledged[self.LINKED] = generation
+            yield 0.2
+
+    def move_trees(self, folder, generation):
+        work = folder / "scratch/work"
+        if work.exists():
+            shutil.rmtree(work)
+        for name in self.TREE:
+            self.save(work / "new" / name, generation)
+        for old in (folder / "trees").iterdir():
+            if int(old.name.partition("-")[0]) <= generation - self.LIFETIME:
+                old.rename(work / old.name)
+        (work / "new").rename(folder / f"trees/{generation}-{time.time_ns()}")
+        sync_directory(folder / "trees")
+
+    def check(self, data, floor, latest):
+        folder = data / self.name
+        for name, counter in (("renamed", self.RENAMED), ("linked", self.LINKED)):
+            found = generation_of(name, (folder / name).read_bytes(), self.SIZE)
+            require(found >= floor[counter], f"{name} has generation {found}, but {floor[counter]} was acknowledged")
+
+        moved = floor[self.MOVED]
+        if moved > max(latest - self.LIFETIME, 0):
+            def is_whole(tree):
+                paths = [tree / name for name in self.TREE]
+                return all(path.exists() and path.read_bytes() == content(moved, self.SIZE) for path in paths)
+
+            require(any(map(is_whole, (folder / "trees").glob(f"{moved}-*"))), f"the acknowledged tree {moved} is lost")
+
+
+PROGRAMS = [Database("delete"), Database("wal"), Repository(), Builder(), Model()]
 
 
 def check(data, promises):

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """A seeded test of the whole program, through the mount and the command line. Needs root.
 
-Each seed draws a configuration, mostly of defaults, and then events, while git, SQLite and a model
-writer keep running. Whenever the state is `ok`, a recovery from a copy of the backends must have
+Each seed draws a configuration, mostly of defaults, and then events, while git, SQLite, a model
+writer and one that moves files across drawn ignore rules keep running. Whenever the state is `ok`, a recovery from a copy of the backends must have
 every acknowledged byte and pass the programs' own checks. If some backends are on other hosts, those
 alone must suffice. An `fsync` that succeeds on a slow but working line must be recoverable at once.
 Every listed backup must restore.
