@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use cairnfs_backends::Backend;
 use cairnfs_base::runtime::Worker;
-use cairnfs_base::types::{BackendId, Cid};
+use cairnfs_base::types::{BackendId, Cid, Timestamp};
 use cairnfs_metadata::{CopyRecord, CopyState, EventKind, VerifyMethod};
 
 use super::audit::audit_sample;
@@ -173,6 +173,7 @@ fn verify_slice(
     pacing: &mut LargeReadPacing,
 ) -> Result<SliceTotals> {
     let start = Instant::now();
+    let start_time = shared.clock.now();
     pacing.deferred = false;
 
     // Take replicas from the verification queue, and group them by location.
@@ -189,6 +190,7 @@ fn verify_slice(
         }
 
         let Verification { outcomes, bytes_read } = slice.verify_at(id, replicas)?;
+        let outcomes = without_superseded(shared, id, outcomes, start_time)?;
         shared.record(id, &outcomes)?;
         summary.add(id, &outcomes, bytes_read);
         let bad = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Bad(_)));
@@ -198,6 +200,28 @@ fn verify_slice(
 
     shared.machine.put_back_verifications(slice.postponed);
     Ok(slice.totals)
+}
+
+/// Drops the outcomes of the replicas in which someone else has found damage after `start`. A slice
+/// records its outcomes at its end, and so may have read them before that damage.
+fn without_superseded(
+    shared: &Shared,
+    id: &BackendId,
+    outcomes: Vec<(Cid, Outcome)>,
+    start: Timestamp,
+) -> Result<Vec<(Cid, Outcome)>> {
+    let is_new_damage = |copy: CopyRecord| {
+        matches!(copy.state, CopyState::Corrupt | CopyState::Lost)
+            && copy.at.as_nanos() > start.as_nanos()
+    };
+
+    let mut current = Vec::new();
+    for (root, outcome) in outcomes {
+        if !current_copy(shared, id, &root)?.is_some_and(is_new_damage) {
+            current.push((root, outcome));
+        }
+    }
+    Ok(current)
 }
 
 /// The work that one time slice has done.

@@ -11,7 +11,7 @@
 //! The `down` token that goes with a backend is cancelled when the backend goes down, which ends
 //! the calls to it.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -217,14 +217,20 @@ fn verify_remote(
 ) -> Vec<(Cid, Outcome)> {
     let calls = shared.calls.until(down.clone());
     let mut outcomes = Vec::new();
-    for task in tasks {
+    let mut pending: VecDeque<(&Task, bool)> = tasks.iter().map(|task| (task, false)).collect();
+    while let Some((task, is_repeated)) = pending.pop_front() {
         let Ok(Some(before)) = current_copy(shared, id, &task.root) else { continue };
         let outcome = match inspect(shared, backend, &calls, task, &before) {
             Ok(finding) => match (finding, current_copy(shared, id, &task.root)) {
                 (Some(finding), Ok(Some(after))) if after == before => {
                     finding.outcome(id, &task.root)
                 }
-                // The record has changed meanwhile, so the result may be out of date.
+                // The record has changed meanwhile, so the result may be out of date. But so may the
+                // change, if the verifier thread has just recorded an earlier read.
+                (Some(_), Ok(Some(_))) if !is_repeated => {
+                    pending.push_front((task, true));
+                    continue;
+                }
                 _ => continue,
             },
             Err(ReplicationError::ShuttingDown) => break,
