@@ -116,7 +116,10 @@ pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
     lines.extend(newer_lines(restored.removed, restored.kept, restored.ignored));
     if restored.blocked > 0 {
         let directories = counted(restored.blocked, "directory", "directories");
-        lines.push(format!("Kept {directories} in place of a file; --delete replaces them."));
+        lines.push(format!(
+            "Kept {directories} in place of a file; --delete replaces those that have no ignored \
+             or excluded files."
+        ));
     }
     lines
 }

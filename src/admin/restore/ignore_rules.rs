@@ -1,10 +1,10 @@
 //! Gives restored folders their ignore rules back, and finds the restored files that are ignored.
 //!
-//! A rule belongs to an inode, and a restored folder is a new one. Without its rules, a file that
-//! one of them has exempted from an outer rule would lose its protection.
+//! A rule belongs to an inode, and a restored folder is a new one.
 
+use cairnfs_archive::copy::directory::unprotected_note;
 use cairnfs_base::types::error::{Result, failed};
-use cairnfs_base::types::{Ino, Name, counted};
+use cairnfs_base::types::{Ino, Name};
 use cairnfs_metadata::IgnoreRule;
 use cairnfs_volume::Volume;
 
@@ -55,9 +55,7 @@ impl BeforeRestore {
             }
             Ok(())
         })?;
-        let files = counted(count, "restored file is", "restored files are");
-        Ok((count > 0)
-            .then(|| format!("{files} ignored, and so not protected; see `cairn ignore ls`")))
+        Ok(unprotected_note(count))
     }
 
     /// Copies the rules of each folder in `earlier` to the folder that the restore has made of it.
@@ -68,9 +66,9 @@ impl BeforeRestore {
         destination: &[Name],
     ) -> Result<()> {
         // A backup does not know the inodes of its folders.
-        let (Some(view), Some(top)) = (earlier.open.view(), earlier.node.inode) else {
-            return Ok(());
-        };
+        let Some(view) = earlier.open.view() else { return Ok(()) };
+        let Some(top) = earlier.node.inode else { return Ok(()) };
+
         let _exclusive = volume.vfs.lock_ignore_rules();
         let now = volume.namespace.views.now().map_err(failed)?;
         let mut rules = volume.namespace.ignored.rules().map_err(failed)?;

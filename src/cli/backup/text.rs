@@ -14,7 +14,7 @@ use cairnfs_archive::backup::check::Verified;
 use cairnfs_archive::backup::create::Created;
 use cairnfs_archive::backup::manifest::{Excludes, Manifest, Problems};
 use cairnfs_archive::backup::prune::Pruned;
-use cairnfs_archive::copy::directory::Restored;
+use cairnfs_archive::copy::directory::{Restored, unprotected_note};
 use cairnfs_base::types::input::time::{local_time, rfc3339};
 use cairnfs_base::types::{ByteSize, counted, grouped, printable};
 
@@ -217,6 +217,7 @@ pub(super) fn describe_restore(
     }
 
     lines.extend(newer_lines(restored.removed, restored.kept, restored.ignored));
+    lines.extend(unprotected_note(restored.unprotected).map(|note| format!("{note}.")));
     if let Some(undo_point) = &restored.undo {
         lines.push(format!(
             "To undo this: {}",

@@ -181,6 +181,14 @@ fn recover_into(
     }
 
     report_differences(&recovery, &dir);
+    if recovery.ignored.files > 0 {
+        print_stderr(format_args!(
+            "cairn: left out {} ({}), which only the lost disk had",
+            counted(recovery.ignored.files, "ignored file", "ignored files"),
+            ByteSize(recovery.ignored.bytes)
+        ));
+    }
+
     let is_verified = matches!(fetched, Ok(Some(_)));
     match whole {
         Some(state) => report_whole_files(state, &dir, is_verified),
@@ -459,14 +467,6 @@ fn report_files(recovery: &Recovery, dir: &Path, is_verified: bool) {
     if *count > 0 {
         print_stderr(format_args!("cairn: files lost (their data is on no backend): {count}"));
         print_file_list(paths.iter().map(|path| printable(path)), *count, dir);
-    }
-
-    if recovery.ignored.files > 0 {
-        print_stderr(format_args!(
-            "cairn: left out {} ({}), which only the lost disk had",
-            counted(recovery.ignored.files, "ignored file", "ignored files"),
-            ByteSize(recovery.ignored.bytes)
-        ));
     }
 
     if recovery.unreadable.files > 0 {

@@ -80,6 +80,29 @@ impl Patterns {
         pattern.trim_start_matches("**/").contains('/')
     }
 
+    /// Returns the line that exempts in a directory's parent what `line` exempts in the directory
+    /// `name`, or `None` if `line` is no exemption.
+    pub(super) fn exemption_in_parent(line: &str, name: &[u8]) -> Option<String> {
+        let pattern = line.strip_prefix('!')?;
+        let mut moved = String::from("!/");
+        for character in String::from_utf8_lossy(name).chars() {
+            // A line cannot spell these. To exempt too much is the safe error.
+            if character == char::REPLACEMENT_CHARACTER || character.is_control() {
+                moved.push_str("?*");
+                continue;
+            }
+            if r"\*?[]{}".contains(character) {
+                moved.push('\\');
+            }
+            moved.push(character);
+        }
+
+        let is_at_any_depth = !pattern.trim_end_matches('/').contains('/');
+        moved.push_str(if is_at_any_depth { "/**/" } else { "/" });
+        moved.push_str(pattern.trim_start_matches('/'));
+        Some(moved)
+    }
+
     /// Returns whether a relative path matches. Its parent directories are not tested.
     pub fn matches(&self, path: &[u8], is_directory: bool) -> bool {
         matches!(self.verdict(path, is_directory), Verdict::Selected(_))
@@ -123,6 +146,24 @@ mod tests {
         for line in ["-x", "!keep", "R plots/", "\\- a", "# a/***", "a/**", "re"] {
             assert_eq!(Patterns::refuse_foreign(line), Ok(()), "{line}");
         }
+    }
+
+    #[test]
+    fn exemption_means_the_same_in_the_parent() {
+        let names = [&b"p"[..], b"a [b]{c,d}*\\ ", b"\xff\n"];
+        let paths = [&b"keep"[..], b"d/keep", b"e/d/keep", b"other"];
+        for line in ["!keep", "!/keep", "!d/keep", "!**/d/keep", "!keep/", "!k*"] {
+            let inner = Patterns::parse([line]).unwrap();
+            for (name, path) in names.into_iter().flat_map(|name| paths.map(|path| (name, path))) {
+                let moved = Patterns::exemption_in_parent(line, name).unwrap();
+                let outer = Patterns::parse([moved.as_str()]).unwrap();
+                for is_directory in [false, true] {
+                    let verdict = outer.verdict(&[name, b"/", path].concat(), is_directory);
+                    assert_eq!(verdict, inner.verdict(path, is_directory), "{moved} {path:?}");
+                }
+            }
+        }
+        assert_eq!(Patterns::exemption_in_parent("*.o", b"p"), None);
     }
 
     #[test]

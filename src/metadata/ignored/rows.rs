@@ -87,6 +87,26 @@ impl IgnoreRows {
         Ok(rules)
     }
 
+    /// Returns the rules that the parent needs to keep the exemptions of the empty directory
+    /// `entry`, together with that directory. `None` if there are none.
+    pub fn exemptions_to_keep(
+        &self,
+        entry: EntryName<'_>,
+    ) -> Result<Option<(Ino, Vec<IgnoreRule>)>> {
+        let rules = self.db.ignore_rules().read();
+        if !rules.has_folder_rules() {
+            return Ok(None);
+        }
+
+        let directory = match self.tree.lookup(entry.parent, entry.name) {
+            Err(MetadataError::NotFound) => return Ok(None),
+            found => found?.ino,
+        };
+        let exemptions = rules.exemptions_in_parent(directory, entry);
+        let is_due = !exemptions.is_empty() && self.tree.inode(directory)?.entries == 0;
+        Ok(is_due.then_some((directory, exemptions)))
+    }
+
     /// Replaces the present rules, and requests a walk below `top`, which must cover all that differ.
     pub fn set_rules(&self, present: Vec<IgnoreRule>, top: Ino) -> Result<()> {
         let mut rules = self.former_rules()?;

@@ -15,6 +15,7 @@ use crate::engine::scan::Scan;
 use crate::engine::traits::Engine;
 use crate::error::{MetadataError, Result};
 use crate::keys;
+use crate::namespace::entry_name::EntryName;
 use crate::namespace::limits::MAX_DEPTH;
 use crate::records::{DentryRecord, InodeRecord, damaged, decode};
 
@@ -90,7 +91,24 @@ impl RuleSet {
         self.is_anchored || (from != to && self.has_folder_rules())
     }
 
-    fn has_folder_rules(&self) -> bool {
+    /// Returns the exemptions of `directory`, which is at `entry`, as rules of its parent.
+    pub(super) fn exemptions_in_parent(
+        &self,
+        directory: Ino,
+        entry: EntryName<'_>,
+    ) -> Vec<IgnoreRule> {
+        let name = entry.name.as_bytes();
+        if !self.by_folder.contains_key(&directory) || name.starts_with(WORK_PREFIX) {
+            return Vec::new();
+        }
+
+        let own = self.rules.iter().filter(|rule| rule.folder == directory);
+        own.filter_map(|rule| Patterns::exemption_in_parent(&rule.pattern, name))
+            .map(|pattern| IgnoreRule { folder: entry.parent, pattern })
+            .collect()
+    }
+
+    pub(super) fn has_folder_rules(&self) -> bool {
         self.by_folder.keys().any(|folder| *folder != Ino::ROOT)
     }
 

@@ -78,6 +78,24 @@ impl Ignoring {
         settled
     }
 
+    /// Prepares the removal of `entry`. If it is a directory, its exemptions pass to its parent.
+    /// A checkout or a restore may create it again, and its files must then still be protected.
+    pub(crate) fn keep_exemptions(&self, entry: EntryName<'_>) -> Result<()> {
+        if !self.is_in_use() {
+            return Ok(());
+        }
+        let Some((directory, exemptions)) = self.rows.exemptions_to_keep(entry)? else {
+            return Ok(());
+        };
+
+        let _exclusive = self.lock_rules();
+        let mut rules = self.rows.rules()?;
+        rules.retain(|rule| !exemptions.contains(rule));
+        rules.extend(exemptions);
+        self.rows.set_rules(rules, directory)?;
+        self.note_name_change()
+    }
+
     /// Has the walker's thread look for the work that a change of names may have requested.
     pub(crate) fn note_name_change(&self) -> Result<()> {
         if self.is_in_use()

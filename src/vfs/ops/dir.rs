@@ -337,6 +337,7 @@ impl Directories {
         self.access.refuse_read_only(&[parent])?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
+        self.ignoring.keep_exemptions(EntryName { parent, name })?;
         let _directory_lock = self.inodes.lock_directory(parent);
         let removed = self.entries.with_checks(checks).rmdir(parent, name, self.clock.now())?;
         self.inodes.reload(&[parent])?;
@@ -361,6 +362,7 @@ impl Directories {
         if matches!(mode, RenameMode::Replace) {
             self.commit_before_replacing(old_parent, old_name, new_parent, new_name)?;
             self.restore_points.before_unlink(new_parent, new_name);
+            self.ignoring.keep_exemptions(to)?;
         }
 
         let source = self.before_move(from, to)?;

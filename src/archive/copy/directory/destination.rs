@@ -172,11 +172,14 @@ impl Destination {
     /// Returns whether a Cairn mount ignores `path`, but not the whole destination. A restore leaves
     /// such a path alone, because nothing could bring it back.
     pub fn is_ignored(&self, path: &[u8]) -> bool {
-        let has_mark =
-            |path: &Path| rustix::fs::lgetxattr(path, IGNORED_ATTRIBUTE, &mut [0u8; 8]).is_ok();
-        self.resolve(path).is_ok_and(|path| has_mark(&path))
-            && !self.directory(b"").is_ok_and(|top| has_mark(&top.itself().join(".")))
+        self.resolve(path).is_ok_and(|path| is_marked_ignored(&path))
+            && !self.directory(b"").is_ok_and(|top| is_marked_ignored(&top.itself().join(".")))
     }
+}
+
+/// Returns whether `path` is an ignored entry of a Cairn mount.
+pub(super) fn is_marked_ignored(path: &Path) -> bool {
+    rustix::fs::lgetxattr(path, IGNORED_ATTRIBUTE, &mut [0u8; 8]).is_ok()
 }
 
 /// Returns whether a file is this user's, and has no other name.

@@ -149,6 +149,9 @@ pub struct Restored {
     /// Number of ignored names in a mount that were left as they are. A directory counts once.
     #[serde(default)]
     pub ignored: u64,
+    /// Number of the `files` that a mount ignores, and so does not protect.
+    #[serde(default)]
+    pub unprotected: u64,
     /// The restore point that has the state before files in a mount were replaced or deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo: Option<String>,
@@ -180,6 +183,12 @@ impl Restored {
         self.warnings.add(path, reason);
         self.unset_attributes += 1;
     }
+}
+
+/// Returns the note that a restore has created `count` files that are ignored, if it has.
+pub fn unprotected_note(count: u64) -> Option<String> {
+    let files = cairnfs_base::types::counted(count, "restored file is", "restored files are");
+    (count > 0).then(|| format!("{files} ignored, and so not protected; see `cairn ignore ls`"))
 }
 
 /// The work of one step.

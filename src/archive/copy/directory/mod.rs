@@ -16,7 +16,7 @@ pub mod sparse;
 mod write;
 
 pub use self::destination::{create_empty, is_within};
-pub use self::job::{OnConflict, Options, Restored};
+pub use self::job::{OnConflict, Options, Restored, unprotected_note};
 
 use cairnfs_base::runtime::Directory;
 

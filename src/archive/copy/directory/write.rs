@@ -22,8 +22,8 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use super::attributes;
 use super::destination::{
-    Destination, Narrowing, close_written, create_empty, is_about_one_name, is_own_file, kind_of,
-    publish, remove_if_present, replaced,
+    Destination, Narrowing, close_written, create_empty, is_about_one_name, is_marked_ignored,
+    is_own_file, kind_of, publish, remove_if_present, replaced,
 };
 use super::job::{Job, Options, Restored, Step, StepKind, initial_mode, temporary_path};
 use super::sparse::SparseWriter;
@@ -258,6 +258,8 @@ impl Writer<'_, '_> {
         publish(&temporary_path(&final_path, &step.node), &final_path, step.replace)?;
         self.report.files += 1;
         self.report.bytes += step.node.size();
+        let is_in_mount = self.job.grafter.is_some();
+        self.report.unprotected += u64::from(is_in_mount && is_marked_ignored(&final_path));
         Ok(())
     }
 
