@@ -1,7 +1,7 @@
 //! `cairn publish`: makes a path in a mount publicly available through a Kubo node.
 //!
-//! The volume checks the tree for hidden and private files, and exports it as a CAR archive, which
-//! is streamed to the node and pinned there.
+//! The volume checks the tree for hidden, private and ignored files, and exports it as a CAR
+//! archive, which is streamed to the node and pinned there.
 //!
 //! The optional names in MFS (Kubo's own file tree) and IPNS (mutable IPFS names) are then moved to
 //! the new root, and only after that is the previous publication unpinned.
@@ -42,8 +42,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
         cairn publish ~/data/project --to kubo --public-only\n  \
         cairn publish ~/data/site --to kubo --mfs /site --stop\n\n\
         To publish later changes, run the command again; it replaces the previous publication.\n\
-        A publication cannot be taken back. If PATH has hidden files (whose names start with a dot)\n\
-        or private ones (which not every user may read), the command lists them and sends nothing.")]
+        A publication cannot be taken back. If PATH has hidden files (whose names start with a dot),\n\
+        private ones (which not every user may read) or ignored ones, the command lists them and\n\
+        sends nothing.")]
 pub(super) struct Publish {
     /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,
@@ -56,10 +57,11 @@ pub(super) struct Publish {
     /// Also publish under the IPNS name of this key, which is created if necessary.
     #[arg(long, value_name = "KEY")]
     ipns: Option<String>,
-    /// Also publish hidden and private files.
+    /// Also publish hidden, private and ignored files.
     #[arg(long, conflicts_with_all = ["public_only", "stop"])]
     all: bool,
-    /// Leave out hidden and private files. The CID then differs from that of `cairn cid`.
+    /// Leave out hidden, private and ignored files. The CID then differs from that of
+    /// `cairn cid`.
     #[arg(long, conflicts_with = "stop")]
     public_only: bool,
     /// Stop publishing: remove the pin and the --mfs entry.
@@ -82,7 +84,7 @@ impl Publish {
 /// A tree that Kubo has pinned.
 struct Uploaded {
     root: Cid,
-    /// The hidden and private paths that were left out or included.
+    /// The hidden, private and ignored paths that were left out or included.
     sensitive: Problems,
 }
 
@@ -94,9 +96,9 @@ struct Published {
     ipfs: String,
     mfs: Option<String>,
     ipns: Option<String>,
-    /// The hidden and private paths that `--public-only` has left out.
+    /// The hidden, private and ignored paths that `--public-only` has left out.
     left_out: Problems,
-    /// The hidden and private paths that `--all` has published.
+    /// The hidden, private and ignored paths that `--all` has published.
     included: Problems,
 }
 

@@ -1,5 +1,5 @@
-//! Writes the archive that `cairn publish` sends to IPFS, and keeps hidden and private files out
-//! of it.
+//! Writes the archive that `cairn publish` sends to IPFS, and keeps hidden, private and ignored
+//! files out of it.
 //!
 //! The check and the archive read the same cut, so a file that appears in between is in neither.
 //! The directories above an entry that is left out are built anew, and contain neither its name nor
@@ -25,7 +25,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ExportPublication>()];
 
 const CAR_VERSION: u8 = 1;
 
-/// The hidden and private entries of a tree, without those inside another such entry.
+/// The hidden, private and ignored entries of a tree, without those inside another such entry.
 #[derive(Default)]
 struct SensitiveEntries {
     /// The directory and the name of each. Another name of the same file may be public.
@@ -72,7 +72,7 @@ fn refusal(display_path: &str, paths: &Problems) -> Error {
     let count = counted(paths.count, "path is", "paths are");
     let list = sensitive_lines(paths).join("\n");
     usage(format!(
-        "nothing was published, because {count} hidden or private in {display_path}:\n{list}"
+        "nothing was published, because {count} hidden, private or ignored in {display_path}:\n{list}"
     ))
     .with_hint("--public-only leaves them out, and --all publishes them to everyone")
 }
@@ -124,8 +124,10 @@ fn refuse_private_path(volume: &Volume, view: &TreeView<'_>, path: &[u8], top: I
     Ok(())
 }
 
-/// Finds the hidden and private entries below `top`.
+/// Finds the hidden, private and ignored entries below `top`.
 fn find_sensitive(view: &TreeView<'_>, top: Ino) -> Result<SensitiveEntries, MetadataError> {
+    // Whoever names an ignored folder, such as a site's build output, means what is in it.
+    let is_top_ignored = view.inode(top)?.is_ignored;
     let mut sensitive = SensitiveEntries::default();
     let mut directories = vec![(top, Vec::new())];
     while let Some((directory, prefix)) = directories.pop() {
@@ -150,6 +152,7 @@ fn find_sensitive(view: &TreeView<'_>, top: Ino) -> Result<SensitiveEntries, Met
                 (true, true) => "hidden",
                 (true, false) => "hidden and private",
                 (false, false) => "private",
+                (false, true) if record.is_ignored && !is_top_ignored => "ignored",
                 (false, true) => {
                     if record.kind == FileKind::Directory {
                         directories.push((ino, path));

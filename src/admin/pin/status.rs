@@ -134,6 +134,10 @@ fn selected_pins(
                     pins.push(SelectedPin::directory(display_path(path), totals));
                     continue;
                 }
+                if info.inode.is_ignored {
+                    pins.push(SelectedPin::empty(Some(display_path(path)), true));
+                    continue;
+                }
                 (Some(path), info.inode.content.zip(info.content))
             }
         };
@@ -141,7 +145,7 @@ fn selected_pins(
         let Some(content) = content else {
             // Empty and special files have no blocks to replicate.
             let path = path.map(|path| display_path(path));
-            pins.push(SelectedPin::empty(path));
+            pins.push(SelectedPin::empty(path, false));
             continue;
         };
         for pin in volume.replicator.show_pins(&[content]).map_err(failed)? {

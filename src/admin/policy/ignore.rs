@@ -51,9 +51,10 @@ fn not_relative(pattern: &str) -> Error {
 }
 
 /// Returns whether a path exists, and is ignored.
-pub(crate) fn is_ignored_path(volume: &Volume, names: &[Name]) -> bool {
-    let inode = volume.vfs.resolve(names).ok().and_then(|ino| volume.namespace.inode(ino).ok());
-    inode.is_some_and(|inode| inode.is_ignored)
+pub(crate) fn is_ignored_path(volume: &Volume, names: &[Name]) -> Result<bool> {
+    let now = volume.namespace.views.now().map_err(failed)?;
+    let Some(ino) = now.resolve(Ino::ROOT, names).map_err(failed)? else { return Ok(false) };
+    Ok(now.inode(ino).map_err(failed)?.is_ignored)
 }
 
 fn path_of(volume: &Volume, folder: Ino) -> Result<String> {

@@ -138,7 +138,7 @@ fn compare(
     let old = Side::open(timeline, &from, &names)?;
     let new = Side::open(timeline, &to, &names)?;
     if old.top.is_none() && new.top.is_none() {
-        let is_ignored = is_ignored_path(timeline.volume, &names);
+        let is_ignored = is_ignored_path(timeline.volume, &names)?;
         let reason =
             if is_ignored { "is ignored, and so has no history" } else { "exists at neither time" };
         return Err(not_found(format!("{} {reason}", path_of(&names))));

@@ -60,9 +60,12 @@ pub(super) fn unless_unknown(timeline: &Timeline<'_>, sought: &str, absence: Err
 /// Returns the error for a path that no state has.
 pub(super) fn never_existed(timeline: &Timeline<'_>, names: &[Name]) -> Error {
     let path = path_of(names);
-    if is_ignored_path(timeline.volume, names) {
-        return not_found(format!("{path} is ignored, and so has no history"));
+    match is_ignored_path(timeline.volume, names) {
+        Ok(true) => return not_found(format!("{path} is ignored, and so has no history")),
+        Ok(false) => {}
+        Err(error) => return error,
     }
+
     let problem = format!("{path} does not exist, and is in no restore point, snapshot or backup");
     let hint = "`cairn find NAME` searches all earlier names, and `cairn trash ls` lists deleted \
                 data whose name is unknown";

@@ -92,7 +92,7 @@ fn list(timeline: &Timeline<'_>, names: &[Name], stays_local: bool) -> Result<Ve
         }
 
         // The states since the rule lack the path, which has not been deleted.
-        let is_ignored = is_ignored_path(volume, names);
+        let is_ignored = is_ignored_path(volume, names)?;
         versions.pop_if(|last| is_ignored && last.kind == "deleted");
 
         let interval_s = volume.restore_points.interval().unwrap_or_default().as_secs();

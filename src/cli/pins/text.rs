@@ -90,9 +90,10 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
     let ListedPin { path, details: pin } = match selected {
         SelectedPin::Stored(pin) => &**pin,
         SelectedPin::Directory { path, directory, .. } => return directory_lines(path, directory),
-        SelectedPin::Empty { path, .. } => {
+        SelectedPin::Empty { path, ignored, .. } => {
             let path = path.as_deref().unwrap_or("The file");
-            return vec![format!("{path} has no data, so there is nothing to replicate.")];
+            let reason = if *ignored { "is ignored" } else { "has no data" };
+            return vec![format!("{path} {reason}, so there is nothing to replicate.")];
         }
     };
 

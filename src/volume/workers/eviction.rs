@@ -184,3 +184,15 @@ pub fn evict_now(volume: &Volume) -> Result<u64> {
     let pass = volume.evictor.pass().map_err(failed)?;
     Ok(pass.map_or(0, |pass| pass.bytes))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ignored_files_do_not_put_a_cache_over_its_budget() {
+        let state = CacheState { stuck: true, ..CacheState::default() };
+        assert_eq!(over_budget_reason(300, 200, 100, &state), None);
+        assert!(over_budget_reason(301, 200, 100, &state).is_some());
+    }
+}

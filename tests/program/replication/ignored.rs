@@ -4,7 +4,7 @@ use std::fs::{self, File};
 
 use serde_json::Value;
 
-use crate::support::{Mount, Run, Volume, World, find_stored, wait_until};
+use crate::support::{Mount, PATIENCE, Run, Volume, World, find_stored, run, wait_until};
 
 const USAGE: i32 = 2;
 
@@ -99,6 +99,8 @@ fn ignored_files_stay_local_and_a_recovery_leaves_them_out() {
     assert_eq!((&status["files"], &status["ignored_files"]), (&1.into(), &3.into()));
     assert_eq!(site.json(&["ignore", "ls"])["rules"][0]["files"], 2);
     assert_eq!(site.json(&["info", "project/build/copy.c"])["ignored_by"], "`build/` in /");
+    assert_eq!(site.json(&["pin", "status", "film.part"])["pins"][0]["ignored"], true);
+    site.cairn(&["versions", "film.part"]).fails(3, &["is ignored"]);
     site.cairn(&["fsck", "--deep"]).ok();
 
     let (site, run) = site.lose_machine();
@@ -239,6 +241,57 @@ fn restored_folder_has_its_rules_again() {
 }
 
 #[test]
+fn exemption_outlives_its_folder() {
+    let world = World::mountable();
+    let site = Site::new(&world);
+    let top = site.mount.text("");
+    let target = world.text("backups");
+    let restore =
+        |to: &str| world.cairn(&["backup", "restore", "--from", &target, "--to", to]).ok();
+    site.write("top/p/notes", "notes");
+    site.cairn(&["ignore", "add", "!kept.part", "--in", "top/p"]).ok();
+    site.write("top/p/d/kept.part", "kept");
+    world.cairn(&["backup", "create", &top, "--to", &target]).ok();
+
+    fs::remove_dir_all(site.mount.path("top")).unwrap();
+    assert!(!restore(&top).stdout.contains("ignored"));
+    assert!(site.has("top/p/d/kept.part", "kept") && !site.is_ignored("top/p/d/kept.part"));
+
+    // The exemption does not cover another place.
+    let elsewhere = restore(&site.mount.text("copy"));
+    assert!(elsewhere.stdout.contains("1 restored file is ignored"), "{elsewhere:?}");
+
+    site.write("q/notes", "notes");
+    site.cairn(&["ignore", "add", "!/kept.part", "--in", "q"]).ok();
+    fs::remove_file(site.mount.path("q/notes")).unwrap();
+    site.write("new/notes", "notes");
+    site.rename("new", "q");
+    site.write("q/kept.part", "again");
+    assert!(!site.is_ignored("q/kept.part"));
+}
+
+#[test]
+fn recovery_of_an_earlier_state_keeps_exemptions() {
+    let world = World::mountable();
+    let site = Site::new(&world);
+    site.write("p/notes", "notes");
+    site.cairn(&["ignore", "add", "!kept.part", "--in", "p"]).ok();
+    site.write("p/kept.part", "kept");
+    site.write("film.part", "film");
+    site.cairn(&["snapshot", "create", "s"]).ok();
+    fs::remove_dir_all(site.mount.path("p")).unwrap();
+    site.cairn(&["sync"]).ok();
+    site.mount.kill();
+
+    let volume = world.folder("recovered");
+    let run = volume.cairn(&["recover", "--from", &world.backend_url("b"), "--at", "s"]).ok();
+
+    assert!(run.stderr.contains("left out 1 ignored file"), "{run:?}");
+    let site = Site { world: &world, mount: volume.mount_apart(&[]).0, volume };
+    assert!(site.has("p/kept.part", "kept") && !site.is_ignored("p/kept.part"));
+}
+
+#[test]
 fn cache_keeps_ignored_files_and_downloads_those_that_become_ignored() {
     let world = World::mountable();
     let options = ["--local-role", "cache", "--cache-size", "64MiB"];
@@ -268,7 +321,8 @@ fn cache_keeps_ignored_files_and_downloads_those_that_become_ignored() {
 fn backup_lacks_ignored_files_and_its_restore_spares_them() {
     let world = World::mountable();
     let site = Site::new(&world);
-    let (top, target) = (site.mount.text(""), world.text("backups"));
+    let top = site.mount.text("");
+    let target = world.text("backups");
     let back_up = || world.cairn(&["backup", "create", &top, "--to", &target]).ok();
     let restore = |to: &str, option: &str| {
         world.cairn(&["backup", "restore", "--from", &target, "--to", to, option]).ok()
@@ -377,4 +431,30 @@ fn adoption_ignores_what_it_is_told_and_nothing_else() {
     site.cairn(&["leave", &world.text("folder"), "--yes"]).ok();
     assert!(site.has(".venv/lib", "venv"));
     site.mount.forget();
+}
+
+#[test]
+fn adoption_at_a_terminal_proposes_rebuildable_folders() {
+    let world = World::mountable();
+    for (path, label) in [("folder/env/pyvenv.cfg", "venv"), ("folder/src/main.py", "source")] {
+        fs::create_dir_all(world.path(path).parent().unwrap()).unwrap();
+        fs::write(world.path(path), text_of(label)).unwrap();
+    }
+
+    // With systemd, a question about a unit comes between the plan and the proposal.
+    let has_systemd = std::path::Path::new("/run/systemd/system").exists();
+    let volume = world.folder("volume");
+    let mut command = world.command("bash");
+    command
+        .args(["-c", r#"printf "$ANSWERS" | script -qec "$LINE" /dev/null"#])
+        .env("LINE", r#""$CAIRN" adopt folder --backend "$BACKEND" --volume volume --no-snapshots"#)
+        .env("ANSWERS", if has_systemd { "y\nn\ny\n" } else { "y\ny\n" })
+        .env("CAIRN", env!("CARGO_BIN_EXE_cairn"))
+        .env("BACKEND", world.backend_url("b"));
+    let dialogue = run(command, PATIENCE).ok().stdout;
+
+    let site = Site { world: &world, mount: Mount::adopted(&volume, world.path("folder")), volume };
+    assert!(dialogue.contains("/env/  (1 file, 240 B)"), "{dialogue}");
+    assert!(site.is_ignored("env/pyvenv.cfg") && !site.is_uploaded("venv"));
+    assert!(site.is_uploaded("source"));
 }

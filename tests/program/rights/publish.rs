@@ -1,4 +1,4 @@
-//! Tests of what `cairn publish` does with hidden and private files.
+//! Tests of what `cairn publish` does with hidden, private and ignored files.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -67,6 +67,9 @@ fn hidden_and_private_files_are_refused_or_left_out() {
     write(&mount, "site/classified-acl", SECRET, 0o644);
     world.run_ok("setfacl", &["-m", "u:65534:-", &mount.text("site/classified-acl")]);
     symlink(SECRET, mount.path("site/.link")).unwrap();
+    volume.cairn(&["ignore", "add", "out/"]).ok();
+    make_dir(&mount, "site/out", 0o755);
+    write(&mount, "site/out/built", SECRET, 0o644);
     // Only the hidden name of this file is left out.
     fs::hard_link(mount.path("site/index.html"), mount.path("site/.classified")).unwrap();
 
@@ -79,6 +82,7 @@ fn hidden_and_private_files_are_refused_or_left_out() {
         "sub/classified-key (private)",
         "closed/ (private)",
         "classified-acl (private)",
+        "out/ (ignored)",
     ];
     publish(&mount, &kubo, "site", &["--ipns", "site"])
         .fails(2, &[&listed[..], &["--public-only", "--all"]].concat());
@@ -90,14 +94,14 @@ fn hidden_and_private_files_are_refused_or_left_out() {
 
     let part = publish(&mount, &kubo, "site", &["--public-only", "--json"]).ok().json();
     assert_eq!(part["cid"], cid(&mount, "expected"));
-    assert_eq!(part["left_out"]["count"], 7);
+    assert_eq!(part["left_out"]["count"], 8);
     let page = format!("{}/sub/page", part["ipfs"].as_str().unwrap());
     assert_eq!(kubo.ipfs(&["cat", &page]).ok().stdout, "page");
     assert!(!has_secret(&world, &kubo));
 
     let whole = publish(&mount, &kubo, "site", &["--all", "--json"]).ok().json();
     assert_eq!(whole["cid"], cid(&mount, "site"));
-    assert_eq!(whole["included"]["count"], 7);
+    assert_eq!(whole["included"]["count"], 8);
     assert!(has_secret(&world, &kubo));
 
     // The names that lead to the tree are not published, so they may be hidden.
@@ -106,6 +110,8 @@ fn hidden_and_private_files_are_refused_or_left_out() {
     assert_eq!(saved["cid"], part["cid"]);
     let file = publish(&mount, &kubo, "site/index.html", &["--json"]).ok().json();
     assert_eq!(file["cid"], cid(&mount, "site/index.html"));
+    let ignored = publish(&mount, &kubo, "site/out", &["--json"]).ok().json();
+    assert_eq!(ignored["cid"], cid(&mount, "site/out"));
 }
 
 #[test]

@@ -231,19 +231,21 @@ pub enum SelectedPin {
         missing: String,
         directory: DirectoryTotals,
     },
-    /// An empty or special file, which has no blocks.
+    /// A file without a pin: an empty or special one, which has no blocks, or an ignored one.
     Empty {
         path: Option<String>,
         cid: (),
         copies: Vec<Copy>,
         missing: String,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        ignored: bool,
     },
 }
 
 impl SelectedPin {
-    /// Returns the status of a file that has no blocks.
-    pub fn empty(path: Option<String>) -> Self {
-        Self::Empty { path, cid: (), copies: Vec::new(), missing: String::new() }
+    /// Returns the status of a file that has no pin.
+    pub fn empty(path: Option<String>, ignored: bool) -> Self {
+        Self::Empty { path, cid: (), copies: Vec::new(), missing: String::new(), ignored }
     }
 
     /// Returns the status of a directory.
@@ -274,7 +276,7 @@ impl From<SelectedPin> for Pin {
     fn from(selected: SelectedPin) -> Self {
         match selected {
             SelectedPin::Stored(pin) => (*pin).into(),
-            SelectedPin::Directory { path, .. } => SelectedPin::empty(Some(path)).into(),
+            SelectedPin::Directory { path, .. } => SelectedPin::empty(Some(path), false).into(),
             SelectedPin::Empty { path, copies, missing, .. } => Self {
                 cid: None,
                 path,

@@ -1,7 +1,8 @@
 //! The request that writes the archive of a publication.
 //!
 //! A file or directory is *hidden* if its name starts with a dot, and *private* if some user may
-//! not read it. Both kinds are *sensitive*: they are published only if the user says so.
+//! not read it. These and the ignored ones are *sensitive*: they are published only if the user
+//! says so.
 
 use cairnfs_archive::backup::manifest::Problems;
 use cairnfs_base::types::grouped;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::request::request;
 
-/// What a publication does with hidden and private files.
+/// What a publication does with hidden, private and ignored files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SensitiveFiles {
