@@ -187,6 +187,14 @@ class Table:
         figures = ", ".join(f"{number(value)} {unit}" for unit, value in sample.items())
         print(f"{system}: {row}: {figures}", file=sys.stderr, flush=True)
 
+    def ratio(self, row: str, system: str) -> float:
+        """Returns the median of a system's first figure, divided by the peer's. It is 0 without the peer."""
+
+        def median(name: str) -> float:
+            return statistics.median([next(iter(sample.values())) for sample in self.rows[row].get(name, [])] or [0])
+
+        return median(system) / median(self.peer) if median(self.peer) else 0
+
     def lines(self) -> Iterator[str]:
         yield f"| work | system | median (range) | of {self.peer}'s | other medians |"
         yield "|---|---|---:|---:|---|"
@@ -194,8 +202,7 @@ class Table:
             for system, samples in systems.items():
                 unit, *others = samples[0]
                 values = [sample[unit] for sample in samples]
-                base = statistics.median([sample[unit] for sample in systems.get(self.peer, [])] or [0])
-                ratio = f"{statistics.median(values) / base:.2f}" if base else ""
+                ratio = f"{self.ratio(row, system):.2f}" if self.peer in systems else ""
                 medians = [f"{number(statistics.median(one[name] for one in samples))} {name}" for name in others]
                 yield f"| {row} | {system} | {with_range(values)} {unit} | {ratio} | {', '.join(medians)} |"
 
