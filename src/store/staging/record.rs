@@ -19,6 +19,9 @@ use crate::error::StoreError;
 /// Maximum bytes inlined in a record per sync. They are written twice, which is cheaper than a
 /// second flush.
 pub(super) const MAX_INLINE_BYTES: usize = 16 << 10;
+/// The limit for appended bytes. It is higher, because a sync of a file that has grown also commits
+/// the journal of its filesystem.
+const MAX_APPEND_BYTES: usize = 128 << 10;
 /// The limit for a file's first record after [`Staging::allow_large_row`].
 const MAX_FIRST_INLINE_BYTES: usize = 128 << 10;
 /// Reserved leaf indexes that log, in order, the appends that the file may lose in a crash. Each
@@ -84,7 +87,7 @@ impl Record {
         let Some(tail) = &mut self.tail else { return };
         let buffered = tail.bytes.len();
         let is_append = offset == tail.offset + buffered as u64;
-        if is_append && buffered + data.len() <= MAX_INLINE_BYTES {
+        if is_append && buffered + data.len() <= MAX_APPEND_BYTES {
             tail.bytes.extend_from_slice(data);
         } else {
             self.tail = None;

@@ -15,11 +15,13 @@ fn ledger() -> Vec<u8> {
 
 /// Syncs the file `ledger`, in parts that the journal takes even on a slow line. It stays open
 /// until the input of the returned process ends. Here, each command would close its descriptor.
+///
+/// There are more parts than a staged record logs, so only the staging file has the early ones.
 fn sync_open_ledger(world: &World) -> Child {
     fs::write(world.path("source"), ledger()).unwrap();
     let script = "import os,sys\nf=os.open('mnt/ledger', os.O_WRONLY|os.O_CREAT)\n\
                   source=open('source', 'rb')\n\
-                  while part := source.read(30000): os.write(f, part); os.fsync(f)\n\
+                  while part := source.read(15000): os.write(f, part); os.fsync(f)\n\
                   open('synced', 'w'); sys.stdin.read()";
     let writer = world.command("python3").args(["-c", script]).stdin(Stdio::piped()).spawn();
     wait_until("the file is synced", || world.path("synced").exists());
