@@ -25,7 +25,9 @@ use cairnfs_backends::{
 use cairnfs_base::runtime::{Bridge, Clock, SystemClock, in_parallel};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, damaged, failed, usage};
 use cairnfs_base::types::{BackendId, counted, printable};
-use cairnfs_metadata::{BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note};
+use cairnfs_metadata::{
+    BackendRecord, EmbeddedEngine, Engine, MetadataError, Namespace, Note, StagedChain,
+};
 use cairnfs_replication::voting::Election;
 use cairnfs_replication::{
     BackendNote, Conflicts, Description, Events, Follower, Host, LocalHistory, OwnerRecord,
@@ -669,7 +671,8 @@ impl Startup<'_> {
     }
 
     /// Downloads the patches of the files that were open at a crash. Their uncommitted data is in
-    /// local *staging files*, and a damaged one must not replace what the patches have.
+    /// local *staging files*, and a damaged one must not replace what the patches have. If all
+    /// of them match their checksums, nothing is downloaded.
     ///
     /// Returns `false` if one of the `configured_backends` may have further patches.
     fn fetch_staged_patches(
@@ -682,9 +685,10 @@ impl Startup<'_> {
         let checkpoints = self.dir.join("checkpoints");
         let staged =
             namespace.chains.staged_chains().map_err(|error| metadata_failure(self.dir, &error))?;
-        if self.options.handover().is_some()
-            || staged.iter().all(|found| Staging::has_bytes(&found.staged.pages))
-        {
+        let is_intact = |StagedChain { ino, staged, .. }: &StagedChain| {
+            Staging::is_intact(&self.dir.join("store"), *ino, staged.size, &staged.pages)
+        };
+        if self.options.handover().is_some() || staged.iter().all(is_intact) {
             return Ok(true);
         }
         if checkpoints.join(PATCH_FILE).try_exists().map_err(failed)? {

@@ -27,7 +27,7 @@ use super::overlay::{Body, Staging, StagingOptions, create};
 use super::page_map::PAGE;
 use super::record::APPEND_LEAVES;
 use super::recorded_checksums::{
-    RecordedChecksums, has_checksums, open_regions, suspects_of_old_record, verify,
+    RecordedChecksums, has_checksums, matches_record, open_regions, suspects_of_old_record, verify,
 };
 use super::tag::{Regions, TagSlot};
 use crate::disk::{Disk, DiskFile, OpenMode};
@@ -132,6 +132,16 @@ impl Staging {
         let cut_at = staging.restore_length(size, pages, &open)?;
         staging.recover_checksums(pages, &open, cut_at)?;
         Ok(staging)
+    }
+
+    /// Returns whether a crash has left a file's staged data as its record describes it, with this
+    /// `size` and these `pages`. `store` is the store's directory, in which nothing is changed. A
+    /// file that cannot be read is not intact.
+    pub fn is_intact(store: &Path, ino: Ino, size: u64, pages: &[(u64, Vec<u8>)]) -> bool {
+        let Some(id) = Self::id_in(pages) else { return Self::has_bytes(pages) };
+        let path = Layout::new(store).staging().join(layout::staging_name(ino, id));
+        let file = system_disk().open(&path, OpenMode::Read);
+        file.and_then(|file| matches_record(file.as_ref(), size, pages)).unwrap_or(false)
     }
 
     /// Loads an inlined file into memory and returns its length.

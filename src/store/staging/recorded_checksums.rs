@@ -319,6 +319,16 @@ pub(super) fn verify(
     Ok(checksums)
 }
 
+/// Returns whether a file has exactly the bytes that its record describes, in its first `len`.
+pub(super) fn matches_record(file: &dyn DiskFile, len: u64, pages: &Pages) -> io::Result<bool> {
+    if !has_checksums(pages) || file.stat()?.len < len {
+        return Ok(false);
+    }
+    let checksums = verify(file, len, pages, &Regions::default(), None)?;
+    let is_intact = |page| checksums.get(page) != PageChecksum::LOST;
+    Ok(checksums.lost.is_empty() && checksums.data_pages(0..u64::MAX).all(is_intact))
+}
+
 /// Returns the checksums of the first `len` bytes of a file. Unreadable pages are lost.
 fn scan(file: &dyn DiskFile, len: u64) -> io::Result<PageChecksums> {
     let mut checksums = PageChecksums::default();
