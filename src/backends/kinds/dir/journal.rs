@@ -44,9 +44,20 @@ fn open_folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
     none_if_missing(open_dir(&root.dir, FOLDER))
 }
 
+/// Creates the journal's folder durably, unless this process has done so.
+fn create_folder(root: &Root) -> Result<(), Errno> {
+    let mut is_durable = root.is_journal_folder_durable.lock();
+    if make_dir(&root.dir, FOLDER)? || !*is_durable {
+        *is_durable = false;
+        root.sync.dir(&root.dir)?;
+        *is_durable = true;
+    }
+    Ok(())
+}
+
 /// Creates a segment durably. Returns `false` if it already exists.
 fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
-    make_dir(&root.dir, FOLDER)?;
+    create_folder(root)?;
     let file = match open_segment(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
         Err(Errno::EXIST) => return Ok(false),
         file => file?,
@@ -54,11 +65,7 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     failpoint::reach("backend.journal.created");
 
     let dir = open_dir(&root.dir, FOLDER)?;
-
-    // The root is synced too, because the journal's folder may be new.
-    let result = write_and_close(file, data)
-        .and_then(|()| root.sync.dir(&dir))
-        .and_then(|()| root.sync.dir(&root.dir));
+    let result = write_and_close(file, data).and_then(|()| root.sync.dir(&dir));
     if let Err(errno) = result {
         // A retry must not mistake this file for a durable one.
         rustix::fs::unlinkat(&dir, name, AtFlags::empty())?;

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairnfs_base::runtime::{Writeback, write_direct};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
 use uuid::Uuid;
@@ -49,6 +50,8 @@ pub(super) struct Root {
     /// The subdirectory of the names, which are mutable pointers to CIDs.
     pub names: OwnedFd,
     pub sync: Syncer,
+    /// Whether this process has synced the entry of the journal's folder.
+    pub is_journal_folder_durable: Mutex<bool>,
     tmp: OwnedFd,
     identity_at_open: FileIdentity,
     /// The identity of `blocks` at open, or `None` for a read-only copy without that folder.
@@ -175,6 +178,7 @@ impl Root {
             id: marker.id,
             device: stat.st_dev,
             is_local: super::sync::is_local(&root),
+            is_journal_folder_durable: Mutex::default(),
             dir: root,
             sync: Syncer::new(&blocks),
             identity_at_open: FileIdentity::from(&stat),
