@@ -25,6 +25,9 @@ use crate::backup::error::{BackupError, Message, Result};
 /// The extended attribute that only the ignored entries of a Cairn mount have.
 const IGNORED_ATTRIBUTE: &str = "user.cairn.ignored";
 
+/// The most levels that are opened one by one to reach a directory near the last one.
+const ANCHOR_LEVELS: usize = 32;
+
 /// A path that reaches one name through its open parent directory. It is valid only while this
 /// value exists.
 pub(super) struct ResolvedPath {
@@ -67,6 +70,8 @@ pub(super) struct Destination {
     top: Option<Directory>,
     /// The directory that was used last, which is usually the next one too.
     last_used: RefCell<Option<CachedDirectory>>,
+    /// Its ancestors at every [`ANCHOR_LEVELS`] levels, from which a deep path is opened.
+    anchors: RefCell<Vec<CachedDirectory>>,
 }
 
 impl Destination {
@@ -83,12 +88,22 @@ impl Destination {
             }
             Err(error) => return Err(BackupError::at(path)(error)),
         };
-        Ok(Self { path: path.to_owned(), top, last_used: RefCell::default() })
+        Ok(Self {
+            path: path.to_owned(),
+            top,
+            last_used: RefCell::default(),
+            anchors: RefCell::default(),
+        })
     }
 
     /// Takes a top directory that is open already. `path` is for messages.
     pub fn of_open(top: Directory, path: &Path) -> Self {
-        Self { path: path.to_owned(), top: Some(top), last_used: RefCell::default() }
+        Self {
+            path: path.to_owned(),
+            top: Some(top),
+            last_used: RefCell::default(),
+            anchors: RefCell::default(),
+        }
     }
 
     pub fn exists(&self) -> bool {
@@ -114,11 +129,30 @@ impl Destination {
             return Ok(Rc::clone(&cached.directory));
         }
 
-        let top = self.top.as_ref().ok_or(Errno::NOENT)?;
-        let directory = Rc::new(top.below(path)?);
+        let directory = Rc::new(self.open_from_anchor(path)?);
         *last_used =
             Some(CachedDirectory { path: path.to_owned(), directory: Rc::clone(&directory) });
         Ok(directory)
+    }
+
+    fn open_from_anchor(&self, path: &Path) -> io::Result<Directory> {
+        let top = self.top.as_ref().ok_or(Errno::NOENT)?;
+        let mut anchors = self.anchors.borrow_mut();
+        while anchors.pop_if(|anchor| !path.starts_with(&anchor.path)).is_some() {}
+
+        let names: Vec<&OsStr> = path.iter().collect();
+        loop {
+            let start = anchors.last().map_or(top, |anchor| &anchor.directory);
+            let depth = anchors.len() * ANCHOR_LEVELS;
+            let end = names.len().min(depth + ANCHOR_LEVELS);
+            let directory = start.below(&names[depth..end].iter().collect::<PathBuf>())?;
+            if end == names.len() {
+                return Ok(directory);
+            }
+
+            let path = names[..end].iter().collect();
+            anchors.push(CachedDirectory { path, directory: Rc::new(directory) });
+        }
     }
 
     /// Fails if the top, whose permissions stay as they are, is more open than the saved directory.
