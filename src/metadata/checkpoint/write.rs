@@ -19,6 +19,7 @@ use arrow_array::{ArrayRef, RecordBatch, StructArray};
 use arrow_schema::{DataType, Field, Fields, Schema};
 use cairnfs_base::runtime::{Worker, failpoint};
 use parquet::arrow::ArrowWriter;
+use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::metadata::KeyValue;
 use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPropertiesBuilder};
@@ -36,8 +37,7 @@ const MAX_QUEUED_BATCHES: usize = 4;
 const GROUP_ROWS: usize = 65_536;
 /// Memory limit of an open row group, in bytes. A base has six open at once.
 const GROUP_BYTES: usize = 2 << 20;
-/// Size limit of a data page and of a dictionary, in bytes. Each of a delta's 60 columns buffers
-/// both.
+/// Size limit of a data page and of a dictionary, in bytes. Each column buffers both.
 const PAGE_BYTES: usize = 64 << 10;
 
 /// The nullability of a column, as `Field::new` takes it.
@@ -221,9 +221,11 @@ fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
         return with_encodings(properties, table, "").build();
     }
 
-    // In a small delta, the statistics of 60 columns would be larger than the rows.
-    let properties =
-        properties.set_statistics_enabled(EnabledStatistics::None).set_offset_index_disabled(true);
+    // In a small delta, the statistics and dictionaries of 60 columns would be larger than the rows.
+    let properties = properties
+        .set_statistics_enabled(EnabledStatistics::None)
+        .set_offset_index_disabled(true)
+        .set_dictionary_enabled(false);
     let add_table = |properties, table: Table| with_encodings(properties, table, table.name());
     Table::ALL.into_iter().fold(properties, add_table).build()
 }
@@ -239,9 +241,12 @@ impl OutputFile {
     fn create(path: PathBuf, schema: Schema, table: Option<Table>, sequence: u64) -> Result<Self> {
         let temporary = path.with_extension("parquet.tmp");
         let file = File::create(&temporary)?;
-        let writer =
-            ArrowWriter::try_new(file, Arc::new(schema), Some(properties(table, sequence)))
-                .map_err(write_error)?;
+        // Parquet's own schema describes every column. Arrow's would be a third of a small delta.
+        let options = ArrowWriterOptions::new()
+            .with_properties(properties(table, sequence))
+            .with_skip_arrow_metadata(table.is_none());
+        let writer = ArrowWriter::try_new_with_options(file, Arc::new(schema), options)
+            .map_err(write_error)?;
         Ok(Self { temporary, path, writer })
     }
 
