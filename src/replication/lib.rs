@@ -96,7 +96,7 @@ pub use self::journal::fuzz::fuzz_journal;
 pub use self::journal::patches::{PATCH_FILE, SavedPatches};
 pub use self::journal::quorum::Quorum;
 pub use self::journal::record::Edit;
-pub use self::journal::writer::{Journal, Receipt};
+pub use self::journal::writer::{Journal, Receipt, Ticket};
 pub use self::options::ReplicatorOptions;
 pub use self::ownership::{Description, Host, OwnerRecord, Ownership};
 pub use self::policy::assign::Assignment;

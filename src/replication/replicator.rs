@@ -254,6 +254,22 @@ impl Replicator {
         acknowledge::wait(shared, *root, policy.clone(), WaitReason::Write)
     }
 
+    /// Starts the upload of a content without a batching delay, because a caller is about to wait.
+    pub fn hurry_upload(&self, root: &Cid) {
+        let mut queues = self.shared.machine.queues().lock();
+        if queues.is_busy(root) {
+            queues.hurry(root);
+        }
+        drop(queues);
+        self.shared.wake_workers();
+    }
+
+    /// Returns the result that [`Self::level`] has for every pin at once, if the counters prove
+    /// that all of them meet the level of `policy` and that of their own.
+    pub fn level_of_all(&self, policy: &Policy) -> Option<WriteResult> {
+        acknowledge::common_result(&self.shared, policy)
+    }
+
     /// Returns whether a new upload may have to wait for long at some backend.
     pub fn is_backlogged(&self) -> bool {
         let paces = self.shared.machine.queues().lock().paces();

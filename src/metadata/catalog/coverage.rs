@@ -11,7 +11,7 @@ use std::ops::AddAssign;
 use cairnfs_base::types::{BackendId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::records::{ContentRecord, CopyRecord, CopyState};
+use crate::records::{ContentRecord, CopyRecord, CopyState, PinState};
 
 /// A location with a good copy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -48,6 +48,27 @@ impl Holders {
         let all_bad = copies.is_empty()
             && (record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost));
         Self { copies, all_bad, policies: record.policies.clone(), is_lost: record.is_lost() }
+    }
+
+    /// Returns a record without data or copies, which has the policies of these contents.
+    pub fn blank_record(&self) -> ContentRecord {
+        ContentRecord {
+            size: 0,
+            tsize: 0,
+            blocks: 0,
+            refs: 1,
+            profile: String::new(),
+            min: 0,
+            target: 0,
+            max: 0,
+            pin: PinState::AtTarget,
+            copies: Vec::new(),
+            holes: 0,
+            policies: self.policies.clone(),
+            created_s: 0,
+            accessed_s: 0,
+            ignored_refs: 0,
+        }
     }
 
     pub fn has_trusted(&self, id: &BackendId) -> bool {
@@ -167,6 +188,11 @@ pub struct FileCoverage {
 }
 
 impl FileCoverage {
+    /// Returns each set of holders that some content has.
+    pub fn holders(&self) -> impl Iterator<Item = &Holders> {
+        self.table.rows.keys()
+    }
+
     /// Returns the number of files whose holders match. It may be an estimate, but it is 0 only if
     /// no file matches.
     ///

@@ -27,6 +27,10 @@ use crate::error::Result;
 
 /// A backend that falls this far behind ends its run.
 const MAX_QUEUED_BYTES: usize = 16 << 20;
+/// A backend is *congested* if its unwritten records would take this long at the speed of its last
+/// write, and are more than the minimum.
+const CONGESTED_AFTER: Duration = Duration::from_secs(1);
+const MIN_CONGESTED_BYTES: usize = 256 << 10;
 /// The time for which a backend gets no records after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A segment counts as at least this large, so that the size limit also bounds their number.
@@ -75,6 +79,10 @@ struct ActiveRun {
     /// The run as it will be once the records in flight and those in `queue` are stored.
     queued: Run,
     queue: Vec<Bytes>,
+    /// The size of the records that are being written.
+    writing_bytes: usize,
+    /// The size of the unwritten records beyond which the backend is congested.
+    window_bytes: usize,
     pace: Duration,
     last_write: Option<Instant>,
 }
@@ -89,6 +97,8 @@ impl ActiveRun {
             run,
             queued: run,
             queue: Vec::new(),
+            writing_bytes: 0,
+            window_bytes: MIN_CONGESTED_BYTES,
             pace: target.pace,
             last_write: None,
         }
@@ -96,6 +106,20 @@ impl ActiveRun {
 
     fn queued_bytes(&self) -> usize {
         self.queue.iter().map(Bytes::len).sum()
+    }
+
+    /// A paced backend gathers records on purpose, and callers rarely wait for it.
+    fn is_congested(&self) -> bool {
+        self.pace.is_zero() && self.writing_bytes + self.queued_bytes() > self.window_bytes
+    }
+
+    /// Adapts the window to the speed of the write that has ended `now`.
+    fn end_write(&mut self, now: Instant) {
+        let bytes = std::mem::take(&mut self.writing_bytes) as u128;
+        let duration = self.last_write.map_or(Duration::MAX, |start| now.duration_since(start));
+        let window = bytes * CONGESTED_AFTER.as_micros() / duration.as_micros().max(1);
+        self.window_bytes =
+            window.clamp(MIN_CONGESTED_BYTES as u128, MAX_QUEUED_BYTES as u128 / 2) as usize;
     }
 
     /// Returns how much longer the queue waits, or `None` if it is due. It is due early if it is
@@ -207,6 +231,15 @@ impl Streams {
     pub(super) fn is_backing_off(&self, id: &BackendId) -> bool {
         let failed_at = self.by_backend.lock().get(id).and_then(|stream| stream.failed_at);
         failed_at.is_some_and(|failed_at| self.clock.instant() < failed_at + RETRY_DELAY)
+    }
+
+    /// Returns whether a new record would wait long behind the backend's earlier ones.
+    pub(super) fn is_congested(&self, id: &BackendId) -> bool {
+        let streams = self.by_backend.lock();
+        streams
+            .get(id)
+            .and_then(|stream| stream.active.as_ref())
+            .is_some_and(ActiveRun::is_congested)
     }
 
     /// Returns the backend's current run, if it has one.
@@ -339,6 +372,7 @@ impl Streams {
             let pause = active.remaining_pause(self.urgent_record.load(Ordering::Acquire), now);
             if !active.queue.is_empty() && pause.is_none() {
                 active.last_write = Some(now);
+                active.writing_bytes = active.queued_bytes();
                 let target = Target {
                     id: id.clone(),
                     backend,
@@ -389,6 +423,7 @@ impl Streams {
                 "a stored record was never queued"
             );
             active.run = batch.run;
+            active.end_write(self.clock.instant());
         }
         drop(streams);
         self.progress.send_replace(());
@@ -476,6 +511,8 @@ mod tests {
             run,
             queued: run,
             queue: Vec::new(),
+            writing_bytes: 0,
+            window_bytes: MIN_CONGESTED_BYTES,
             pace: Duration::from_secs(10),
             last_write: Some(last_write),
         }
@@ -495,6 +532,21 @@ mod tests {
 
         clock.advance(Duration::from_millis(1));
         assert!(!streams.is_backing_off(&id));
+    }
+
+    #[test]
+    fn congestion_follows_the_speed_of_the_last_write() {
+        let clock = PausedClock::default();
+        for (millis, is_congested) in [(50, false), (2000, true)] {
+            let mut active = ActiveRun { pace: Duration::ZERO, ..paced_run(clock.instant()) };
+            active.writing_bytes = 500_000;
+            assert!(active.is_congested());
+
+            clock.advance(Duration::from_millis(millis));
+            active.end_write(clock.instant());
+            active.queue.push(vec![0; 500_000].into());
+            assert_eq!(active.is_congested(), is_congested);
+        }
     }
 
     #[test]

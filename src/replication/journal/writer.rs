@@ -40,6 +40,9 @@ use crate::voting::wait::{VoterWait, has_good_copy};
 const MAX_JOURNAL_BYTES: u64 = 256 << 20;
 const MAX_CHAINS: usize = 8192;
 const MAX_PENDING_BYTES: usize = 8 << 20;
+/// Keeping a patch of this size from a congested backend would save little, because the rows of its
+/// file are sent anyway.
+const TINY_PATCH_BYTES: u64 = 2 << 10;
 /// The usual default of the backend option `gather=`, which delays small uploads to batch them. A
 /// kind of backend with a longer default is *paced*: its journal writes are batched too.
 const DEFAULT_GATHER_DELAY: Duration = Duration::from_secs(1);
@@ -339,6 +342,15 @@ impl Journal {
         registry.write_refusal().is_none() && registry.locations().all.iter().any(has_no_journal)
     }
 
+    /// Returns whether a file's name may be recorded while its blocks are uploaded. Such a record
+    /// does not say which backend has them. That is safe if there is only one, since a recovery
+    /// searches it. The nodes of a cluster need to be told.
+    pub fn may_precede_blocks(&self) -> bool {
+        let locations = self.shared.registry.locations();
+        let backends = locations.all.iter().filter(|location| !location.id.is_local()).count();
+        backends == 1 && self.shared.registry.peers().is_none()
+    }
+
     /// Returns whether the local copy alone meets the level of `quorum`.
     pub fn is_met_locally(&self, quorum: &Quorum) -> bool {
         let locations = self.shared.registry.locations();
@@ -350,12 +362,18 @@ impl Journal {
     /// so the policy must allow the data on all of them.
     ///
     /// Journaled bytes are uploaded twice. Under an upload limit or on a slow link, they must
-    /// therefore be much fewer than the `leaf_bytes` that a commit would upload.
+    /// therefore be much fewer than the `leaf_bytes` that a commit would upload. The same holds
+    /// while a backend is congested, because every `fsync` waits behind its earlier records.
     pub fn takes_data(&self, quorum: &Quorum, bytes: u64, leaf_bytes: u64) -> bool {
         let is_affordable = |location: &Candidate| {
-            let times = &self.checkpointer.streams().write_times;
+            let streams = self.checkpointer.streams();
             let is_slow = location.settings.bandwidth.is_some()
-                || times.is_slow_for(&location.id, bytes, self.shared.clock.instant());
+                || (bytes > TINY_PATCH_BYTES && streams.is_congested(&location.id))
+                || streams.write_times.is_slow_for(
+                    &location.id,
+                    bytes,
+                    self.shared.clock.instant(),
+                );
             !location.available || !is_slow || bytes * 2 < leaf_bytes
         };
 

@@ -169,6 +169,44 @@ pub(crate) async fn wait(
     }
 }
 
+/// Implements [`crate::Replicator::level_of_all`]. Pins with the same holders have the same result,
+/// so one stands for each row of the coverage table.
+pub(crate) fn common_result(shared: &Shared, policy: &Policy) -> Option<WriteResult> {
+    // A queued pin may need an audit, and voters have a rule of their own.
+    if shared.namespace.stats().queued > 0 || shared.registry.voting.is_enforced() {
+        return None;
+    }
+
+    let coverage = shared.namespace.holdings.coverage();
+    let locations = shared.registry.locations();
+    let mut results = Vec::new();
+    for holders in coverage.holders() {
+        let trusted = holders.copies.iter().filter(|holder| holder.trusted);
+        let trusted: Vec<_> = trusted.filter_map(|holder| locations.get(&holder.id)).collect();
+        let record = with_copies(&holders.blank_record(), &trusted);
+
+        for policy in [policy, &shared.machine.policy_of(&record)] {
+            let progress = LevelProgress::of(Some(&record), policy, &locations);
+            if !Requirement::from(&progress).is_met() {
+                return None;
+            }
+            results.push(result_at_level(&record, policy, &locations));
+        }
+    }
+
+    results.dedup();
+    results.pop().filter(|_| results.is_empty())
+}
+
+/// Returns the result of a wait for a content that has met its level.
+fn result_at_level(record: &ContentRecord, policy: &Policy, locations: &Locations) -> WriteResult {
+    if has_target_in_reach(record, policy, locations) {
+        WriteResult::TargetAchieved
+    } else {
+        WriteResult::QuorumAchieved
+    }
+}
+
 /// Removes from `record` the replicas that have not been verified for a long time, because they
 /// count only after an audit. Returns whether there were any.
 fn discard_aged_copies(shared: &Shared, root: &Cid, record: &mut ContentRecord) -> bool {
@@ -211,10 +249,7 @@ fn conclude(
 
     let result = match waiter.decide(&[level]) {
         Decision::Wait => return Ok(None),
-        Decision::Succeed if has_target_in_reach(record, policy, locations) => {
-            WriteResult::TargetAchieved
-        }
-        Decision::Succeed => WriteResult::QuorumAchieved,
+        Decision::Succeed => result_at_level(record, policy, locations),
         Decision::Degrade => {
             shared.registry.refuse_if_fenced()?;
             shared.note_unreplicated_acknowledgement()?;

@@ -56,7 +56,7 @@ pub(super) type WorkerSlots = Mutex<HashMap<BackendId, HashSet<usize>>>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UploadClass {
     Regular,
-    /// A very small batch that must not wait behind large uploads.
+    /// A small batch that must not wait behind large uploads.
     Express,
 }
 
@@ -120,18 +120,19 @@ fn next_tasks(shared: &Shared, slot: &WorkerSlot, notifier: &Notifier) -> Vec<Ta
 pub(super) fn run_worker(shared: &Arc<Shared>, slot: &WorkerSlot) {
     let id = &slot.id;
     let notifier = shared.workers.of(&slot.id);
-    let is_express = slot.number == EXPRESS_WORKER;
-    let class = if is_express { UploadClass::Express } else { UploadClass::Regular };
+    let is_express_worker = slot.number == EXPRESS_WORKER;
     while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
         let tasks = next_tasks(shared, slot, &notifier);
         let Some(first) = tasks.first() else { continue };
         let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
         let task_guard = TaskGuard { shared, id, roots: roots.clone() };
+        let is_express = is_express_worker || shared.machine.queues().lock().is_express(id, &tasks);
+        let class = if is_express { UploadClass::Express } else { UploadClass::Regular };
         let start = Instant::now();
         let outcomes = run_tasks(shared, id, first.job, &tasks, class);
 
         // Update the queue's estimate of the backend's throughput.
-        if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
+        if !is_express_worker && !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = succeeded_bytes(&tasks, &outcomes);
             if bytes > 0 {
                 shared.machine.queues().lock().moved(id, bytes, start.elapsed());
@@ -481,14 +482,10 @@ pub(crate) fn send(
     tasks: &[Task],
     class: UploadClass,
 ) -> Vec<(Cid, Outcome)> {
-    let Some(mut backend) = shared.registry.paced(id) else { return Vec::new() };
-    if class == UploadClass::Express {
-        backend = Arc::new(Wrapped::new(backend, Express));
-    }
-
+    let Some(backend) = shared.registry.paced(id) else { return Vec::new() };
     let calls = shared.calls.until(down);
     let space_gate = shared.voter_space.gate(id);
-    let results = upload_tasks(shared, id, &backend, &calls, space_gate.clone(), tasks);
+    let results = upload_tasks(shared, id, &backend, &calls, space_gate.clone(), class, tasks);
 
     // A new replica counts as verified if the backend hashes what it stores, or if it confirms the
     // checksums of the uploaded blocks and the skipped blocks are verified already. Any other
@@ -550,6 +547,7 @@ fn upload_tasks(
     backend: &Arc<dyn Backend>,
     calls: &BackendCalls,
     space_gate: Option<SpaceGate>,
+    class: UploadClass,
     tasks: &[Task],
 ) -> Vec<Result<Skipped, UploadFailure>> {
     // A backend that reads leaves only as it uploads them needs no extra memory for a large file.
@@ -567,13 +565,17 @@ fn upload_tasks(
     };
 
     // The cache of complete subtrees in `nodes` is valid only for the backend handle that filled
-    // it. So `nodes` keeps the plain handle, and only the sender gets the one behind the gate.
-    let gated: Arc<dyn Backend> = match space_gate {
-        Some(gate) => Arc::new(Wrapped::new(Arc::clone(backend), gate)),
-        None => Arc::clone(backend),
-    };
+    // it. So `nodes` keeps the plain handle, and only the sender gets the wrapped one.
+    let mut wrapped = Arc::clone(backend);
+    if class == UploadClass::Express {
+        wrapped = Arc::new(Wrapped::new(wrapped, Express));
+    }
+    if let Some(gate) = space_gate {
+        wrapped = Arc::new(Wrapped::new(wrapped, gate));
+    }
 
-    let new_sender = || Sender::new(&gated, calls, &shared.fetcher, &nodes, in_flight, batch_bytes);
+    let new_sender =
+        || Sender::new(&wrapped, calls, &shared.fetcher, &nodes, in_flight, batch_bytes);
     let upload_alone = |task: &Task| -> Result<Skipped, UploadFailure> {
         let mut sender = new_sender();
         let result = match task.job {

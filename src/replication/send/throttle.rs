@@ -123,14 +123,16 @@ impl Around for Throttle {
             self.limit.admit_urgent(bytes).await;
         }
 
-        if !is_put || is_express() {
+        if !is_put {
             return attempt().await;
         }
 
-        self.limit.admit(bytes).await;
+        if !is_express() {
+            self.limit.admit(bytes).await;
+        }
         let _permit = match &self.put_permits {
-            Some(permits) => permits.acquire().await.ok(),
-            None => None,
+            Some(permits) if !is_express() => permits.acquire().await.ok(),
+            _ => None,
         };
 
         let mut put = self.begin_put();

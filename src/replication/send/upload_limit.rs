@@ -21,7 +21,7 @@ pub(crate) struct UploadLimit {
     bulk: VariableRate,
     /// Paces urgent uploads.
     urgent: VariableRate,
-    /// The bytes of the bulk puts that have succeeded.
+    /// The bytes of the puts that have succeeded.
     pub uploaded: AtomicU64,
 }
 

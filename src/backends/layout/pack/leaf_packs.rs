@@ -128,6 +128,12 @@ impl LeafPacks {
     /// reported as absent; see [`crate::Backend::presence_for_upload`].
     pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut presences = self.packed_presence(backend, cids).await?;
+        // Few leaves of a larger file are separate objects. For a small upload that a program waits
+        // for, the round trips of the search would cost more than they could save.
+        if is_express() && !backend.is_directory() {
+            return Ok(presences);
+        }
+
         let (unpacked, slots): (Vec<Cid>, Vec<_>) = cids
             .iter()
             .copied()

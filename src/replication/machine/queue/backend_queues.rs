@@ -14,8 +14,8 @@
 //!    [`BackendQueues::done`].
 //! 4. When its last task ends, the content is submitted again if it needs more work.
 //!
-//! An *express* batch holds very small tasks that would otherwise wait behind large uploads. One
-//! extra worker per backend takes only such batches.
+//! An *express* batch holds small tasks that would otherwise wait behind large uploads. One extra
+//! worker per backend takes only such batches.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -42,7 +42,9 @@ const MAX_UNDELAYED_BATCH_CONTENTS: usize = 64;
 /// Maximum bytes per batch. A larger content is processed alone.
 const BATCH_BYTES: u64 = 4 << 20;
 /// Maximum bytes per express batch. It shares the bandwidth with the uploads in flight.
-const EXPRESS_BYTES: u64 = 1 << 20;
+const EXPRESS_BYTES: u64 = 16 << 20;
+/// The same under a bandwidth limit, which an express batch may exceed for a moment.
+const LIMITED_EXPRESS_BYTES: u64 = 1 << 20;
 /// If the bandwidth limit holds the regular workers back for longer than this, the express worker
 /// takes the very small tasks that callers are blocked on. It does not wait for that limit.
 const EXPRESS_WAIT: Duration = Duration::from_secs(2);
@@ -504,6 +506,16 @@ impl BackendQueues {
         held_until.map_or(Taken::Empty, Taken::Later)
     }
 
+    /// Returns whether the `tasks` that a regular worker has taken are an express batch. A lone one
+    /// is, because its caller may only be about to wait.
+    pub fn is_express(&self, id: &BackendId, tasks: &[Task]) -> bool {
+        let Some(queue) = self.by_backend.get(id) else { return false };
+        let is_lone = tasks.len() == 1 && queue.len() == 0;
+        queue.rate_limit.is_none()
+            && tasks.iter().map(|task| task.bytes).sum::<u64>() <= EXPRESS_BYTES
+            && (is_lone || tasks.iter().all(|task| self.blocking.contains(&task.root)))
+    }
+
     /// Returns whether a scan has been requested.
     #[must_use]
     pub fn wants_scan(&self) -> bool {
@@ -676,20 +688,31 @@ impl BackendQueue {
         self.running.values().map(|task| task.bytes).sum()
     }
 
-    /// Takes very small tasks among `keys`, if they would otherwise be held up: by large uploads in
-    /// flight, or by a long wait for the bandwidth limit (`is_throttled`).
+    /// Takes the smallest uploads among `keys`, if they would otherwise be held up: by large uploads
+    /// in flight, or by a long wait for the bandwidth limit (`is_throttled`).
     fn take_express(
         &mut self,
         keys: impl Iterator<Item = TaskKey>,
         is_throttled: bool,
     ) -> Vec<Task> {
-        let is_tiny =
-            |key: &TaskKey| self.small.get(key).is_some_and(|task| task.bytes <= EXPRESS_BYTES);
-        let keys: Vec<TaskKey> = keys.filter(is_tiny).collect();
-        if keys.is_empty() || (!is_throttled && self.running_bytes() <= BATCH_BYTES) {
+        if !is_throttled && self.running_bytes() <= BATCH_BYTES {
             return Vec::new();
         }
-        self.take_small(&keys, EXPRESS_BYTES)
+
+        let size_of = |key: TaskKey| {
+            let task = self.small.get(&key).or_else(|| self.large.get(&key))?;
+            (task.job == Job::Send).then_some((task.bytes, key))
+        };
+        let sized: Vec<(u64, TaskKey)> = keys.filter_map(size_of).collect();
+        let tiny = sized.iter().filter(|(bytes, _)| *bytes <= LIMITED_EXPRESS_BYTES);
+        let tiny: Vec<TaskKey> = tiny.map(|(_, key)| *key).collect();
+        if !tiny.is_empty() || self.rate_limit.is_some() {
+            return self.take_small(&tiny, LIMITED_EXPRESS_BYTES);
+        }
+
+        let smallest = sized.into_iter().min().filter(|(bytes, _)| *bytes <= EXPRESS_BYTES);
+        let take = |(_, key)| self.small.remove(&key).or_else(|| self.large.remove(&key));
+        smallest.and_then(take).into_iter().collect()
     }
 
     /// Takes one batch of the small tasks among `keys`. Those that do not fit stay queued.

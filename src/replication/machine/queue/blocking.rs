@@ -25,6 +25,10 @@ impl BlockingContents {
         }
     }
 
+    pub(super) fn contains(&self, root: &Cid) -> bool {
+        self.0.contains_key(root)
+    }
+
     pub(super) fn roots(&self) -> impl Iterator<Item = &Cid> {
         self.0.keys()
     }
@@ -41,7 +45,7 @@ mod tests {
     fn express_worker_takes_only_small_awaited_contents_beside_large_uploads() {
         let mut queues = BackendQueues::default();
         let id = BackendId::local();
-        let sizes = [9 << 20, 2 << 20, 100, 100];
+        let sizes = [90 << 20, 6 << 20, 100, 100];
         let task =
             |n: u8| Task { root: cid::of_raw(&[n]), bytes: sizes[usize::from(n)], job: Job::Send };
         for n in 0..4 {
@@ -60,7 +64,9 @@ mod tests {
         queues.blocking().add_caller(task(1).root);
         queues.blocking().add_caller(task(3).root);
         assert_eq!(queues.take(&id, EXPRESS_WORKER, now), Taken::Tasks(vec![task(3)]));
+        assert_eq!(queues.take(&id, EXPRESS_WORKER, now), Taken::Tasks(vec![task(1)]));
         assert_eq!(queues.take(&id, EXPRESS_WORKER, now), Taken::Empty);
+        assert!(queues.is_express(&id, &[task(1)]) && !queues.is_express(&id, &[task(0)]));
     }
 
     #[test]
