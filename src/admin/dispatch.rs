@@ -3,6 +3,7 @@
 //! Each module lists its operations in an `OPERATIONS` table, and `GROUPS` collects those tables.
 
 use cairnfs_base::types::error::Result;
+use cairnfs_vfs::ClosedFiles;
 use cairnfs_volume::protocol::request::Message;
 use serde_json::Value;
 
@@ -71,6 +72,14 @@ const GROUPS: &[&[Registered]] = &[
     trash::restore::OPERATIONS,
 ];
 
+/// The operations that monitors and the dashboard repeat all day. They must not cause uploads.
+const POLLED: &[&[Registered]] = &[
+    status::events::OPERATIONS,
+    status::history::OPERATIONS,
+    status::report::OPERATIONS,
+    status::stats::OPERATIONS,
+];
+
 fn operations() -> impl Iterator<Item = &'static Registered> {
     GROUPS.iter().copied().flatten()
 }
@@ -86,7 +95,9 @@ pub fn dispatch(message: &Message, context: Context<'_>) -> Result<Value> {
     let operation = operations().find(|operation| operation.name == message.name());
     // Turn the journalled writes of closed files into blocks, so that the request sees the CIDs and
     // replicas of every file that was closed before it.
-    context.volume.vfs.seal_closed_files();
+    let is_polled = POLLED.iter().copied().flatten().any(|polled| polled.name == message.name());
+    let which = if is_polled { ClosedFiles::Cheap } else { ClosedFiles::All };
+    context.volume.vfs.seal_closed_files(which);
     let operation = operation.ok_or_else(|| message.unknown())?;
     (operation.run)(message, context)
 }

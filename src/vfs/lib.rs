@@ -64,6 +64,7 @@ pub use self::ops::dir::DirEntry;
 pub use self::ops::graft::{HIDDEN, Making};
 pub use self::options::{VfsOptions, VfsParts};
 pub use self::read::fetched_blocks::FetchedBlocks;
+pub use self::write::commit::ClosedFiles;
 pub use self::write::commit_timer::CommitIntervals;
 pub use self::write::content_builder::GraftContent;
 pub use self::write::crash_recovery::Rollback;

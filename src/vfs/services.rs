@@ -11,20 +11,21 @@ use cairnfs_base::runtime::SavedAttributes;
 use cairnfs_base::runtime::Shutdown;
 use cairnfs_base::types::{Cid, Ino, Name, Timestamp, WideCid};
 use cairnfs_metadata::{
-    Chain, Checks, EntryName, InodeFlags, InodeRecord, PointKind, RenameMode, RestorePoint,
-    Sources, TreeView,
+    Chain, Checks, EntryName, IgnoreRule, InodeFlags, InodeRecord, PointKind, RenameMode,
+    RestorePoint, Sources, TreeView,
 };
 use cairnfs_replication::{Policy, SavedPatches, TreeReader, WriteResult};
+use parking_lot::MutexGuard;
 
 use super::cut::Cut;
 use super::error::Result;
 use super::filesystem::Vfs;
+use super::handle::HandleId;
 use super::journal::sealer::ReleaseCause;
+use super::write::commit::ClosedFiles;
 use super::write::commit_interval::Uncommitted;
 use super::write::commit_timer::CommitIntervals;
 use super::write::crash_recovery::Rollback;
-use cairnfs_metadata::IgnoreRule;
-use parking_lot::MutexGuard;
 
 /// Inodes and names, as restores and imports change them.
 impl Vfs {
@@ -136,7 +137,7 @@ impl Vfs {
     /// Makes the metadata say which files are ignored, and how large the closed ones are.
     #[doc(hidden)]
     pub fn settle_ignored(&self) -> Result<()> {
-        self.write.committer.commit_closed_files();
+        self.write.committer.commit_closed_files(ClosedFiles::All);
         self.base.ignoring.settle()
     }
 }
@@ -307,8 +308,8 @@ impl Vfs {
 
     /// Seals the closed files in the journal, and waits briefly until their blocks are replicated.
     #[doc(hidden)]
-    pub fn seal_closed_files(&self) {
-        self.write.sealer.seal_closed_files();
+    pub fn seal_closed_files(&self, which: ClosedFiles) {
+        self.write.sealer.seal_closed_files(which);
     }
 
     /// Releases those of the journal's `chains` that a recovery no longer needs.
@@ -319,6 +320,18 @@ impl Vfs {
         cause: ReleaseCause,
     ) -> Result<()> {
         self.write.sealer.release_chains(chains, cause)
+    }
+
+    /// Like an `fsync`, but puts the data into blocks even if it is small.
+    #[doc(hidden)]
+    pub fn sync_as_blocks(&self, id: HandleId) -> Result<()> {
+        self.finish(self.syncs.seal_steps(id))
+    }
+
+    /// Waits for the data and the name of one file.
+    #[doc(hidden)]
+    pub fn sync_file(&self, ino: Ino) -> Result<WriteResult> {
+        self.syncs.sync_file(ino)
     }
 
     /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use cairnfs_base::types::error::{ErrorCode, Result, busy, failed, not_found, usage};
 use cairnfs_base::types::{FileKind, Name};
+use cairnfs_replication::WriteResult;
 use cairnfs_vfs::{HIDDEN, HandleId, Making, OpenOptions};
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
@@ -133,13 +134,13 @@ impl FileUpload {
         self.handle.ok_or_else(|| failed("the file is already closed"))
     }
 
-    /// Closes the file, which waits for the replicas that its policy requires, and renames it into
+    /// Waits for the replicas that the file's policy requires, closes it, and renames it into
     /// place. Returns `true` if it replaced no file.
     fn close_and_rename(&mut self) -> Result<bool> {
         let vfs = Arc::clone(&self.volume.vfs);
         let handle = self.handle()?;
         let entry = &self.entry;
-        vfs.flush(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
+        vfs.sync_as_blocks(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
         self.handle = None;
         vfs.release(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
         let lock = self.name_editor.lock();
@@ -196,12 +197,16 @@ pub fn remove(
     volume.namespace.engine().persist().map_err(failed)
 }
 
-/// Waits for the replicas that the policy requires, then describes the uploaded path.
-fn sync_and_describe(volume: &Volume, path: &[u8], is_new: bool) -> Result<Written> {
-    let synced = sync(volume, path, &mut |_| {})?;
+/// Describes an uploaded path, whose wait for its replicas has ended with `result`.
+fn describe_upload(
+    volume: &Volume,
+    path: &[u8],
+    result: WriteResult,
+    is_new: bool,
+) -> Result<Written> {
     let mut info = describe(volume, path)?;
     // `Info` holds the result as its serialized name.
-    info.result = Some(decode(encode(&synced.result)?)?);
+    info.result = Some(decode(encode(&result)?)?);
     let (ino, what) = resolve(volume, path)?;
     let record = volume.vfs.attributes(ino).map_err(|e| vfs_failure(e, &what))?;
     // Only a regular file is given an ETag.
@@ -243,7 +248,8 @@ impl Upload for ArchiveUpload {
             }
         })?;
         let is_new = true;
-        sync_and_describe(&volume, &path, is_new)
+        let synced = sync(&volume, &path, &mut |_| {})?;
+        describe_upload(&volume, &path, synced.result, is_new)
     }
 }
 
@@ -260,7 +266,9 @@ impl Upload for FileUpload {
 
     fn finish(mut self: Box<Self>) -> Result<Written> {
         let is_new = self.close_and_rename()?;
-        sync_and_describe(&self.volume, &self.path, is_new)
+        let (ino, what) = resolve(&self.volume, &self.path)?;
+        let result = self.volume.vfs.sync_file(ino).map_err(|e| vfs_failure(e, &what))?;
+        describe_upload(&self.volume, &self.path, result, is_new)
     }
 }
 

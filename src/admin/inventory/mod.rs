@@ -160,7 +160,7 @@ impl Lister<'_> {
         let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
 
         let holding = match &inode.content {
-            Some(root) if is_file => self.holdings.look_up(root)?,
+            Some(root) if is_file && !inode.is_ignored => self.holdings.look_up(root)?,
             _ => None,
         };
         let holding = holding.as_deref();

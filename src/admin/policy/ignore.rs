@@ -65,7 +65,7 @@ fn path_of(volume: &Volume, folder: Ino) -> Result<String> {
 pub(crate) fn describe_rule_for(volume: &Volume, path: &[u8]) -> Result<String> {
     let (names, _) = split_path(path)?;
     Ok(match volume.namespace.ignored.rule_for(&names).map_err(failed)? {
-        Some(IgnoreRule { folder, pattern }) => {
+        Some(IgnoreRule { folder, pattern, .. }) => {
             format!("`{}` in {}", shown_pattern(&pattern), path_of(volume, folder)?)
         }
         None => "a rule that no longer applies; the file is about to be protected".to_owned(),
@@ -163,9 +163,8 @@ impl NewRules {
         }
         for pattern in patterns {
             // The last matching rule decides, so one that is given again moves to the end.
-            let rule = IgnoreRule { folder, pattern };
-            rules.retain(|other| *other != rule);
-            rules.push(rule);
+            rules.retain(|other| other.folder != folder || other.pattern != pattern);
+            rules.push(IgnoreRule { folder, pattern, levels_up: 0 });
             folders.push(folder);
             if rules.len() > MAX_RULES {
                 return Err(usage(format!("a volume can have at most {MAX_RULES} ignore rules")));

@@ -76,16 +76,18 @@ impl BeforeRestore {
 
         let mut copies = Vec::new();
         let of_folders = former_rules.iter().chain(&rules).filter(|rule| rule.folder != Ino::ROOT);
-        for IgnoreRule { folder, pattern } in of_folders {
-            let saved = folder.in_tree_of(top);
+        for rule in of_folders {
+            let saved = rule.folder.in_tree_of(top);
             if view.find_inode(saved).map_err(failed)?.is_none_or(|inode| inode.nlink == 0) {
                 continue;
             }
             let Some(below) = view.path_below(top, saved).map_err(failed)? else { continue };
             let copy = now.resolve(Ino::ROOT, &[destination, &below].concat()).map_err(failed)?;
             let copy = copy.filter(|copy| *copy >= self.first_new_inode);
-            copies.extend(copy.map(|folder| IgnoreRule { folder, pattern: pattern.clone() }));
+            copies.extend(copy.map(|folder| IgnoreRule { folder, ..rule.clone() }));
         }
+        // A new folder may have got its exemptions back already.
+        rules.retain(|rule| !copies.contains(rule));
         if copies.is_empty() {
             return Ok(());
         }

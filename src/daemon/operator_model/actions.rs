@@ -585,7 +585,7 @@ impl Drop for Model {
 
 /// Lets the repairs that can be done finish, and writes the checkpoint that records them.
 fn await_repairs(volume: &Volume) {
-    volume.vfs.seal_closed_files();
+    volume.vfs.seal_closed_files(cairnfs_vfs::ClosedFiles::All);
     let start = Instant::now();
     let pause = Shutdown::default();
     while !volume.replicator.is_idle() && start.elapsed() < REPAIR_DEADLINE {

@@ -84,23 +84,35 @@ impl Patterns {
     /// `name`, or `None` if `line` is no exemption.
     pub(super) fn exemption_in_parent(line: &str, name: &[u8]) -> Option<String> {
         let pattern = line.strip_prefix('!')?;
-        let mut moved = String::from("!/");
+        let is_at_any_depth = !pattern.trim_end_matches('/').contains('/');
+        let depth = if is_at_any_depth { "**/" } else { "" };
+        Some(format!("{}{depth}{}", Self::exemption_prefix(name), pattern.trim_start_matches('/')))
+    }
+
+    /// Reverses [`Self::exemption_in_parent`]. Returns `None` if `line` is about another name.
+    pub(super) fn exemption_in_child(line: &str, name: &[u8]) -> Option<String> {
+        let pattern = line.strip_prefix(&Self::exemption_prefix(name))?;
+        Some(match pattern.strip_prefix("**/") {
+            Some(last) if !last.trim_end_matches('/').contains('/') => format!("!{last}"),
+            _ => format!("!/{pattern}"),
+        })
+    }
+
+    /// Returns the start of a line that exempts paths below the entry `name`.
+    fn exemption_prefix(name: &[u8]) -> String {
+        let mut prefix = String::from("!/");
         for character in String::from_utf8_lossy(name).chars() {
             // A line cannot spell these. To exempt too much is the safe error.
             if character == char::REPLACEMENT_CHARACTER || character.is_control() {
-                moved.push_str("?*");
+                prefix.push_str("?*");
                 continue;
             }
             if r"\*?[]{}".contains(character) {
-                moved.push('\\');
+                prefix.push('\\');
             }
-            moved.push(character);
+            prefix.push(character);
         }
-
-        let is_at_any_depth = !pattern.trim_end_matches('/').contains('/');
-        moved.push_str(if is_at_any_depth { "/**/" } else { "/" });
-        moved.push_str(pattern.trim_start_matches('/'));
-        Some(moved)
+        prefix + "/"
     }
 
     /// Returns whether a relative path matches. Its parent directories are not tested.
@@ -157,9 +169,12 @@ mod tests {
             for (name, path) in names.into_iter().flat_map(|name| paths.map(|path| (name, path))) {
                 let moved = Patterns::exemption_in_parent(line, name).unwrap();
                 let outer = Patterns::parse([moved.as_str()]).unwrap();
+                let returned = Patterns::exemption_in_child(&moved, name).unwrap();
+                let returned = Patterns::parse([returned.as_str()]).unwrap();
                 for is_directory in [false, true] {
                     let verdict = outer.verdict(&[name, b"/", path].concat(), is_directory);
                     assert_eq!(verdict, inner.verdict(path, is_directory), "{moved} {path:?}");
+                    assert_eq!(verdict, returned.verdict(path, is_directory), "{moved} {path:?}");
                 }
             }
         }

@@ -107,6 +107,11 @@ impl IgnoreRows {
         Ok(is_due.then_some((directory, exemptions)))
     }
 
+    /// Returns whether exemptions are kept for a directory at `entry`.
+    pub fn keeps_exemptions_for(&self, entry: EntryName<'_>) -> bool {
+        self.db.ignore_rules().read().keeps_exemptions_for(entry)
+    }
+
     /// Replaces the present rules, and requests a walk below `top`, which must cover all that differ.
     pub fn set_rules(&self, present: Vec<IgnoreRule>, top: Ino) -> Result<()> {
         let mut rules = self.former_rules()?;

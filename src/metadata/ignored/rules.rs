@@ -3,7 +3,7 @@
 //! A rule belongs to a directory, and follows it through renames. As with git's files, the rules of
 //! the nearest directory that has a matching one decide, and among those the last.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::ControlFlow;
 
 use cairnfs_base::types::{FileKind, Ino, Name};
@@ -32,6 +32,18 @@ const MAX_POSITIONS: usize = 65_536;
 pub struct IgnoreRule {
     pub folder: Ino,
     pub pattern: String,
+    /// For an exemption of a removed directory, the number of levels that it has moved up.
+    #[serde(default)]
+    pub levels_up: u32,
+}
+
+impl IgnoreRule {
+    /// Returns this rule as one of `directory`, if it was kept for a directory at `entry`.
+    pub fn returned_to(&self, entry: EntryName<'_>, directory: Ino) -> Option<Self> {
+        let levels_up = self.levels_up.checked_sub(1).filter(|_| self.folder == entry.parent)?;
+        let pattern = Patterns::exemption_in_child(&self.pattern, entry.name.as_bytes())?;
+        Some(Self { folder: directory, pattern, levels_up })
+    }
 }
 
 /// The position of a directory in the tree.
@@ -54,6 +66,8 @@ pub struct RuleSet {
     /// Whether the volume has ever had a rule. If not, no inode is ignored.
     is_in_use: bool,
     is_anchored: bool,
+    /// The directories that keep exemptions for removed ones.
+    keepers: HashSet<Ino>,
     positions: Mutex<HashMap<Ino, Position>>,
 }
 
@@ -69,7 +83,10 @@ impl RuleSet {
         }
 
         let is_anchored = rules.iter().any(|rule| Patterns::is_anchored(&rule.pattern));
-        Ok(Self { rules, by_folder, is_in_use: true, is_anchored, positions: Mutex::default() })
+        let kept = rules.iter().filter(|rule| rule.levels_up > 0);
+        let keepers = kept.map(|rule| rule.folder).collect();
+        let positions = Mutex::default();
+        Ok(Self { rules, by_folder, is_in_use: true, is_anchored, keepers, positions })
     }
 
     pub(crate) fn load(engine: &dyn Engine) -> Result<Self> {
@@ -103,9 +120,17 @@ impl RuleSet {
         }
 
         let own = self.rules.iter().filter(|rule| rule.folder == directory);
-        own.filter_map(|rule| Patterns::exemption_in_parent(&rule.pattern, name))
-            .map(|pattern| IgnoreRule { folder: entry.parent, pattern })
-            .collect()
+        let move_up = |rule: &IgnoreRule| {
+            let pattern = Patterns::exemption_in_parent(&rule.pattern, name)?;
+            Some(IgnoreRule { folder: entry.parent, pattern, levels_up: rule.levels_up + 1 })
+        };
+        own.filter_map(move_up).collect()
+    }
+
+    /// Returns whether the parent of `entry` keeps an exemption for a directory of that name.
+    pub(super) fn keeps_exemptions_for(&self, entry: EntryName<'_>) -> bool {
+        self.keepers.contains(&entry.parent)
+            && self.rules.iter().any(|rule| rule.returned_to(entry, entry.parent).is_some())
     }
 
     pub(super) fn has_folder_rules(&self) -> bool {

@@ -96,6 +96,39 @@ impl Ignoring {
         self.note_name_change()
     }
 
+    /// Gives a directory that has just got the name `entry` the exemptions that were kept for that
+    /// name. After a failure they stay with the parent, where they have the same effect. No
+    /// directory may be locked.
+    pub(crate) fn return_exemptions(&self, entry: EntryName<'_>) {
+        if self.is_in_use()
+            && self.rows.keeps_exemptions_for(entry)
+            && let Err(error) = self.move_exemptions_down(entry)
+        {
+            tracing::warn!(%error, "cannot give a folder its ignore rules back");
+        }
+    }
+
+    fn move_exemptions_down(&self, entry: EntryName<'_>) -> Result<()> {
+        let _exclusive = self.lock_rules();
+        let DentryRecord { ino, kind, .. } = self.tree.lookup(entry.parent, entry.name)?;
+        if kind != FileKind::Directory {
+            return Ok(());
+        }
+
+        let mut rules = Vec::new();
+        let mut returned = Vec::new();
+        for rule in self.rows.rules()? {
+            match rule.returned_to(entry, ino) {
+                Some(rule) => returned.push(rule),
+                None => rules.push(rule),
+            }
+        }
+        rules.retain(|rule| !returned.contains(rule));
+        rules.extend(returned);
+        self.rows.set_rules(rules, ino)?;
+        self.note_name_change()
+    }
+
     /// Has the walker's thread look for the work that a change of names may have requested.
     pub(crate) fn note_name_change(&self) -> Result<()> {
         if self.is_in_use()

@@ -215,7 +215,7 @@ impl Policies {
     /// Returns the rules that apply to an inode in `directory` that has `own_rule`, root first.
     /// `directory` is `None` for the root itself.
     fn effective_rules(&self, directory: Option<Ino>, own_rule: &str) -> Result<Vec<String>> {
-        let inherited = match directory {
+        let inherited = match directory.filter(|_| self.may_have_rules()) {
             Some(directory) => match self.rules_at(directory) {
                 Err(VfsError::Metadata(MetadataError::NotFound)) => Vec::new(),
                 other => other?,
@@ -233,6 +233,12 @@ impl Policies {
     /// Returns false if no inode has a rule, so that the search of its ancestors can be skipped.
     pub(crate) fn may_have_rules(&self) -> bool {
         self.policy_walker.may_have_rules() || !self.replicator.policies().is_plain()
+    }
+
+    /// Returns whether each pin has the rules of its files, so that no tree needs to be searched.
+    pub(crate) fn are_applied(&self) -> Result<bool> {
+        let combines_rules = !self.options.mount_rule.is_empty() && self.may_have_rules();
+        Ok(!combines_rules && self.policy_rows.walks_due()?.is_empty())
     }
 
     /// Returns the policy number for `rules`, or 0 (the volume's policy) if all numbers are in use.

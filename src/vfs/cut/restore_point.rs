@@ -42,7 +42,7 @@ use crate::node::NodeTable;
 use crate::options::VfsOptions;
 use crate::shared::Shared;
 use crate::write::WritePath;
-use crate::write::commit::Committer;
+use crate::write::commit::{ClosedFiles, Committer};
 use crate::write::content_builder::{ContentBuilder, NewContent};
 
 /// The limits on the uncommitted files and bytes whose sealing a request may wait for.
@@ -105,7 +105,7 @@ impl PointMaker {
             return Err(rustix::io::Errno::ROFS.into());
         }
         self.access.refuse_fenced()?;
-        self.committer.commit_closed_files();
+        self.committer.commit_closed_files(ClosedFiles::Cheap);
 
         let mut state = self.point.lock();
         self.finish_begun_point(&mut state)?;
@@ -288,7 +288,7 @@ impl PointMaker {
     /// Finishes the point that a request has begun, if any, after committing the closed files.
     fn finish_begun_point(&self, state: &mut PointState) -> Result<()> {
         let Some(begun) = state.begun.take() else { return Ok(()) };
-        self.committer.commit_closed_files();
+        self.committer.commit_closed_files(ClosedFiles::Cheap);
         self.finish_point(state, begun).map(drop)
     }
 

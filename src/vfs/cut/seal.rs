@@ -29,7 +29,7 @@ use crate::read::content::ContentReader;
 use crate::shared::Shared;
 use crate::write::WritePath;
 use crate::write::awaited::AwaitedChains;
-use crate::write::commit::Committer;
+use crate::write::commit::{ClosedFiles, Committer};
 use crate::write::content_builder::{ContentBuilder, Rebuild};
 use crate::write::leaf_hashes::LeafHash;
 use crate::write::stranded::StrandedFiles;
@@ -84,7 +84,7 @@ impl Cuts {
     /// Takes a cut of `top` and everything below it. It has every change that ended before the
     /// call.
     pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
-        self.committer.commit_closed_files();
+        self.committer.commit_closed_files(ClosedFiles::All);
         self.cut_now(top)
     }
 

@@ -3,9 +3,8 @@
 //! A patch makes a small change durable on the backends without hashing. The changed bytes come
 //! from the file's staging.
 //!
-//! Sealing a journaled file uploads every leaf that a write has touched. The changes of an open
-//! file therefore stay in the journal until sealing is worth its bytes (see
-//! `src/docs/design/metadata.md`).
+//! Sealing a journaled file uploads every leaf that a write has touched. Its changes therefore
+//! stay in the journal until sealing is worth its bytes (see `src/docs/design/metadata.md`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,10 +34,8 @@ use crate::write::staged::Flusher;
 const SMALL_PATCH_BYTES: u64 = 1 << 20;
 /// The limit for a change that fills less than half of the leaves that it touches.
 const SCATTERED_PATCH_BYTES: u64 = 4 << 20;
-/// A file is sealed if that uploads at most this many times the bytes written.
-const MAX_AMPLIFICATION: u64 = 2;
-/// A file is also sealed if that uploads at most this many bytes, however few were written.
-const CHEAP_SEAL_BYTES: u64 = 4 << 20;
+/// The limit for a whole new file. Larger blocks share no packs, so the journal would save nothing.
+const NEW_FILE_PATCH_BYTES: u64 = 128 << 10;
 /// The longest time that a change stays only in the journal. It is limited because the scrub, which
 /// verifies the stored copies, does not read the journal.
 const MAX_JOURNALED_AGE: Duration = Duration::from_hours(6);
@@ -116,6 +113,8 @@ impl Patcher {
         }
 
         let data = self.read_changed_bytes(state.record(), staging, &edit)?;
+        let written = node.pending.get().map_or(0, |changes| changes.written);
+        let commit_bytes = commit_bytes(state.record(), staging, written);
 
         // The local disk comes first: a backend must never have a change that the local disk lacks.
         self.record_locally(node, state, sync)?;
@@ -129,7 +128,10 @@ impl Patcher {
             &data,
         )?;
         state.set_chain(Some(chain.clone()));
-        node.pending.update(|changes| changes.journaled = true);
+        node.pending.update(|changes| {
+            changes.journaled = true;
+            changes.commit_bytes = commit_bytes;
+        });
         Ok(PatchOutcome::Added(chain))
     }
 
@@ -182,7 +184,8 @@ impl Patcher {
     fn is_suitable(&self, edit: &Edit, quorum: &Quorum, has_chain: bool) -> bool {
         let bytes = edit.bytes();
         let leaf_size = u64::from(self.options.profile.chunk_size);
-        if bytes > SCATTERED_PATCH_BYTES {
+        let is_whole_file = !has_chain && bytes == edit.size;
+        if bytes > if is_whole_file { NEW_FILE_PATCH_BYTES } else { SCATTERED_PATCH_BYTES } {
             return false;
         }
 
@@ -211,7 +214,7 @@ impl Patcher {
     /// is checked again in the next tick.
     pub fn defer_seal(&self, node: &Node, changes: &Changes, now: Instant) -> Result<bool> {
         let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_JOURNALED_AGE;
-        if is_old || changes.closed.is_some() {
+        if is_old {
             return Ok(false);
         }
 
@@ -223,16 +226,15 @@ impl Patcher {
 
         let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
         let Some(staging) = state.staging() else { return Ok(false) };
-        let has_other_profile = !state.record().profile.is_empty();
-        let leaf_count = staging.leaves_to_commit(has_other_profile)?.data.len() as u64;
+        let commit_bytes = commit_bytes(state.record(), staging, changes.written);
         drop(state);
-        let leaf_bytes = leaf_count * u64::from(self.options.profile.chunk_size);
 
         // After a commit, the file's next `fsync` has to wait until the new content is uploaded.
         // For a file that is being synced while uploads are backlogged, a patch avoids that wait.
-        let would_delay_fsync =
-            self.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
-        if !would_delay_fsync && !is_costly_to_upload(leaf_bytes, changes.written) {
+        let would_delay_fsync = changes.closed.is_none()
+            && self.chains.get(node.ino).is_some()
+            && self.replicator.is_backlogged();
+        if !would_delay_fsync && !changes.is_too_costly(commit_bytes, now) {
             return Ok(false);
         }
 
@@ -252,7 +254,11 @@ impl Patcher {
     }
 }
 
-/// Returns whether the leaves that writes have touched are far larger than those writes.
-pub(crate) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {
-    leaf_bytes > written.saturating_mul(MAX_AMPLIFICATION).max(CHEAP_SEAL_BYTES)
+/// Estimates the bytes of the leaves that a commit would upload after `written` bytes of writes.
+fn commit_bytes(record: &InodeRecord, staging: &Staging, written: u64) -> u64 {
+    // Content of another profile is chunked differently, so none of its leaves can stay.
+    if !record.profile.is_empty() {
+        return staging.len();
+    }
+    written.saturating_add(staging.owed_bytes()).min(staging.len())
 }

@@ -1,8 +1,9 @@
 //! The journal's background work: committing journaled files, and dropping obsolete patches.
 //!
 //! Closed files are sealed in batches, so that their blocks are uploaded in the same packs. Open
-//! ones are left to the commit timer. A chain is *released* once the sealed content is replicated.
-//! The next checkpoint then makes its records obsolete.
+//! ones are left to the commit timer. Both wait until sealing is worth its bytes. A chain is
+//! *released* once the sealed content is replicated. The next checkpoint then makes its records
+//! obsolete.
 //!
 //! The same thread writes a record for the changes that no caller has synced, and a checkpoint for
 //! the backends that have no journal.
@@ -24,7 +25,7 @@ use crate::base::policies::Policies;
 use crate::error::Result;
 use crate::node::{Node, NodeTable};
 use crate::shared::Shared;
-use crate::write::commit::Committer;
+use crate::write::commit::{ClosedFiles, Committer};
 use crate::write::commit_queue::CommitQueue;
 use crate::write::pending::Changes;
 
@@ -111,7 +112,7 @@ impl Sealer {
 
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
         if !seal_all {
-            nodes.retain(|node| node.pending.get().is_some_and(awaits_seal));
+            nodes.retain(|node| self.awaits_seal(node, &chains));
         }
         if seal_all || self.is_batch_due(&nodes) {
             for node in &nodes {
@@ -139,6 +140,19 @@ impl Sealer {
         }
 
         self.record_if_due()
+    }
+
+    /// Returns whether a closed file belongs in the next batch. `chains` has those of all files.
+    fn awaits_seal(&self, node: &Node, chains: &BTreeMap<Ino, Chain>) -> bool {
+        let Some(changes) = node.pending.get() else { return false };
+        changes.closed.is_some()
+            && !changes.commit_queued
+            && !self.may_stay_unsealed(&changes, chains.get(&node.ino))
+    }
+
+    fn may_stay_unsealed(&self, changes: &Changes, chain: Option<&Chain>) -> bool {
+        changes.stays_in_journal(self.clock.instant())
+            && chain.is_some_and(|chain| self.journal.reaches_every_backend(chain))
     }
 
     /// Has a checkpoint written within [`CHECKPOINT_INTERVAL`], without waiting for it.
@@ -247,7 +261,7 @@ impl Sealer {
 
     /// Seals the closed files in the journal, and waits briefly until their blocks reach the
     /// policy's level. After one timeout it does not wait again until the backends have caught up.
-    pub fn seal_closed_files(&self) {
+    pub fn seal_closed_files(&self, which: ClosedFiles) {
         let registry = self.replicator.registry();
         if self.chains.count() == 0
             || registry.write_refusal().is_some()
@@ -258,8 +272,12 @@ impl Sealer {
 
         let chains = self.chains.all();
         let nodes = chains.keys().filter_map(|ino| self.nodes.get(*ino));
-        let closed =
-            nodes.filter(|node| node.pending.get().is_some_and(|changes| changes.closed.is_some()));
+        let closed = nodes.filter(|node| {
+            let Some(changes) = node.pending.get() else { return false };
+            changes.closed.is_some()
+                && (which == ClosedFiles::All
+                    || !self.may_stay_unsealed(&changes, chains.get(&node.ino)))
+        });
         let commits: Vec<_> = closed.map(|node| self.committer.begin_commit(&node)).collect();
         let replicated = async {
             futures_util::future::try_join_all(commits).await?;
@@ -288,11 +306,6 @@ impl Sealer {
         }
         Ok(())
     }
-}
-
-/// Returns whether a file has been closed, and its commit has not been queued yet.
-fn awaits_seal(changes: Changes) -> bool {
-    changes.closed.is_some() && !changes.commit_queued
 }
 
 /// Returns whether a batch of closed files has reached a limit, or has been quiet for long enough.

@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use cairnfs_base::runtime::Clock;
 use cairnfs_base::types::macros::component;
@@ -40,6 +41,9 @@ use crate::node::NodeTable;
 use crate::shared::Shared;
 use crate::write::WritePath;
 use crate::write::commit::Committer;
+
+/// The time for which a removal waits for the commit of its file, which may have to download.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cookies of `.` and `..`. A *cookie* is the offset at which a listing resumes after an entry.
 /// Those of stored entries start at 16.
@@ -127,7 +131,9 @@ impl Directories {
     /// Creates a file, directory, symlink or special file under a new inode number.
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.access.refuse_read_only(&[parent])?;
-        self.create_as(self.db.next_ino()?, parent, name, node, Checks::All)
+        let created = self.create_as(self.db.next_ino()?, parent, name, node, Checks::All)?;
+        self.ignoring.return_exemptions(EntryName { parent, name });
+        Ok(created)
     }
 
     /// Repeats a creation that the cluster's previous leader had not replicated, under the same
@@ -300,6 +306,7 @@ impl Directories {
         self.access.refuse_read_only(&[parent])?;
         self.locks.refuse_busy_name(parent, name)?;
         self.orphans.release_reserve_if_full();
+        self.commit_before_removal(parent, name)?;
         self.restore_points.before_unlink(parent, name);
         let _directory_lock = self.inodes.lock_directory(parent);
 
@@ -361,6 +368,7 @@ impl Directories {
         self.locks.refuse_busy_name(new_parent, new_name)?;
         if matches!(mode, RenameMode::Replace) {
             self.commit_before_replacing(old_parent, old_name, new_parent, new_name)?;
+            self.commit_before_removal(new_parent, new_name)?;
             self.restore_points.before_unlink(new_parent, new_name);
             self.ignoring.keep_exemptions(to)?;
         }
@@ -369,7 +377,7 @@ impl Directories {
         let exchanged =
             if mode == RenameMode::Exchange { self.before_move(to, from)? } else { None };
 
-        let _directory_locks = self.inodes.lock_two_directories(old_parent, new_parent);
+        let directory_locks = self.inodes.lock_two_directories(old_parent, new_parent);
         // If the two directories have different replication rules, a background walk has to apply
         // the new policy to everything that is moved.
         let effects = PolicyEffects {
@@ -405,7 +413,30 @@ impl Directories {
 
         self.ignoring.note_name_change()?;
         removed.map(|removed| self.orphans.after_unlink(removed)).transpose()?;
-        self.newly_protected(were_ignored)
+        let protected = self.newly_protected(were_ignored);
+        drop(directory_locks);
+        self.ignoring.return_exemptions(to);
+        protected
+    }
+
+    /// Commits a closed file whose changes have stayed in the journal, before it loses a name. The
+    /// trash would otherwise get an older version. A failure does not prevent the removal.
+    fn commit_before_removal(&self, parent: Ino, name: &Name) -> Result<()> {
+        let Some(node) = self.find(parent, name)?.and_then(|ino| self.nodes.get(ino)) else {
+            return Ok(());
+        };
+        let is_due = node.pending.get().is_some_and(|changes| {
+            changes.closed.is_some() && changes.stays_in_journal(self.clock.instant())
+        });
+        if !is_due {
+            return Ok(());
+        }
+
+        let committed = self.committer.begin_commit(&node);
+        if !matches!(self.replicator.bridge().wait(COMMIT_TIMEOUT, committed), Ok(Ok(()))) {
+            tracing::warn!(ino = %node.ino, "cannot commit a file before its removal");
+        }
+        Ok(())
     }
 
     /// Commits a file that is about to replace a non-empty one, as `auto_da_alloc` does on ext4.

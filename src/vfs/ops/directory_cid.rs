@@ -35,7 +35,7 @@ use crate::node::NodeTable;
 use crate::options::VfsOptions;
 use crate::shared::Shared;
 use crate::write::WritePath;
-use crate::write::commit::Committer;
+use crate::write::commit::{ClosedFiles, Committer};
 use crate::write::staged::Flusher;
 
 /// A directory on the stack of a tree walk, whose entries are partly processed.
@@ -202,7 +202,7 @@ impl CidCalculator {
 
     /// Computes a directory's link at a new cut, using and filling the cache of directory CIDs.
     fn walk_with_cache(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link> {
-        self.committer.commit_closed_files();
+        self.committer.commit_closed_files(ClosedFiles::All);
         let version = self.directory_cids.version();
         let cut = self.cuts.cut_now(ino)?;
 

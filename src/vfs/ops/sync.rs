@@ -7,7 +7,7 @@
 //! Small changes go into a record of the replicated journal, as a patch. Otherwise the file is
 //! *committed*, which hashes it into blocks. The sync then waits for the replicas of those blocks,
 //! and after that for the metadata with the file's name. Metadata is replicated in a record, or
-//! else in a checkpoint.
+//! else in a checkpoint. With a single backend, that record is sent during the upload.
 //!
 //! If another writer's commit replaces the content meanwhile, the sync also waits for the new
 //! content, because the metadata that it makes durable refers to the newest one.
@@ -20,8 +20,8 @@ use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{Cid, Ino};
 use cairnfs_metadata::{Catalog, Chain, Chains, VolumeFacts};
 use cairnfs_replication::{
-    Checkpointer, Journal, Level, Policy, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
-    WaitProgress, WriteResult,
+    Checkpointer, Journal, Level, Policy, Quorum, Receipt, ReplicationError, Replicator, Ticket,
+    WaitOn, WaitProgress, WriteResult,
 };
 use cairnfs_store::Staging;
 use rustix::io::Errno;
@@ -71,6 +71,8 @@ struct SyncRequest {
     stage: Stage,
     /// The root CID of the content whose replicas were last waited for.
     awaited_root: Option<Cid>,
+    /// The record that was sent during the upload of that content, and names it.
+    early_record: Option<Ticket>,
     /// The number of contents whose replicas have been waited for.
     content_waits: u32,
     /// The number of waits for a commit or another sync that held the file's lock.
@@ -253,6 +255,20 @@ impl Syncs {
         Ok(worst.max(self.checkpointer.acknowledge(&policy)?))
     }
 
+    /// Like [`Self::sync_with`] for one file. Its name goes into a record if the journal can meet
+    /// the quorum, which costs far less than a checkpoint.
+    pub fn sync_file(&self, ino: Ino) -> Result<WriteResult> {
+        let result = self.trees.sync_data(ino, &mut |_, _| {})?;
+        let quorum = Quorum { policy: self.policies.policy_of(ino)?, with_metadata: true };
+        if result <= WriteResult::QuorumAchieved && self.journal.serves(&quorum) {
+            let ticket = self.flusher.persisting(|| Ok(self.journal.flush(None)?))?;
+            if self.replicator.block_on(self.journal.wait(ticket, &quorum))? == Receipt::Stored {
+                return Ok(result);
+            }
+        }
+        Ok(result.max(self.checkpointer.acknowledge(&quorum.policy)?))
+    }
+
     /// Returns the policy that applies to the writes at `ino`.
     fn write_policy(&self, ino: Ino) -> Result<Policy> {
         if self.ignoring.is_in_use() && self.inodes.record(ino)?.is_ignored {
@@ -340,6 +356,7 @@ impl SyncRequest {
             quorum,
             stage: Stage::Begin,
             awaited_root: None,
+            early_record: None,
             content_waits: 0,
             busy_waits: 0,
         })
@@ -440,22 +457,58 @@ impl SyncRequest {
                 Stage::CommittedIgnored => return self.syncs.flusher.persist().map(Step::Done),
                 Stage::Committed => {
                     if let Some(wait) = self.wait_for_replicas()? {
+                        self.early_record = self.record_during_upload()?;
                         return Ok(wait);
                     }
 
                     if !self.prepare_metadata_sync()? {
                         return Ok(Step::Done(()));
                     }
-                    self.stage = Stage::SyncingMetadata(MetadataSync::Begin);
+                    let first_step = match self.take_early_record()? {
+                        Some(ticket) => MetadataSync::Sent(ticket),
+                        None => MetadataSync::Begin,
+                    };
+                    self.stage = Stage::SyncingMetadata(first_step);
                 }
                 Stage::SyncingMetadata(metadata_sync) => match metadata_sync
                     .step(&self.syncs, &self.quorum)?
                 {
                     Step::Done(()) if self.is_content_replaced() => self.stage = Stage::Committed,
+                    // A checkpoint that was written during the upload is older than this record.
+                    Step::Done(()) if self.syncs.journal.is_bypassed_by_a_backend() => {
+                        self.syncs.sealer.request_checkpoint();
+                        return Ok(Step::Done(()));
+                    }
                     next => return Ok(next),
                 },
             }
         }
+    }
+
+    /// Sends the record with the file's name at once, which saves a round trip. A file with a chain
+    /// cannot do that, because its record must also release the chain.
+    fn record_during_upload(&self) -> Result<Option<Ticket>> {
+        let Syncs { journal, chains, flusher, replicator, .. } = &*self.syncs;
+        let Some(root) = &self.awaited_root else { return Ok(None) };
+        if !journal.may_precede_blocks()
+            || !journal.serves(&self.quorum)
+            || chains.get(self.handle.node.ino).is_some()
+        {
+            return Ok(None);
+        }
+
+        replicator.hurry_upload(root);
+        flusher.persisting(|| Ok(Some(journal.flush(None)?)))
+    }
+
+    /// Returns the record that was sent during the upload, unless the upload has fallen short. A
+    /// new record must then tell a recovery that the content was acknowledged nevertheless.
+    fn take_early_record(&mut self) -> Result<Option<Ticket>> {
+        let Some((ticket, root)) = self.early_record.take().zip(self.awaited_root) else {
+            return Ok(None);
+        };
+        let copies = self.syncs.journal.progress(&root, &self.quorum.policy)?;
+        Ok(copies.is_some_and(|copies| copies.have >= copies.want).then_some(ticket))
     }
 
     /// Does the local work that follows the replication of the content. Returns whether the file's
@@ -609,6 +662,7 @@ impl SyncRequest {
         }
 
         self.awaited_root = self.content();
+        self.early_record = None;
         let Some(root) = self.awaited_root else { return Ok(None) };
         self.content_waits += 1;
         if self.content_waits > MAX_ROUNDS {
@@ -656,15 +710,20 @@ impl RecordWait {
     /// Writes a record of all changes so far, and returns the wait for it and for `chain`.
     pub fn begin(&self, syncs: &Syncs, quorum: &Quorum, chain: Option<&Chain>) -> SyncStep {
         let ticket = syncs.flusher.persisting(|| Ok(syncs.journal.flush(chain)?))?;
+        Ok(self.wait_for(syncs, quorum, ticket))
+    }
+
+    /// Returns the wait for a record that has been written.
+    fn wait_for(&self, syncs: &Syncs, quorum: &Quorum, ticket: Ticket) -> Step<(), VfsError> {
         let journal = Arc::clone(&syncs.journal);
         let quorum = quorum.clone();
         let outcome = self.clone();
         let map_error = syncs.no_space_mapper(&quorum, NO_FILE_DATA);
-        Ok(Step::wait(async move {
+        Step::wait(async move {
             let receipt = journal.wait(ticket, &quorum).await.map_err(map_error)?;
             outcome.receipt.get_or_init(|| receipt);
             Ok(())
-        }))
+        })
     }
 
     /// Returns the outcome of the wait. One that has failed counts as refused.
@@ -676,6 +735,8 @@ impl RecordWait {
 /// Makes the metadata as durable as a quorum requires: with a record, or else with a checkpoint.
 enum MetadataSync {
     Begin,
+    /// A record with the metadata is on its way already.
+    Sent(Ticket),
     Journaled(RecordWait),
     Done,
 }
@@ -687,6 +748,11 @@ impl MetadataSync {
                 let wait = RecordWait::default();
                 *self = Self::Journaled(wait.clone());
                 wait.begin(syncs, quorum, None)
+            }
+            Self::Sent(ticket) => {
+                let wait = RecordWait::default();
+                *self = Self::Journaled(wait.clone());
+                Ok(wait.wait_for(syncs, quorum, ticket))
             }
             Self::Journaled(wait) if wait.receipt() != Receipt::Refused => Ok(Step::Done(())),
             Self::Begin | Self::Journaled(_) => checkpoint(syncs, quorum),

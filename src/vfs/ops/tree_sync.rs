@@ -1,5 +1,6 @@
 //! Waits until the data of all protected files in a tree has the replicas that their levels require.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use cairnfs_base::runtime::{Step, Worker};
@@ -23,9 +24,21 @@ use crate::write::staged::Flusher;
 
 /// The number of directory entries that are read at a time.
 const PAGE_ENTRIES: usize = 1024;
+/// The number of files after which a sync checks again whether the whole volume is replicated.
+const FILES_PER_CHECK: u64 = 256;
 
 /// Receives an inode, and the number of those that have been found and not visited yet.
-type Visit<'v> = &'v mut dyn FnMut(Ino, &InodeRecord, u64) -> Result<()>;
+type Visit<'v> = &'v mut dyn FnMut(Ino, &InodeRecord, u64) -> Result<ControlFlow<()>>;
+
+/// What a walk has yet to visit.
+enum Unvisited {
+    Inode(Ino),
+    /// The entries of a directory that follow `cookie`.
+    Entries {
+        directory: Ino,
+        cookie: u64,
+    },
+}
 
 component! {
     /// Waits for the data of trees.
@@ -50,20 +63,32 @@ impl TreeSyncs {
         let mut failures = self.committer.commit_named_files();
         self.flusher.persist()?;
 
+        let top_policy = self.policies.policy_of(top)?;
         let mut worst = WriteResult::TargetAchieved;
         let mut synced_inodes = 0;
+        let mut synced_files: u64 = 0;
         self.each_inode(top, &mut |ino, inode, remaining| {
             if let Some(error) = failures.remove(&ino) {
                 return Err(self.committer.with_path(ino, error));
             }
 
             if let Some(root) = &inode.protected_content() {
+                if synced_files.is_multiple_of(FILES_PER_CHECK)
+                    && failures.is_empty()
+                    && self.policies.are_applied()?
+                    && let Some(result) = self.replicator.level_of_all(&top_policy)
+                {
+                    worst = worst.max(result);
+                    return Ok(ControlFlow::Break(()));
+                }
+
                 let level = self.replicator.level(root, &self.policies.policy_of(ino)?);
                 worst = worst.max(self.replicator.block_on(level)?);
+                synced_files += 1;
             }
             synced_inodes += 1;
             progress(synced_inodes, synced_inodes + remaining);
-            Ok(())
+            Ok(ControlFlow::Continue(()))
         })?;
         Ok(worst)
     }
@@ -104,7 +129,7 @@ impl TreeSyncs {
                 let policy = self.policies.policy_of_locked(&inode)?;
                 self.replicator.block_on(self.replicator.level_of_write(root, &policy))?;
             }
-            Ok(())
+            Ok(ControlFlow::Continue(()))
         })?;
         self.ignoring.note_synced(top);
         Ok(())
@@ -112,29 +137,40 @@ impl TreeSyncs {
 
     /// Visits `top` and everything below it, apart from what is deleted meanwhile.
     fn each_inode(&self, top: Ino, visit: Visit<'_>) -> Result<()> {
-        let mut stack = vec![top];
-        while let Some(ino) = stack.pop() {
+        let mut stack = vec![Unvisited::Inode(top)];
+        while let Some(next) = stack.pop() {
+            let ino = match next {
+                Unvisited::Inode(ino) => ino,
+                Unvisited::Entries { directory, cookie } => {
+                    self.push_page(directory, cookie, &mut stack)?;
+                    continue;
+                }
+            };
+
             let inode = match self.inodes.record(ino) {
                 Err(VfsError::Metadata(MetadataError::NotFound)) if ino != top => continue,
                 inode => inode?,
             };
             if inode.kind == FileKind::Directory {
-                self.push_children(ino, &mut stack)?;
+                self.push_page(ino, 0, &mut stack)?;
             }
-            visit(ino, &inode, stack.len() as u64)?;
+            if visit(ino, &inode, stack.len() as u64)?.is_break() {
+                break;
+            }
         }
         Ok(())
     }
 
-    fn push_children(&self, directory: Ino, stack: &mut Vec<Ino>) -> Result<()> {
-        let mut cookie = 0;
-        loop {
-            let page = self.tree.read_directory(directory, cookie, PAGE_ENTRIES)?;
-            stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
-            cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
-            if page.last {
-                return Ok(());
-            }
+    /// Adds the next entries of a directory after `cookie`. One that has been deleted has none.
+    fn push_page(&self, directory: Ino, cookie: u64, stack: &mut Vec<Unvisited>) -> Result<()> {
+        let page = match self.tree.read_directory(directory, cookie, PAGE_ENTRIES) {
+            Err(MetadataError::NotFound) => return Ok(()),
+            page => page?,
+        };
+        if let Some((_, last)) = page.entries.last().filter(|_| !page.last) {
+            stack.push(Unvisited::Entries { directory, cookie: last.cookie });
         }
+        stack.extend(page.entries.iter().map(|(_, dentry)| Unvisited::Inode(dentry.ino)));
+        Ok(())
     }
 }

@@ -31,6 +31,7 @@ use super::commit_queue::{CommitQueue, CommitRequest, notify_waiters};
 use super::content_builder::ContentBuilder;
 use super::file_hasher::{FileHasher, HashedFile};
 use super::hash_queue::HashQueue;
+use super::pending::Changes;
 use super::retry_schedule::RetrySchedule;
 use super::staged::Flusher;
 use super::write_behind::LeafHasher;
@@ -53,6 +54,14 @@ use crate::shared::Shared;
 
 /// The value of `Node::reported_holes` while no hole count has been reported to the kernel.
 const HOLES_NOT_REPORTED: u64 = u64::MAX;
+
+/// Selects among the files that are closed and not committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClosedFiles {
+    All,
+    /// Those whose commit is worth its upload. Work that recurs by itself takes only these.
+    Cheap,
+}
 
 /// A file of a batch, with the write lock of its state.
 struct LockedFile<'n> {
@@ -662,10 +671,13 @@ impl Committer {
     /// Commits the dirty files that are not open, before a cut (a view of the tree at one moment)
     /// is taken. The cut would otherwise have to copy their data. A file that fails stays dirty,
     /// and the cut treats it like an open one.
-    pub(crate) fn commit_closed_files(&self) {
+    pub(crate) fn commit_closed_files(&self, which: ClosedFiles) {
+        let now = self.clock.instant();
+        let is_selected =
+            |changes: Changes| which == ClosedFiles::All || !changes.stays_in_journal(now);
         let is_closed_and_dirty = |node: &&Arc<Node>| {
             node.opens.load(Ordering::Acquire) == 0
-                && node.pending.get().is_some()
+                && node.pending.get().is_some_and(is_selected)
                 && node.row().nlink > 0
         };
         let nodes = self.nodes.all();

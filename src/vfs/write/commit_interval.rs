@@ -20,13 +20,13 @@ use cairnfs_base::types::macros::component;
 
 use super::commit::Committer;
 use super::commit_timer::{CommitIntervals, CommitTimer, TICKS_PER_INTERVAL};
-use super::pending::Changes;
+use super::pending::{Changes, MAX_AMPLIFICATION};
 use super::staged::Flusher;
 use crate::base::Base;
 use crate::base::budget::DirtyBudget;
 use crate::base::policies::Policies;
 use crate::error::VfsError;
-use crate::journal::patch::{Patcher, is_costly_to_upload};
+use crate::journal::patch::Patcher;
 use crate::node::{Node, NodeTable};
 use crate::options::VfsOptions;
 use crate::shared::Shared;
@@ -170,7 +170,7 @@ impl IntervalFlush {
         let commit_bytes = changes.written + staging.owed_bytes();
         drop(state);
 
-        if !is_costly_to_upload(commit_bytes, changes.written) {
+        if commit_bytes <= changes.written.saturating_mul(MAX_AMPLIFICATION) {
             node.pending.update(|changes| changes.commit_queued = true);
             self.committer.commit_later(node);
         }
@@ -180,7 +180,7 @@ impl IntervalFlush {
     /// instead.
     fn try_leave_in_journal(&self, node: &Node, changes: &Changes, now: Instant) -> bool {
         self.patcher.defer_seal(node, changes, now).unwrap_or_else(|error| {
-            tracing::warn!(ino = %node.ino, %error, "cannot journal an open file; committing it");
+            tracing::warn!(ino = %node.ino, %error, "cannot journal a file; committing it");
             false
         })
     }

@@ -11,6 +11,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+/// A commit is worth its upload if that is at most this many times the bytes written.
+pub(crate) const MAX_AMPLIFICATION: u64 = 2;
+/// A commit may always upload this much, however little was written.
+const CHEAP_COMMIT_BYTES: u64 = 128 << 10;
+/// That allowance grows with the age of the changes, by about 1 MiB in ten minutes. It bounds the
+/// traffic of a file that changes all the time, and lets one that has changed once leave the journal.
+const ALLOWED_BYTES_PER_SECOND: u64 = 1750;
+
 /// The summary of one file's uncommitted changes, or `None` while the file is clean. It changes
 /// only under the write lock of the file's state, except for the flags that the commit timer sets.
 #[derive(Default)]
@@ -37,6 +45,8 @@ pub struct Changes {
     pub flush_failed: bool,
     /// All of the changes are in the journal.
     pub journaled: bool,
+    /// The bytes that a commit would upload, as of the last patch.
+    pub commit_bytes: u64,
     /// When the file was closed, if it has not changed since.
     pub closed: Option<Instant>,
 }
@@ -44,6 +54,18 @@ pub struct Changes {
 impl Changes {
     pub(crate) fn age(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.uncommitted_since)
+    }
+
+    /// Returns whether these changes do not justify an upload of `bytes` yet.
+    pub(crate) fn is_too_costly(&self, bytes: u64, now: Instant) -> bool {
+        let age = now.saturating_duration_since(self.dirty_since);
+        let allowance = CHEAP_COMMIT_BYTES + age.as_secs() * ALLOWED_BYTES_PER_SECOND;
+        bytes > self.written.saturating_mul(MAX_AMPLIFICATION).max(allowance)
+    }
+
+    /// Returns whether the journal has the changes, and a commit is not worth its bytes yet.
+    pub(crate) fn stays_in_journal(&self, now: Instant) -> bool {
+        self.journaled && self.is_too_costly(self.commit_bytes, now)
     }
 }
 
@@ -64,6 +86,7 @@ impl Pending {
             commit_queued: false,
             flush_failed: false,
             journaled: false,
+            commit_bytes: 0,
             closed: None,
         });
 

@@ -208,7 +208,10 @@ fn damaged_staging_file_waits_for_the_journal() {
         let mount = volume.mount();
         let mut data = version(1)[..600_000].to_vec();
         let mut file = File::create(mount.path("ledger")).unwrap();
-        file.write_all(&data).and_then(|()| file.sync_all()).unwrap();
+        // A whole new file of this size would bypass the journal.
+        for part in [&data[..1000], &data[1000..]] {
+            file.write_all(part).and_then(|()| file.sync_all()).unwrap();
+        }
         if !is_damaged {
             // A later write in place changes the synced bytes too.
             data[8192..12_288].fill(0);

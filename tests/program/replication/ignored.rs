@@ -254,8 +254,14 @@ fn exemption_outlives_its_folder() {
     world.cairn(&["backup", "create", &top, "--to", &target]).ok();
 
     fs::remove_dir_all(site.mount.path("top")).unwrap();
+    site.cairn(&["ignore", "add", "kept.*"]).ok();
     assert!(!restore(&top).stdout.contains("ignored"));
     assert!(site.has("top/p/d/kept.part", "kept") && !site.is_ignored("top/p/d/kept.part"));
+
+    site.rename("top/p", "top/renamed");
+    site.write("top/renamed/d/kept.part", "changed");
+    site.cairn(&["sync"]).ok();
+    assert!(site.is_uploaded("changed"));
 
     // The exemption does not cover another place.
     let elsewhere = restore(&site.mount.text("copy"));

@@ -7,3 +7,4 @@ mod idle;
 mod memory;
 mod quota;
 mod small_disk;
+mod write_costs;

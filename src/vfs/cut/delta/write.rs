@@ -15,7 +15,6 @@ use super::{Deltas, base_leaf};
 use crate::cut::seal::SealedEdit;
 use crate::cut::state::{ChainTip, ChainTips};
 use crate::error::{Result, VfsError};
-use crate::journal::patch::is_costly_to_upload;
 use crate::write::content_builder::Rebuild;
 
 /// The number of files that one restore point stores as deltas. Further files are uploaded as
@@ -112,7 +111,8 @@ fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bo
 fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {
     let leaf_bytes: u64 = edit.changes.leaves.values().map(|link| link.size).sum();
     let pending = deltas.nodes.get(commit.ino).and_then(|node| node.pending.get());
-    let is_costly = pending.is_some_and(|changes| is_costly_to_upload(leaf_bytes, changes.written));
+    let now = deltas.clock.instant();
+    let is_costly = pending.is_some_and(|changes| changes.is_too_costly(leaf_bytes, now));
     // A profile is the way in which content is split into blocks. An empty name is the volume's.
     let has_volume_profile = deltas.options.profile.raw_leaves && edit.base.profile.is_empty();
     let needs_replicas = commit.enqueue;
