@@ -21,6 +21,7 @@ fn sync_open_ledger(world: &World) -> Child {
     fs::write(world.path("source"), ledger()).unwrap();
     let script = "import os,sys\nf=os.open('mnt/ledger', os.O_WRONLY|os.O_CREAT)\n\
                   source=open('source', 'rb')\n\
+                  os.write(f, source.read(30000)); os.fsync(f)\n\
                   while part := source.read(15000): os.write(f, part); os.fsync(f)\n\
                   open('synced', 'w'); sys.stdin.read()";
     let writer = world.command("python3").args(["-c", script]).stdin(Stdio::piped()).spawn();

@@ -158,6 +158,15 @@ fn file_replaced_by_rename_is_never_empty() {
     }
 }
 
+/// Creates the open file `ledger` in two synced parts. As a whole, it would bypass the journal.
+fn write_journaled_ledger(mount: &Mount<'_>, data: &[u8]) -> File {
+    let mut file = File::create(mount.path("ledger")).unwrap();
+    for part in [&data[..1000], &data[1000..]] {
+        file.write_all(part).and_then(|()| file.sync_all()).unwrap();
+    }
+    file
+}
+
 #[test]
 fn journal_repairs_a_damaged_staging_file() {
     let damages: [fn(&std::path::Path); 3] = [
@@ -174,8 +183,7 @@ fn journal_repairs_a_damaged_staging_file() {
         volume.set(&["commit.replicate_open_s=3600"]);
         let mount = volume.mount();
         let data = &version(1)[..600_000];
-        let mut file = File::create(mount.path("ledger")).unwrap();
-        file.write_all(data).and_then(|()| file.sync_all()).unwrap();
+        let file = write_journaled_ledger(&mount, data);
         mount.kill();
         drop(file);
 
@@ -207,11 +215,7 @@ fn damaged_staging_file_waits_for_the_journal() {
 
         let mount = volume.mount();
         let mut data = version(1)[..600_000].to_vec();
-        let mut file = File::create(mount.path("ledger")).unwrap();
-        // A whole new file of this size would bypass the journal.
-        for part in [&data[..1000], &data[1000..]] {
-            file.write_all(part).and_then(|()| file.sync_all()).unwrap();
-        }
+        let file = write_journaled_ledger(&mount, &data);
         if !is_damaged {
             // A later write in place changes the synced bytes too.
             data[8192..12_288].fill(0);
