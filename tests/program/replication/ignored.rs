@@ -377,6 +377,8 @@ fn follower_does_not_show_ignored_files() {
     let site = Site::new(&world);
     site.write("build/output", "output");
     site.write("a.part", "part");
+    // Nothing so far has waited for the backend, which a follower needs a checkpoint from.
+    site.cairn(&["sync"]).ok();
     let follower = world.folder("follower");
     let (copy, _) = follower.mount_apart(&["--follow", &world.backend_url("b"), "--poll", "100ms"]);
 
