@@ -173,6 +173,16 @@ impl Bursts {
         starts_series.then_some(BurstSign::Weak)
     }
 
+    /// Keeps the time since `start`, for which a request has waited for its point, from counting as
+    /// a quiet time. The next request of the same burst would otherwise begin another.
+    pub(super) fn discount_wait(&self, start: Instant) {
+        let waited = start.elapsed();
+        let State { last_removal, last_old_removal, last_overwrite, .. } = &mut *self.state.lock();
+        for last in [last_removal, last_old_removal, last_overwrite].into_iter().flatten() {
+            *last = (*last + waited).min(Instant::now());
+        }
+    }
+
     /// Returns whether the rate limit allows another point before a burst.
     pub(crate) fn has_permit(&self, sign: BurstSign) -> bool {
         self.state.lock().full_at_after_permit(sign, Instant::now()).is_some()

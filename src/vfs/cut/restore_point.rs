@@ -13,7 +13,7 @@
 //! other point may store an open file as a delta.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairnfs_base::content::{Link, Node, parse_node};
 use cairnfs_base::runtime::{Clock, within};
@@ -164,9 +164,11 @@ impl PointMaker {
     /// Begins a point if a change has given a `sign` of a burst. A failure is only logged.
     fn before_burst(self: &Arc<Self>, sign: Option<BurstSign>) {
         let Some(sign) = sign else { return };
+        let start = Instant::now();
         if let Err(error) = self.begin_point_before_burst(sign) {
             tracing::warn!(%error, "cannot create a restore point before a burst of changes");
         }
+        self.bursts.discount_wait(start);
     }
 
     /// [`Self::before_removal`] for whatever has `name`, which is about to be unlinked or replaced.

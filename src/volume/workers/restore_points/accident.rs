@@ -13,6 +13,10 @@ use super::mass_change::{MIN_LOST_FILES, Suspect, is_mass_loss};
 /// An accident is a deletion if it has deleted this many files for each one that was overwritten.
 const DELETIONS_PER_OVERWRITE: u64 = 9;
 
+/// The loss of this many files is a part of an accident that follows within [`MAX_STALL_S`].
+const MIN_SERIES_FILES: u64 = 3;
+const MAX_STALL_S: u64 = 30;
+
 /// Returns the point just before the sudden loss that accounts for a mass change, if there is one.
 pub(super) fn point_before_accident(
     points: &[RestorePoint],
@@ -30,10 +34,17 @@ pub(super) fn point_before_accident(
         return None;
     }
 
-    // A point may have been taken in the middle of the accident.
+    // A point may have been taken in the middle of the accident. Even one that seems to precede a
+    // burst may be there, because a busy machine can stall the program for the quiet time.
+    let is_interruption = |earlier: usize, point: &RestorePoint| {
+        let is_soon_after =
+            point.mounted_s.saturating_sub(points[earlier].mounted_s) <= MAX_STALL_S;
+        step(earlier) >= MIN_LOST_FILES
+            || (step(earlier) >= MIN_SERIES_FILES && is_soon_after)
+            || (step(earlier) > 0 && !point.is_before_burst)
+    };
     while let Some(earlier) = start.checked_sub(1)
-        && (step(earlier) >= MIN_LOST_FILES
-            || (step(earlier) > 0 && !points[start].is_before_burst))
+        && is_interruption(earlier, points[start])
     {
         start = earlier;
     }

@@ -52,6 +52,24 @@ fn printed_command_keeps_the_work_before_and_after_a_deletion() {
 }
 
 #[test]
+fn printed_command_undoes_all_of_a_deletion_that_stalled() {
+    let world = World::mountable();
+    let history = History::new(&world);
+    (0..60).for_each(|n| history.write(&format!("photos/{n}"), &format!("photo {n}")));
+    await_point_with(&history, "photos/59", "photo 59");
+    let remove = |n| fs::remove_file(history.mount.path(&format!("photos/{n}"))).unwrap();
+
+    (0..10).for_each(remove);
+    history.write("marker", "stalled");
+    await_point_with(&history, "marker", "stalled");
+    (10..60).for_each(remove);
+
+    let command = await_command(&history);
+    world.cairn(&command.split_whitespace().collect::<Vec<_>>()).ok();
+    assert_eq!(fs::read_dir(history.mount.path("photos")).unwrap().count(), 60);
+}
+
+#[test]
 fn printed_command_keeps_the_work_after_files_were_overwritten() {
     let world = World::mountable();
     let history = History::new(&world);
