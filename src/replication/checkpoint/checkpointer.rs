@@ -18,6 +18,7 @@ mod file_upload;
 mod inherited_copies;
 mod peer_state;
 mod peers;
+mod periodic;
 mod publisher;
 mod verify;
 mod write;
@@ -55,8 +56,6 @@ use crate::send::deadline::LevelDeadline;
 
 /// Interval at which waiters recheck the state of the backends.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval at which a caller that waits for the periodic delta checks for shutdown.
-const PERIODIC_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Marker file in the checkpoint directory: the base came from another volume directory.
 pub(crate) const INHERITED: &str = "inherited";
 
@@ -182,6 +181,8 @@ struct State {
     writes_begun: u64,
     /// The number of the last write that succeeded.
     last_good_write: u64,
+    /// The number of the write that a caller of [`Checkpointer::wait_for_regular`] needs.
+    awaited_write: u64,
     /// Whether a write is in progress.
     is_writing: bool,
     /// The default policy and the named policies, to be recorded in the next manifest.
@@ -392,40 +393,6 @@ impl Checkpointer {
         }
     }
 
-    /// Writes a checkpoint after each interval in which something has changed, until shutdown.
-    fn run_periodic(self: Arc<Self>) {
-        loop {
-            let stopped = self.shutdown.wait(self.options.delta_interval);
-            if stopped {
-                self.notify();
-                return;
-            }
-
-            self.start_publishers();
-            let is_inherited = {
-                let mut state = self.state.lock();
-                // Backends have had a whole interval to receive the last change.
-                state.require_last_change();
-                state.inherited
-            };
-            let kind = if is_inherited { CheckpointKind::Base } else { CheckpointKind::Delta };
-
-            let has_new_syncs =
-                self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
-            match self.has_changes() {
-                Ok(has_changes) if has_changes || is_inherited || has_new_syncs => {
-                    if let Err(error) = self.write_shared(kind) {
-                        tracing::error!(%error, "cannot write a checkpoint; retrying");
-                    }
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::error!(%error, "cannot check the metadata for changes; retrying");
-                }
-            }
-        }
-    }
-
     /// Starts a publisher thread for each backend that has none.
     pub fn start_publishers(self: &Arc<Self>) {
         if self.registry.is_passive() {
@@ -610,28 +577,6 @@ impl Checkpointer {
     pub fn write_local(&self) -> Result<u64> {
         self.namespace.engine().persist()?;
         self.write_shared(CheckpointKind::Delta)
-    }
-
-    /// Waits for the next periodic delta, which contains all changes committed before the call. If
-    /// there are no changes, the last checkpoint already suffices. Returns `None` on timeout or
-    /// shutdown.
-    ///
-    /// # Errors
-    /// Returns `Metadata` if the change marks cannot be read.
-    pub fn wait_for_regular(&self, deadline: Duration) -> Result<Option<CheckpointStatus>> {
-        let start = Instant::now();
-        let mut state = self.state.lock();
-        let next_write = state.writes_begun + 1;
-        while state.last_good_write < next_write
-            && (state.is_writing || self.namespace.has_marks()?)
-        {
-            if start.elapsed() >= deadline || self.shutdown.is_triggered() {
-                return Ok(None);
-            }
-            self.changed.wait_for(&mut state, PERIODIC_POLL_INTERVAL);
-        }
-        drop(state);
-        Ok(Some(self.status()))
     }
 
     /// Returns whether a backend holds the newest checkpoint.

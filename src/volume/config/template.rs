@@ -57,7 +57,7 @@ collect_bytes = \"256MiB\"
 
 [checkpoint]
 # A checkpoint is a copy of the metadata: a full base, followed by deltas with the changes.
-# Write a delta at least this often while there are changes.
+# Write a delta at least this often while files change.
 delta_interval_s = 30
 # Write a new base after this long, once the deltas have half of its size.
 base_interval_s = 300
