@@ -106,7 +106,7 @@ impl Volume {
             if let Some(target) = read_target(&path)? {
                 tracing::info!(
                     name = target.name,
-                    "removing the partial tree of an interrupted import"
+                    "removing whatever an import or upload has left"
                 );
                 let name = Name::new(target.name.into_bytes()).map_err(failed)?;
                 self.remove_import(Ino(target.parent), &name)?;

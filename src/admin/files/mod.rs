@@ -3,6 +3,7 @@
 pub mod access;
 pub(super) mod destination;
 pub mod edit;
+mod hidden_names;
 pub mod info;
 pub(crate) mod listing;
 pub mod names;

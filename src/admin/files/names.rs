@@ -26,6 +26,8 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, RenameFlags};
 use rustix::io::Errno;
 
+use super::hidden_names::HiddenNames;
+
 /// The advice that follows "already exists" when an upload is refused. Those two words must stay:
 /// the dashboard's `upload.js` looks for them, because the API's error code is just `busy`.
 const HOW_TO_REPLACE: &str = "send its ETag as If-Match to replace it, or use `replace=true`";
@@ -40,6 +42,7 @@ pub struct NameEditor {
     mountpoint: Option<PathBuf>,
     /// Serializes changes, so that each one sees the result of the previous one.
     lock: Mutex<()>,
+    pub(super) hidden_names: HiddenNames,
 }
 
 /// A directory entry and the names of its ancestors.
@@ -130,7 +133,7 @@ impl EntryPath {
 
 impl NameEditor {
     pub fn new(mountpoint: Option<PathBuf>) -> Self {
-        Self { mountpoint, lock: Mutex::default() }
+        Self { mountpoint, lock: Mutex::default(), hidden_names: HiddenNames::default() }
     }
 
     /// Returns a guard that must be held from checking an entry until changing it.

@@ -19,6 +19,7 @@ use cairnfs_volume::protocol::request::{decode, encode};
 use cairnfs_volume::spool::Spool;
 
 use super::access::{FileOwner, authorize_change, authorize_replacement};
+use super::hidden_names::HiddenName;
 use super::info::{describe, sync};
 use super::names::{EntryPath, ExistingEntry, NameEditor, describe_inode};
 use crate::backup::car_import::{Unpacking, import};
@@ -82,10 +83,8 @@ impl FileUpload {
         )?;
         let parent = entry.parent;
         let what = &entry.display_path;
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
-        spool.record(parent, &hidden).map_err(failed)?;
-        let hidden_name = Name::new(hidden).map_err(failed)?;
+        let HiddenName { name: hidden_name, spool, .. } =
+            name_editor.hidden_names.take(&volume, parent)?;
         let making = volume.vfs.begin_making(parent, &entry.name);
         let FileOwner { uid, gid } = owner.unwrap_or_else(FileOwner::daemon);
 
@@ -168,10 +167,16 @@ impl FileUpload {
         }
         drop(lock);
         self.making = None;
-        self.spool = None;
 
-        // The file must survive a power failure once success is reported.
-        self.volume.namespace.engine().persist().map_err(failed)?;
+        // A replacement goes through the mount, so the kernel may remember its hidden name.
+        if let Some(spool) = self.spool.take().filter(|_| is_new) {
+            let name = self.hidden_name.clone();
+            self.name_editor.hidden_names.put_back(HiddenName {
+                parent: entry.parent,
+                name,
+                spool,
+            });
+        }
         Ok(is_new)
     }
 }
@@ -268,6 +273,8 @@ impl Upload for FileUpload {
         let is_new = self.close_and_rename()?;
         let (ino, what) = resolve(&self.volume, &self.path)?;
         let result = self.volume.vfs.sync_file(ino).map_err(|e| vfs_failure(e, &what))?;
+        // The file must survive a power failure once success is reported, whatever its policy.
+        self.volume.namespace.engine().persist().map_err(failed)?;
         describe_upload(&self.volume, &self.path, result, is_new)
     }
 }
