@@ -54,6 +54,24 @@ impl Leaves {
         Self { trailer: Arc::new(Trailer { blocks, ..Trailer::default() }), ..self }
     }
 
+    /// Returns the same leaves and trailer, for a backend that has stored none of them.
+    #[must_use]
+    pub fn for_another_backend(&self) -> Self {
+        self.clone().with_trailer(self.trailer.blocks.clone())
+    }
+
+    /// Uploads the leaves, and the trailer in a call of its own unless the backend has stored it
+    /// with them.
+    pub async fn put_with_trailer(&self, backend: &dyn Backend) -> Result<()> {
+        if !self.rows.is_empty() {
+            backend.put_leaves(self).await?;
+        }
+        match self.pending_trailer() {
+            [] => Ok(()),
+            blocks => backend.put_many(blocks).await,
+        }
+    }
+
     /// Returns the trailer, unless the backend has stored it.
     pub fn pending_trailer(&self) -> &[Block] {
         if self.trailer.is_stored.load(Ordering::Acquire) { &[] } else { &self.trailer.blocks }
@@ -74,6 +92,12 @@ impl Leaves {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.rows.iter().map(|(_, len)| len).sum()
+    }
+
+    /// Returns the total length of the leaves and the trailer, in bytes.
+    #[must_use]
+    pub fn bytes_with_trailer(&self) -> u64 {
+        self.bytes() + self.trailer.blocks.iter().map(|block| block.data.len() as u64).sum::<u64>()
     }
 
     /// Returns the leaves whose entry in `wanted` is `true`, in the same order.

@@ -20,6 +20,7 @@ use super::session::{PLAINTEXT_EPOCH, Session};
 use super::signed::Signed;
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::layout::pack::{HeadState, PackStore, Tag, empty_head};
+use crate::layout::pack_layout::PackHealth;
 
 /// The number of attempts to replace a head that other writers keep changing.
 const SIGN_ATTEMPTS: usize = 8;
@@ -145,6 +146,18 @@ impl PackStore for AuthenticatedStore {
 
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         self.inner().put(name, bytes).await
+    }
+
+    async fn put_provisionally(&self, name: &str, bytes: Bytes) -> Result<()> {
+        self.inner().put_provisionally(name, bytes).await
+    }
+
+    async fn is_provisional(&self, name: &str) -> Result<bool> {
+        self.inner().is_provisional(name).await
+    }
+
+    async fn settle(&self, name: &str, health: PackHealth) -> Result<()> {
+        self.inner().settle(name, health).await
     }
 
     async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {

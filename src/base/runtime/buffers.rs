@@ -16,9 +16,8 @@ use parking_lot::Mutex;
 const MIB: usize = 1 << 20;
 /// The alignment that direct I/O needs.
 pub(crate) const ALIGNMENT: usize = 4096;
-/// Buffers up to this size are allocated directly, because they would waste most of a pooled
-/// buffer.
-const MAX_UNPOOLED: usize = MIB / 2;
+/// Buffers up to this size are allocated directly, because the allocator reuses their memory too.
+const MAX_UNPOOLED: usize = 192 << 10;
 /// The pool's limit until [`set_limit`] is called. It is the limit that the default memory budget
 /// gives.
 const DEFAULT_LIMIT: usize = 144 * MIB;
@@ -30,14 +29,10 @@ static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
 /// of two, plus space for overhead such as headers and alignment.
 fn size_class(len: usize) -> usize {
     let with_overhead = |size: usize| size + size / 16 + MIB / 8;
-    let size = len.next_power_of_two().max(MIB);
+    let size = len.next_power_of_two();
     // Use the next smaller class if its overhead has space for the excess. A block of 2 MiB plus a
     // header then needs no 4 MiB buffer.
-    if size > MIB && len <= with_overhead(size / 2) {
-        with_overhead(size / 2)
-    } else {
-        with_overhead(size)
-    }
+    if len <= with_overhead(size / 2) { with_overhead(size / 2) } else { with_overhead(size) }
 }
 
 struct IdleBuffer {
@@ -125,6 +120,15 @@ impl Buffer {
         buffer
     }
 
+    /// Returns a buffer that holds `parts`, one after the other.
+    pub fn concat(parts: &[impl AsRef<[u8]>]) -> Self {
+        let mut buffer = Self::with_capacity(parts.iter().map(|part| part.as_ref().len()).sum());
+        for part in parts {
+            buffer.extend_from_slice(part.as_ref());
+        }
+        buffer
+    }
+
     /// Returns a buffer to append to. If it is large, it begins with padding that aligns the rest.
     pub fn aligned(len: usize) -> Self {
         if len <= MAX_UNPOOLED {
@@ -149,7 +153,7 @@ impl Buffer {
     /// Returns a buffer that may still have the length and the data of its last use.
     fn recycled(len: usize) -> Self {
         if len <= MAX_UNPOOLED {
-            return Self { memory: Vec::with_capacity(len), class: None, start: 0 };
+            return Vec::with_capacity(len).into();
         }
 
         let class = size_class(len);
@@ -173,6 +177,13 @@ impl Buffer {
             Some(_) => Bytes::from_owner(self),
             None => std::mem::take(&mut self.memory).into(),
         }
+    }
+}
+
+impl From<Vec<u8>> for Buffer {
+    /// Wraps memory that is not the pool's.
+    fn from(memory: Vec<u8>) -> Self {
+        Self { memory, class: None, start: 0 }
     }
 }
 
@@ -205,7 +216,7 @@ impl Drop for Buffer {
 }
 
 /// Returns `len` bytes produced by `fill`, which must overwrite the whole slice because it may hold
-/// data from an earlier use. More than 512 KiB are pooled, and aligned to a page.
+/// data from an earlier use. More than 192 KiB are pooled, and aligned to a page.
 ///
 /// # Errors
 /// Returns the error from `fill`.

@@ -97,6 +97,7 @@ pub const NAMES: &[&str] = &[
     "backend.pack.written",
     "backend.pack.synced",
     "backend.pack.shown",
+    "backend.pack.provisional",
     "backend.name.written",
     "backend.name.shown",
     // The replicated journal. `tests/program/durability/journal.rs` crashes at these.

@@ -87,6 +87,7 @@ const RARE: &[&str] = &[
     "store.pack.rolled_over",
     "store.pack.closed",
     "store.compact.",
+    "backend.pack.provisional",
     "checkpoint.base.",
     "checkpoint.old.",
     "checkpoint.upload.trimmed",

@@ -2,12 +2,14 @@
 //!
 //! Each block is one file, `blocks/<shard>/<cid>`. A write goes to a temporary file, which is
 //! synced and renamed into its shard, and the shard's directory is then synced too. Syncs dominate
-//! the cost, so blocks are written in batches that share them.
+//! the cost, so blocks are written in batches that share them. A lone leaf is written as a
+//! provisional file instead, and is verified before it counts if that write was interrupted.
 //!
 //! Packs are stored elsewhere, but count toward the same capacity.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
+use std::io::Read;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
@@ -21,6 +23,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::errno::errno_of;
+use super::provisional::{Provisional, is_provisional};
 use super::root::{Root, Temporary, entries, make_dir, open_dir};
 use super::usage::Counter;
 use crate::backend::{ListPage, Presence};
@@ -38,6 +41,10 @@ const BATCH_BYTES: usize = 32 << 20;
 /// Maximum number of files in a batch of leaves. Leaves are not held in memory while the batch is
 /// written.
 const BATCH_LEAVES: usize = 32;
+
+/// A lone leaf of this size is the data of a file that a program waits for. Smaller files get there
+/// through the journal.
+const MIN_PROVISIONAL_BYTES: usize = 128 << 10;
 
 /// A batch may hold one in this many of the process's file descriptors.
 const DESCRIPTOR_DIVISOR: usize = 32;
@@ -88,6 +95,8 @@ struct ShardState {
     synced_renames: Option<u64>,
     /// Whether a sync has failed.
     sync_failed: bool,
+    /// Whether the shard's own entry in `blocks` is durable.
+    is_named: bool,
 }
 
 impl ShardState {
@@ -171,7 +180,8 @@ impl Blocks {
     fn make_shards(&self, shards: &BTreeSet<String>) -> Result<BTreeMap<String, OwnedFd>, Errno> {
         let new_shards: Vec<&String> = {
             let states = self.shards.lock();
-            shards.iter().filter(|shard| !states.contains_key(*shard)).collect()
+            let is_named = |shard| states.get(shard).is_some_and(|state| state.is_named);
+            shards.iter().filter(|shard| !is_named(*shard)).collect()
         };
         for shard in &new_shards {
             // Sync even if the shard already exists: another process may have just created it.
@@ -179,17 +189,26 @@ impl Blocks {
         }
 
         if !new_shards.is_empty() {
-            self.root_dir.sync.dir(&self.root_dir.blocks)?;
-            let mut states = self.shards.lock();
-            for shard in new_shards {
-                states.entry(shard.clone()).or_default();
-            }
+            self.sync_shard_names(new_shards)?;
         }
 
         shards
             .iter()
             .map(|shard| Ok((shard.clone(), self.open_or_recreate_shard(shard)?)))
             .collect()
+    }
+
+    /// Makes the entries of these existing shards in `blocks` durable.
+    fn sync_shard_names<'s>(
+        &self,
+        shards: impl IntoIterator<Item = &'s String>,
+    ) -> Result<(), Errno> {
+        self.root_dir.sync.dir(&self.root_dir.blocks)?;
+        let mut states = self.shards.lock();
+        for shard in shards {
+            states.entry(shard.clone()).or_default().is_named = true;
+        }
+        Ok(())
     }
 
     /// Opens a shard that is known to have existed. Another program may have removed it while it
@@ -256,6 +275,59 @@ impl Blocks {
         }
     }
 
+    /// Like [`Self::file_len`], but first verifies a file that is provisional. A torn one counts as
+    /// missing, and is removed.
+    fn stored_len(&self, cid: &Cid, dir: &OwnedFd, file_name: &str) -> Result<Option<u64>, Errno> {
+        if let Some(found) = Provisional::find(dir.as_fd(), file_name)? {
+            let shard = &shard_of(file_name);
+            let mut data = Vec::new();
+            let read = found.file().take(Block::MAX_LEN as u64 + 1).read_to_end(&mut data);
+            read.map_err(|error| errno_of(&error))?;
+            if cid::verify(cid, &data) != cid::Verdict::Match {
+                tracing::warn!(%cid, "ignoring a block whose write was interrupted");
+                if self.root_dir.is_writable {
+                    self.unlink(shard, dir, file_name)?;
+                }
+                return Ok(None);
+            }
+            if self.root_dir.is_writable {
+                self.sync_shard_names([shard])?;
+                found.confirm();
+            }
+        }
+        Self::file_len(dir, file_name)
+    }
+
+    /// Stores a leaf as a provisional file. Its data, its name and a new shard are synced at once.
+    fn put_alone(&self, block: &Block, capacity: Capacity) -> Result<()> {
+        let fail = |errno| self.root_dir.fail("write a block in", errno);
+        let entry = BatchEntry::new(block.cid, block.data.len() as u64);
+        let shard = &entry.shard;
+        let is_named = self.shards.lock().get(shard).is_some_and(|state| state.is_named);
+        if !is_named {
+            self.counter.create(shard, || make_dir(&self.root_dir.blocks, shard)).map_err(fail)?;
+        }
+        let dir = self.open_or_recreate_shard(shard).map_err(fail)?;
+        let sync_name = || {
+            if !is_named {
+                self.sync_shard_names([shard])?;
+            }
+            self.sync_shards(&[(shard.as_str(), &dir)])
+        };
+
+        let stored_len = self.stored_len(&entry.cid, &dir, &entry.file_name).map_err(fail)?;
+        if stored_len == Some(entry.len) && !self.is_suspect(shard) {
+            return sync_name().map_err(fail);
+        }
+        if capacity == Capacity::Enforced {
+            self.refuse_beyond_capacity(entry.len)?;
+        }
+
+        let file = self.root_dir.write_provisional(&block.data)?;
+        let shown = self.publish(&entry, &dir, || file.show(dir.as_fd(), &entry.file_name));
+        shown.and_then(|file| file.sync(sync_name)).map_err(fail)
+    }
+
     /// Stores `blocks` in order, and returns only once all of them are durable.
     ///
     /// The files of a batch are synced together and then renamed into place. Directories are synced
@@ -265,6 +337,14 @@ impl Blocks {
     pub(super) fn put_all(&self, blocks: &[Block], capacity: Capacity) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         self.root_dir.check()?;
+
+        if let [leaf] = blocks
+            && leaf.cid.codec() == cid::RAW
+            && leaf.data.len() >= MIN_PROVISIONAL_BYTES
+            && self.root_dir.is_local
+        {
+            return self.put_alone(leaf, capacity);
+        }
 
         let mut rest = blocks;
         while !rest.is_empty() {
@@ -323,7 +403,8 @@ impl Blocks {
         let mut new_bytes = 0;
         let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(batch.len());
         for (index, entry) in batch.iter().enumerate() {
-            let stored_len = Self::file_len(dir_of(entry)?, &entry.file_name).map_err(fail)?;
+            let stored_len =
+                self.stored_len(&entry.cid, dir_of(entry)?, &entry.file_name).map_err(fail)?;
             let is_stored = stored_len == Some(entry.len) && !self.is_suspect(&entry.shard);
             if is_stored || !written_cids.insert(entry.cid) {
                 files.push(None);
@@ -357,7 +438,8 @@ impl Blocks {
                 if caching == Caching::Uncached {
                     file.uncache();
                 }
-                self.publish(entry, dir, file).map_err(fail)?;
+                self.publish(entry, dir, || file.move_to(dir.as_fd(), &entry.file_name))
+                    .map_err(fail)?;
                 failpoint::reach("backend.put.shown");
             }
             unsynced.insert(entry.shard.as_str(), dir);
@@ -383,17 +465,23 @@ impl Blocks {
         self.sync_shards(&dirs).map_err(|errno| self.root_dir.fail("sync", errno))
     }
 
-    /// Renames a temporary file to its final name, and updates the byte count and the shard state.
-    fn publish(&self, entry: &BatchEntry, dir: &OwnedFd, file: Temporary<'_>) -> Result<(), Errno> {
+    /// Lets `rename` give a block's file its final name, and updates the byte count and the shard
+    /// state.
+    fn publish<T>(
+        &self,
+        entry: &BatchEntry,
+        dir: &OwnedFd,
+        rename: impl FnOnce() -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
         let shard = entry.shard.as_str();
         let change = self.counter.change(shard);
         self.shards.lock().entry(shard.to_owned()).or_default().renames_in_progress += 1;
 
         // Check the length again under the lock: a concurrent put may have stored the block.
         let result = Self::file_len(dir, &entry.file_name).and_then(|old_len| {
-            file.move_to(dir.as_fd(), &entry.file_name)?;
+            let renamed = rename()?;
             change.apply(old_len.unwrap_or(0), entry.len);
-            Ok(())
+            Ok(renamed)
         });
 
         let mut shards = self.shards.lock();
@@ -439,7 +527,13 @@ impl Blocks {
 
         // Use `O_NONBLOCK` in case the path is a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let file = match rustix::fs::openat(&self.root_dir.blocks, &path, flags, Mode::empty()) {
+        let opened = rustix::fs::openat(&self.root_dir.blocks, &path, flags, Mode::empty());
+        let unless_torn = |file: OwnedFd| {
+            let is_torn = is_provisional(&rustix::fs::fstat(&file)?)
+                && self.presence_of(cid)? == Presence::Absent;
+            if is_torn { Err(Errno::NOENT) } else { Ok(file) }
+        };
+        let file = match opened.and_then(unless_torn) {
             Err(Errno::NOENT) => {
                 // Report the block as missing only if the backend itself is still available.
                 self.root_dir.check()?;
@@ -489,7 +583,7 @@ impl Blocks {
         let name = cid.to_string();
         let shard = shard_of(&name);
         let Some(dir) = self.open_shard(&shard)? else { return Ok(Presence::Absent) };
-        let Some(len) = Self::file_len(&dir, &name)? else { return Ok(Presence::Absent) };
+        let Some(len) = self.stored_len(cid, &dir, &name)? else { return Ok(Presence::Absent) };
         self.sync_shards(&[(&shard, &dir)])?;
         Ok(if self.is_suspect(&shard) { Presence::Unknown } else { Presence::Present(len) })
     }
@@ -562,7 +656,7 @@ impl Blocks {
                     continue;
                 };
 
-                match Self::file_len(&dir, &name) {
+                match self.stored_len(&cid, &dir, &name) {
                     Ok(Some(len)) => page.blocks.push((cid, len)),
                     Ok(None) => continue,
                     Err(errno) => return Err(fail(errno)),

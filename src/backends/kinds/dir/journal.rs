@@ -23,6 +23,9 @@ use crate::journal::{FOLDER, JournalMode, JournalStore};
 /// The maximum size of one write call. After a larger write, the kernel caches the segment in large
 /// folios, which every append and flush would then have to walk.
 const WRITE_BYTES: usize = 32 << 10;
+/// If the first write to a segment has this size, its padding is left as a hole. For appends that
+/// are as large, writing the zeros would cost more than allocating the space.
+const SPARSE_FROM_BYTES: usize = 256 << 10;
 /// The unit in which a segment with bad sectors is read.
 const SECTOR_BYTES: usize = 4096;
 
@@ -76,8 +79,13 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
 
 /// Writes the content of a new segment, syncs it, and closes the file.
 fn write_and_close(mut file: File, data: &[u8]) -> Result<(), Errno> {
-    for part in data.chunks(WRITE_BYTES) {
+    let used = data.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let written = if used < SPARSE_FROM_BYTES { data } else { &data[..used] };
+    for part in written.chunks(WRITE_BYTES) {
         file.write_all(part).map_err(|error| errno_of(&error))?;
+    }
+    if written.len() < data.len() {
+        rustix::fs::ftruncate(&file, data.len() as u64)?;
     }
     file.sync_all().map_err(|error| errno_of(&error))?;
     flush(&file)

@@ -13,9 +13,10 @@
 //! `cairn-backend.json` is the marker.
 //!
 //! Block writes are atomic: the file is written to `tmp`, synced and renamed, and then its
-//! directory is synced. Files are located by CID, so any tool can copy the backend. Several
-//! processes may use one backend concurrently. The open directory keeps its disk busy, so unmount
-//! the volume before the disk.
+//! directory is synced. `provisional` describes a faster order, for the data of a file.
+//!
+//! Files are located by CID, so any tool can copy the backend. Several processes may use one backend
+//! concurrently. The open directory keeps its disk busy, so unmount the volume before the disk.
 
 mod as_is;
 mod backend;
@@ -26,6 +27,7 @@ mod errno;
 mod journal;
 mod names;
 mod packs;
+mod provisional;
 pub(crate) mod removable;
 mod root;
 mod settings;

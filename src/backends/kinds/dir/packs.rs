@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,9 +24,11 @@ use super::backend::DirBackend;
 use super::blocking::run;
 use super::blocks::Blocks;
 use super::errno::{classify_read_error, errno_of, explain};
+use super::provisional::Provisional;
 use super::root::{FileIdentity, entries, entries_after, make_dir, open_dir};
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::layout::pack::{HeadState, PackStore, Tag, folder_number, is_index, is_pack, is_spare};
+use crate::layout::pack_layout::PackHealth;
 use crate::operation::may_use_reserve;
 
 const FOLDER: &str = "packs";
@@ -143,9 +145,7 @@ impl Folder {
     /// disk. A reserve file is therefore allocated after data has been written, and is released if
     /// the head does not fit.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        let path = self.blocks.root_dir.path.join(RESERVE);
-        let reserve =
-            SpaceReserve { path, bytes: RESERVE_BYTES, margin_bytes: RESERVE_MARGIN_BYTES };
+        let reserve = self.reserve();
         // A spare is a copy of the first bytes of a pack.
         let is_data = is_pack(name) || is_index(name) || is_spare(name);
         match self.write_durably(name, bytes) {
@@ -160,18 +160,62 @@ impl Folder {
         }
     }
 
+    fn reserve(&self) -> SpaceReserve {
+        let path = self.blocks.root_dir.path.join(RESERVE);
+        SpaceReserve { path, bytes: RESERVE_BYTES, margin_bytes: RESERVE_MARGIN_BYTES }
+    }
+
+    /// Like [`Self::write`] for a pack, which is provisional until it is durable.
+    fn write_provisionally(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        let root_dir = &self.blocks.root_dir;
+        if !root_dir.is_local {
+            return self.write(name, bytes);
+        }
+
+        self.check()?;
+        let fail = |errno| root_dir.fail("write a pack in", errno);
+        let subfolder = self.create_subfolder_of(name).map_err(fail)?;
+        let file = root_dir.write_provisional(bytes)?;
+        let file = file.show(self.dir.as_fd(), name).map_err(fail)?;
+        failpoint::reach("backend.pack.provisional");
+
+        if let Err(errno) = file.sync(|| root_dir.sync.dir(subfolder.as_ref().unwrap_or(&self.dir)))
+        {
+            self.unsynced_packs.lock().insert(name.to_owned());
+            return Err(root_dir.fail("sync", errno));
+        }
+        self.reserve().claim();
+        Ok(())
+    }
+
+    fn find_provisional<'f>(&'f self, name: &'f str) -> Result<Option<Provisional<'f>>> {
+        Provisional::find(self.dir.as_fd(), name)
+            .map_err(|errno| self.fail("sync a pack in", errno))
+    }
+
+    /// Implements [`PackStore::settle`].
+    fn settle(&self, name: &str, health: PackHealth) -> Result<()> {
+        let Some(file) = self.find_provisional(name)? else { return Ok(()) };
+        if health == PackHealth::Damaged {
+            return file.set_aside().map_err(|errno| self.fail("rename a pack in", errno));
+        }
+
+        let folder = name.split_once('/').map_or(".", |(folder, _)| folder);
+        let sync_name = || self.blocks.root_dir.sync.dir(open_dir(&self.dir, folder)?);
+        file.sync(sync_name).map_err(|errno| self.fail("sync", errno))
+    }
+
     /// Writes the file `name` atomically and durably.
     fn write_durably(&self, name: &str, bytes: &[u8]) -> Result<()> {
         self.check()?;
         let root_dir = &self.blocks.root_dir;
         let fail = |errno| root_dir.fail("write a pack in", errno);
-        let subfolder = name.split_once('/').map(|(subfolder, _)| self.create_subfolder(subfolder));
-        let subfolder = subfolder.transpose().map_err(fail)?;
+        let subfolder = self.create_subfolder_of(name).map_err(fail)?;
         let file = root_dir.write_uncached(bytes)?;
         failpoint::reach("backend.pack.written");
         root_dir.sync.files(&[file.as_fd()]).map_err(fail)?;
         failpoint::reach("backend.pack.synced");
-        file.move_to(std::os::fd::AsFd::as_fd(&self.dir), name).map_err(fail)?;
+        file.move_to(self.dir.as_fd(), name).map_err(fail)?;
         failpoint::reach("backend.pack.shown");
 
         match root_dir.sync.dir(subfolder.as_ref().unwrap_or(&self.dir)) {
@@ -186,15 +230,16 @@ impl Folder {
         }
     }
 
-    /// Opens a subfolder, after creating it durably if necessary.
-    fn create_subfolder(&self, name: &str) -> Result<OwnedFd, Errno> {
+    /// Opens the subfolder of a pack that has one, after creating it durably if necessary.
+    fn create_subfolder_of(&self, pack: &str) -> Result<Option<OwnedFd>, Errno> {
+        let Some((name, _)) = pack.split_once('/') else { return Ok(None) };
         let mut durable = self.durable_subfolder.lock();
         if make_dir(&self.dir, name)? || *durable != name {
             durable.clear();
             self.blocks.root_dir.sync.dir(&self.dir)?;
             name.clone_into(&mut durable);
         }
-        open_dir(&self.dir, name)
+        open_dir(&self.dir, name).map(Some)
     }
 
     fn open(&self, name: &str) -> Result<Option<File>> {
@@ -352,6 +397,21 @@ impl PackStore for Packs {
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         let name = name.to_owned();
         self.run(move |folder| folder.write(&name, &bytes)).await
+    }
+
+    async fn put_provisionally(&self, name: &str, bytes: Bytes) -> Result<()> {
+        let name = name.to_owned();
+        self.run(move |folder| folder.write_provisionally(&name, &bytes)).await
+    }
+
+    async fn is_provisional(&self, name: &str) -> Result<bool> {
+        let name = name.to_owned();
+        self.run(move |folder| Ok(folder.find_provisional(&name)?.is_some())).await
+    }
+
+    async fn settle(&self, name: &str, health: PackHealth) -> Result<()> {
+        let name = name.to_owned();
+        self.run(move |folder| folder.settle(&name, health)).await
     }
 
     async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {

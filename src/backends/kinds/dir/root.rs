@@ -3,8 +3,8 @@
 //! A disk can be unmounted or replaced while the backend is open, which leaves another directory at
 //! the same path. [`Root`] therefore holds descriptors of the directories that it opened, and
 //! compares their identity with the path on request. The marker file tells a backend from an empty
-//! mount point. New files are written in `tmp` and then renamed, so a crash never leaves a partial
-//! file under its final name.
+//! mount point. New files are written in `tmp` and then renamed, so a crash leaves no partial file
+//! under its final name, unless that is marked as provisional.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -20,6 +20,7 @@ use rustix::io::Errno;
 use uuid::Uuid;
 
 use super::errno::{classify_read_error, errno_of, explain};
+use super::provisional::{self, Provisional, is_provisional};
 use super::sync::Syncer;
 use crate::error::{BackendError, ErrorKind, Result};
 use crate::marker::{
@@ -43,6 +44,7 @@ pub(super) struct Root {
     pub device: u64,
     /// Whether the filesystem is on this host, so that its lookups are never stale.
     pub is_local: bool,
+    pub is_writable: bool,
     /// The root directory itself.
     pub dir: OwnedFd,
     /// The subdirectory of the block files.
@@ -114,7 +116,7 @@ pub(super) fn flush(file: &File) -> Result<(), Errno> {
     nix::unistd::close(copy).map_err(|errno| Errno::from_raw_os_error(errno as i32))
 }
 
-fn evict_from_page_cache(file: impl AsFd) -> Result<(), Errno> {
+pub(super) fn evict_from_page_cache(file: impl AsFd) -> Result<(), Errno> {
     let to_end = None;
     rustix::fs::fadvise(file, 0, to_end, Advice::DontNeed)
 }
@@ -178,6 +180,7 @@ impl Root {
             id: marker.id,
             device: stat.st_dev,
             is_local: super::sync::is_local(&root),
+            is_writable: writable,
             is_journal_folder_durable: Mutex::default(),
             dir: root,
             sync: Syncer::new(&blocks),
@@ -255,7 +258,7 @@ impl Root {
 
     /// Writes `data` to a new file in `tmp`. The caller must sync it.
     pub(super) fn write_temporary(&self, data: &[u8]) -> Result<Temporary<'_>> {
-        self.fill_temporary(|mut file| file.write_all(data))
+        self.fill_temporary(Mode::empty(), |mut file| file.write_all(data))
     }
 
     /// Like [`Self::write_temporary`], for data that will not be read soon.
@@ -264,18 +267,25 @@ impl Root {
         if !self.is_local {
             return self.write_temporary(data);
         }
-        self.fill_temporary(|file| write_direct(file, data))
+        self.fill_temporary(Mode::empty(), |file| write_direct(file, data))
     }
 
-    /// Creates and locks a new file in `tmp`, and lets `fill` write its content.
+    /// Like [`Self::write_uncached`], for a file that is meant for [`Temporary::show`].
+    pub(super) fn write_provisional(&self, data: &[u8]) -> Result<Temporary<'_>> {
+        debug_assert!(self.is_local, "only a local filesystem has reliable locks and modes");
+        self.fill_temporary(provisional::MARK, |file| write_direct(file, data))
+    }
+
+    /// Creates and locks a new file in `tmp` with this `mark`, and lets `fill` write its content.
     fn fill_temporary(
         &self,
+        mark: Mode,
         fill: impl FnOnce(&File) -> std::io::Result<()>,
     ) -> Result<Temporary<'_>> {
         // The name must be unique across processes and across instances within one process.
         let name = Uuid::new_v4().simple().to_string();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let fd = rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR)
+        let fd = rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR | mark)
             .map_err(|errno| self.fail("write in", errno))?;
         let file = File::from(fd);
         let temporary =
@@ -411,6 +421,27 @@ impl Temporary<'_> {
         if let Err(errno) = evict_from_page_cache(&self.file) {
             tracing::debug!(%errno, "cannot evict a block from the page cache");
         }
+    }
+
+    /// Renames a file from [`Root::write_provisional`] to `name` in `dir`. The caller must sync the
+    /// result. The file is synced first if it lacks its mark, or replaces another file.
+    pub(super) fn show<'d>(
+        self,
+        dir: BorrowedFd<'d>,
+        name: &'d str,
+    ) -> Result<Provisional<'d>, Errno> {
+        let Self { file, name: mut source } = self;
+        let tmp = &source.root_dir.tmp;
+        let is_shown = is_provisional(&rustix::fs::fstat(&file)?)
+            && rustix::fs::renameat_with(tmp, &source.name, dir, name, RenameFlags::NOREPLACE)
+                .is_ok();
+        if !is_shown {
+            rustix::fs::fsync(&file)?;
+            rustix::fs::renameat(tmp, &source.name, dir, name)?;
+        }
+
+        source.moved = true;
+        Ok(Provisional::new(file, dir, name))
     }
 
     /// Renames the file to `name` in `dir`, replacing any existing file. The rename is not durable

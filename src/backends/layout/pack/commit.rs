@@ -138,7 +138,7 @@ impl PackBackend {
             return self.put_unpacked(blocks).await;
         }
         let NamedPack { name, sealed } = self.seal(self.limits.form, blocks.to_vec()).await?;
-        self.upload(&name, &sealed).await.map(drop)
+        self.upload(&name, &sealed).await
     }
 
     /// Returns the name under which the new pack `name` is stored, which may be in a subfolder.
@@ -151,9 +151,17 @@ impl PackBackend {
         Ok(in_folder(folder, name))
     }
 
-    /// Uploads a sealed pack, indexes it, and returns its name on the store. Fails with `Full` if
-    /// the backend has no space for it, or already has as many packs as it can list.
-    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<String> {
+    /// Uploads a sealed pack, and indexes it.
+    pub(super) async fn upload(&self, name: &str, sealed: &Sealed) -> Result<()> {
+        let name = self.admit(name, sealed).await?;
+        self.pack_store.put(&name, sealed.bytes.clone()).await?;
+        self.index_new_pack(&name, sealed);
+        Ok(())
+    }
+
+    /// Returns the name on the store for a new pack. Fails with `Full` if the backend has no space
+    /// for it, or already has as many packs as it can list.
+    pub(super) async fn admit(&self, name: &str, sealed: &Sealed) -> Result<String> {
         let limit = max_packs(self.kind);
         if self.index.pack_count() >= limit {
             let text = format!(
@@ -165,10 +173,7 @@ impl PackBackend {
         }
 
         self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
-        let name = self.with_folder(name).await?;
-        self.pack_store.put(&name, sealed.bytes.clone()).await?;
-        self.index_new_pack(&name, sealed);
-        Ok(name)
+        self.with_folder(name).await
     }
 
     /// Encodes and names a pack on the blocking pool, since compression is CPU-bound.

@@ -37,6 +37,8 @@ const TRUSTED_FOR: Duration = Duration::from_mins(1);
 /// looked up as a separate object.
 const SAMPLING_THRESHOLD: usize = 8;
 const SAMPLE_STEP: usize = 32;
+/// Up to this many blocks are not looked up as separate objects on a remote store.
+const UNSEARCHED_BLOCKS: usize = 5;
 
 /// The state of a backend's uploads of leaf packs.
 pub(super) struct LeafPacks {
@@ -128,18 +130,18 @@ impl LeafPacks {
     /// reported as absent; see [`crate::Backend::presence_for_upload`].
     pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut presences = self.packed_presence(backend, cids).await?;
-        // Few leaves of a larger file are separate objects. For a small upload that a program waits
-        // for, the round trips of the search would cost more than they could save.
-        if is_express() && !backend.is_directory() {
-            return Ok(presences);
-        }
-
         let (unpacked, slots): (Vec<Cid>, Vec<_>) = cids
             .iter()
             .copied()
             .zip(&mut presences)
             .filter(|(_, state)| **state == Presence::Absent)
             .unzip();
+
+        // Few blocks of a larger file are separate objects. For a small upload or edit, the round
+        // trips of the search would cost more than they could save.
+        if (is_express() || unpacked.len() <= UNSEARCHED_BLOCKS) && !backend.is_directory() {
+            return Ok(presences);
+        }
 
         // Looking up a separate object costs a request. If a sample finds none, assume that the
         // others are absent too. At worst, they are uploaded again.
@@ -338,7 +340,9 @@ impl LeafPacks {
             Some(permits.map_err(|_| backend.contended())?)
         };
         let NamedPack { name, sealed } = backend.seal_files(source.clone(), files).await?;
-        let name = backend.upload(&name, &sealed).await?;
+        let name = backend.admit(&name, &sealed).await?;
+        backend.pack_store.put_provisionally(&name, sealed.bytes.clone()).await?;
+        backend.index_new_pack(&name, &sealed);
 
         if !backend.is_directory() {
             let mut recent_uploads = self.recent_uploads.lock();

@@ -238,6 +238,9 @@ impl PackBackend {
     }
 
     async fn load_pack(&self, name: &str, len: u64) -> Result<()> {
+        if !self.is_settled(name, len).await? {
+            return Ok(());
+        }
         match self.read_label(name, len).await? {
             Some(label) => self.index.add(name, len, &label).map_err(|error| index_error(&error)),
             None => Ok(()),

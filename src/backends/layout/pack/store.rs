@@ -10,6 +10,7 @@ use bytes::Bytes;
 use cairnfs_base::types::cid;
 
 use crate::error::Result;
+use crate::layout::pack_layout::PackHealth;
 
 /// An opaque object version, such as an `ETag`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +53,22 @@ pub(crate) trait PackStore: Send + Sync + 'static {
     /// Stores an object atomically and durably, replacing any with the same name. A name always
     /// denotes the same content.
     async fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
+
+    /// Like [`PackStore::put`] for a pack, but a power cut during the call may leave it torn. It is
+    /// then *provisional*, and must be verified before it counts.
+    async fn put_provisionally(&self, name: &str, bytes: Bytes) -> Result<()> {
+        self.put(name, bytes).await
+    }
+
+    /// Returns whether a pack is provisional, after waiting for the end of its put.
+    async fn is_provisional(&self, _name: &str) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Turns a provisional pack into an ordinary one, or hides it if it was found to be damaged.
+    async fn settle(&self, _name: &str, _health: PackHealth) -> Result<()> {
+        Ok(())
+    }
 
     /// Reads an object, or a range that may extend past its end. Returns `None` if the object does
     /// not exist.

@@ -9,7 +9,7 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use crate::runtime::buffers::ALIGNMENT;
 
 /// Smaller writes use the page cache, because they are not worth a wait for the device.
-const MIN_BYTES: usize = 512 << 10;
+const MIN_BYTES: usize = 192 << 10;
 
 /// Writes `data` to the start of a file. Uses direct I/O if the data's alignment and the filesystem
 /// allow it, which saves a copy into fresh cache pages. The caller must still sync the file.

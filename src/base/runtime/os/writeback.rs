@@ -32,6 +32,14 @@ impl Writeback {
         start_writeback(file, 0..0);
     }
 
+    /// Writes an entire file back, and waits for that. Makes nothing durable.
+    ///
+    /// # Errors
+    /// Returns an error of the writeback, which the next sync then does not report again.
+    pub fn complete(file: &File) -> io::Result<()> {
+        sync_file_range(file, 0..0, libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER)
+    }
+
     /// Records a write, and returns the part of its sequential run that now fills whole multiples
     /// of [`STRIDE`]. Scattered pages are skipped, because they are likely to be rewritten.
     fn take_due_range(&mut self, written: Range<u64>) -> Option<Range<u64>> {
@@ -54,18 +62,19 @@ impl Writeback {
 /// Starts writeback with `sync_file_range(2)`. Without the wait flags, the call does not consume
 /// the descriptor's pending error (fs/sync.c). `POSIX_FADV_DONTNEED` also starts writeback, but
 /// drops pages that still have to be hashed.
-#[expect(unsafe_code, reason = "neither rustix nor nix wraps this system call")]
 fn start_writeback(file: &File, range: Range<u64>) {
+    if let Err(error) = sync_file_range(file, range, libc::SYNC_FILE_RANGE_WRITE) {
+        tracing::trace!(%error, "cannot start writeback; deferring to the next sync");
+    }
+}
+
+#[expect(unsafe_code, reason = "neither rustix nor nix wraps this system call")]
+fn sync_file_range(file: &File, range: Range<u64>, flags: libc::c_uint) -> io::Result<()> {
     let offset = range.start.cast_signed();
     let len = (range.end - range.start).cast_signed();
     // SAFETY: the call takes no pointers, and the descriptor stays open while `file` is borrowed.
-    let result = unsafe {
-        libc::sync_file_range(file.as_raw_fd(), offset, len, libc::SYNC_FILE_RANGE_WRITE)
-    };
-    if result != 0 {
-        let error = io::Error::last_os_error();
-        tracing::trace!(%error, "cannot start writeback; deferring to the next sync");
-    }
+    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// A writer that starts writeback while a file or pipe is written sequentially from the start.

@@ -5,6 +5,7 @@ mod damage;
 mod golden;
 mod listing;
 mod memory_store;
+mod power_cuts;
 mod reads;
 mod saved_index;
 mod stored_index;

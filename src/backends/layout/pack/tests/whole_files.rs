@@ -17,7 +17,7 @@ impl Source for BlockSource {
 }
 
 /// Returns the leaves of a random file, and then its root.
-fn file_blocks(seed: u64, len: usize) -> Vec<Block> {
+pub(super) fn file_blocks(seed: u64, len: usize) -> Vec<Block> {
     let mut bytes = vec![0; len];
     fastrand::Rng::with_seed(seed).fill(&mut bytes);
 
@@ -31,7 +31,7 @@ fn file_blocks(seed: u64, len: usize) -> Vec<Block> {
 }
 
 /// Uploads `files` in one batch, as the sender does.
-async fn upload(backend: &PackBackend, files: &[Vec<Block>]) {
+pub(super) async fn upload(backend: &PackBackend, files: &[Vec<Block>]) {
     let (small, large): (Vec<Block>, Vec<Block>) =
         files.concat().into_iter().partition(|block| backend.is_small(block));
     let rows = large.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
