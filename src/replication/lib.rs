@@ -135,6 +135,7 @@ pub use self::report::queue::{ShownItem, ShownQueue, ShownWork};
 pub use self::report::status::ReplicationStatus;
 pub use self::scrub::bulk::BulkVerification;
 pub use self::scrub::suspects::Damage;
+pub use self::send::ahead::UncommittedContent;
 
 #[cfg(test)]
 mod tests;

@@ -32,6 +32,7 @@ use super::policy::book::PolicyBook;
 use super::policy::{Policy, WriteResult};
 use super::scrub::verifier;
 use super::send::acknowledge::{self, WaitReason};
+use super::send::ahead::{self, UncommittedContent};
 use super::send::space::VoterSpace;
 use super::send::{scheduler, streaming};
 use super::shared::Shared;
@@ -209,6 +210,14 @@ impl Replicator {
     /// uploads that have not started.
     pub fn send_early(&self, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
         !self.shared.registry.is_fenced() && streaming::send(&self.shared, policy, file_bytes, run)
+    }
+
+    /// Starts uploading a content during its commit, to the directory backends that will receive it
+    /// whatever its CID. Never blocks, and is best effort.
+    pub fn send_ahead(&self, policy: &Policy, content: &UncommittedContent) {
+        if !self.shared.registry.is_fenced() && !self.shared.registry.voting.has_voters() {
+            ahead::send(&self.shared, policy, content);
+        }
     }
 
     /// Blocking version of [`Replicator::level`].

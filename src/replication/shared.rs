@@ -27,6 +27,7 @@ use super::options::ReplicatorOptions;
 use super::policy::Policy;
 use super::policy::book::PolicyBook;
 use super::scrub::read_log::ScrubState;
+use super::send::ahead::UploadsAhead;
 use super::send::complete_nodes::CompleteNodes;
 use super::send::evidence::Evidence;
 use super::send::memory_budget::{MemoryBudget, Share};
@@ -70,6 +71,7 @@ pub(super) struct Shared {
     pub memory_budget: MemoryBudget,
     /// Limits the uploads of files that are still being written.
     pub streaming_uploads: StreamingUploads,
+    pub uploads_ahead: UploadsAhead,
     /// Keeps file data from filling a cluster's voting stores.
     pub voter_space: Arc<VoterSpace>,
     /// The unreferenced contents that are being uploaded, which no queue shows.
@@ -115,6 +117,7 @@ impl Shared {
             scrub: ScrubState::default(),
             memory_budget,
             streaming_uploads: StreamingUploads::default(),
+            uploads_ahead: UploadsAhead::default(),
             unqueued_uploads: Mutex::default(),
         }
     }

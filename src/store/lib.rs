@@ -57,7 +57,7 @@ pub use self::local::{RESERVE_BYTES, space_reserve};
 pub use self::memory_index::MemoryIndex;
 pub use self::options::StoreOptions;
 pub use self::reindex::{copy_index, reindex};
-pub use self::staging::base::BaseReader;
+pub use self::staging::base::{BaseReader, NoBase};
 pub use self::staging::frozen::FrozenStaging;
 pub use self::staging::leaf_reader::LeafReader;
 pub use self::staging::overlay::{SealedLeaf, StagedLeaves, Staging, StagingOptions};

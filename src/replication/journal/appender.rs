@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairnfs_backends::{BackendError, ErrorKind, JournalMode, JournalStore};
+use cairnfs_base::runtime::buffers::Buffer;
 use cairnfs_base::runtime::{Cancel, failpoint};
 use cairnfs_base::types::BackendId;
 
@@ -104,13 +105,16 @@ impl Appender {
         }
 
         let write = BatchWrite { appender: self, batch, store, calls };
-        let mut data = batch.records.concat();
+        let mut data = match batch.records.as_slice() {
+            [record] => record.clone(),
+            records => Buffer::concat(records).freeze(),
+        };
         if let Some(cipher) = store.cipher() {
             if open.is_none() {
                 // The backend may have been reopened, and not have loaded its keys yet.
                 write.verify_claim()?;
             }
-            data = cipher.encrypt(&data)?;
+            data = cipher.encrypt(&data)?.into();
         }
 
         let len = data.len() as u64;
@@ -135,19 +139,15 @@ struct BatchWrite<'w> {
 
 impl BatchWrite<'_> {
     /// Writes `data` into the preallocated space of the `open` segment.
-    fn append(&self, open: &OpenSegment, data: Vec<u8>) -> Result<OpenSegment, ReplicationError> {
+    fn append(&self, open: &OpenSegment, data: Bytes) -> Result<OpenSegment, ReplicationError> {
         let used = open.used + data.len() as u64;
         let name = open.segment.id.name();
         let next = open.segment.id.plus(1);
         self.appender.checkpointer.streams().note_write_started(self.batch, open.segment);
 
         // The append counts only if the next segment, which would be a fence, does not exist.
-        let is_appended = self.calls.wait(self.store.append_to_segment(
-            &name,
-            open.used,
-            data.into(),
-            &next.name(),
-        ))?;
+        let is_appended =
+            self.calls.wait(self.store.append_to_segment(&name, open.used, data, &next.name()))?;
         if !is_appended {
             return self.fail_because_name_is_taken(next);
         }
@@ -158,13 +158,17 @@ impl BatchWrite<'_> {
     fn create_segment(
         &self,
         previous: Option<&OpenSegment>,
-        mut data: Vec<u8>,
+        mut data: Bytes,
     ) -> Result<OpenSegment, ReplicationError> {
         let Appender { shared, checkpointer, id: backend_id, .. } = self.appender;
         let store = self.store;
         let used = data.len() as u64;
         if store.mode() == JournalMode::Append {
-            data.resize(preallocated_len(previous, used) as usize, 0);
+            let len = preallocated_len(previous, used) as usize;
+            let mut padded = Buffer::with_capacity(len);
+            padded.extend_from_slice(&data);
+            padded.resize(len, 0);
+            data = padded.freeze();
         }
 
         // The first segment of a run takes the sequence of the last record in its batch as its
@@ -174,7 +178,6 @@ impl BatchWrite<'_> {
         let first_id = checkpointer.segment_id(self.batch.run.stored);
         let id = previous.map_or(first_id, |previous| previous.segment.id.plus(1));
         let segment = Segment { id, len: data.len() as u64 };
-        let data = Bytes::from(data);
         checkpointer.streams().note_write_started(self.batch, segment);
 
         let start = shared.clock.instant();

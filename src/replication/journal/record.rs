@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 use cairnfs_backends::{RECORD_MAGIC as MAGIC, RecordCipher};
+use cairnfs_base::runtime::buffers::Buffer;
 use cairnfs_base::types::{Timestamp, WriterId, cid};
 use cairnfs_metadata::MetadataError;
 use serde::{Deserialize, Serialize};
@@ -79,10 +80,10 @@ pub(super) fn encode_parts(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
     debug_assert_eq!(prefix.len(), PREFIX_LEN, "the prefix does not match its declared length");
 
     let [header, rows, data] = parts;
-    let mut record = [&prefix, header, rows, data].concat();
+    let mut record = Buffer::concat(&[&prefix, header, rows, data]);
     let checksum = cid::sha256(&record[CHECKED_FROM..]);
     record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
-    Ok(record.into())
+    Ok(record.freeze())
 }
 
 impl Header {

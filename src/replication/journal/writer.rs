@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use cairnfs_backends::kind_named;
+use cairnfs_base::runtime::buffers::Buffer;
 use cairnfs_base::runtime::lock_order::{OrderedMutex, Rank};
 use cairnfs_base::runtime::{Cancel, Worker, failpoint};
 use cairnfs_base::types::{BackendId, Cid, Ino, WriterId};
@@ -103,8 +105,9 @@ struct Holders {
 #[derive(Default)]
 struct PendingPatches {
     patches: Vec<Patch>,
-    /// The file data of `patches`, in order.
-    data: Vec<u8>,
+    /// The file data of `patches`, in order, and its total length.
+    data: Vec<Bytes>,
+    data_bytes: usize,
     /// The number of captures that have begun. A *capture* collects the changes for one record.
     captures: u64,
 }
@@ -382,7 +385,7 @@ impl Journal {
         let mut backends = locations.all.iter().filter(|location| !location.id.is_local());
         total < MAX_JOURNAL_BYTES
             && self.shared.namespace.chains.count() < MAX_CHAINS
-            && self.pending.lock().data.len() < MAX_PENDING_BYTES
+            && self.pending.lock().data_bytes < MAX_PENDING_BYTES
             && backends
                 .all(|location| quorum.allows_data(location, total) && is_affordable(location))
             && self.can_reach_quorum(&self.ready_targets(), quorum)
@@ -425,7 +428,7 @@ impl Journal {
         inode: &InodeRecord,
         chain: Option<Chain>,
         edit: Edit,
-        data: &[u8],
+        data: Bytes,
     ) -> Result<Chain> {
         debug_assert_eq!(edit.bytes(), data.len() as u64, "an edit's ranges do not match its data");
 
@@ -454,7 +457,8 @@ impl Journal {
 
         namespace.chains.put(ino, &chain)?;
         pending.patches.push(Patch { chain: id, index, edit });
-        pending.data.extend_from_slice(data);
+        pending.data_bytes += data.len();
+        pending.data.push(data);
         Ok(chain)
     }
 
@@ -515,6 +519,7 @@ impl Journal {
             namespace.journal.capture_record(oldest_checkpoint.unwrap_or(0), has_patches)?;
         let patches = std::mem::take(&mut pending.patches);
         let data = std::mem::take(&mut pending.data);
+        pending.data_bytes = 0;
         let ticket =
             Ticket { record: capture.sequence, anchor: capture.anchor, patches_after: None };
         let built = LastCapture { number: pending.captures, ticket };
@@ -540,7 +545,7 @@ impl Journal {
             patches,
         };
 
-        let record = header.encode(&capture.rows, &data)?;
+        let record = header.encode(&capture.rows, &Buffer::concat(&data))?;
         self.shared.registry.activity().note();
         for target in targets {
             streams.push(target, &header, &record, || self.start_appender(&target.id))?;

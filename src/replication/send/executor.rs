@@ -574,6 +574,7 @@ fn upload_tasks(
         wrapped = Arc::new(Wrapped::new(wrapped, gate));
     }
 
+    let ahead_of = |task: &Task| shared.uploads_ahead.end_of(id, &task.root);
     let new_sender =
         || Sender::new(&wrapped, calls, &shared.fetcher, &nodes, in_flight, batch_bytes);
     let upload_alone = |task: &Task| -> Result<Skipped, UploadFailure> {
@@ -584,7 +585,8 @@ fn upload_tasks(
                 Skipped::default()
             }),
             Job::Send | Job::Verify | Job::Audit | Job::Release => {
-                sender.add_content(&task.root).and_then(|skipped| sender.finish().map(|()| skipped))
+                let added = sender.add_content(&task.root, ahead_of(task));
+                added.and_then(|skipped| sender.finish().map(|()| skipped))
             }
         };
         result.map_err(|error| UploadFailure::from(sender.take_read_error().unwrap_or(error)))
@@ -594,7 +596,7 @@ fn upload_tasks(
     }
 
     let mut shared_sender = new_sender();
-    match upload_together(&mut shared_sender, tasks) {
+    match upload_together(&mut shared_sender, tasks, ahead_of) {
         Ok(results) => results,
         Err(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {
             tasks.iter().map(upload_alone).collect()
@@ -621,10 +623,11 @@ fn upload_tasks(
 fn upload_together(
     sender: &mut Sender<'_>,
     tasks: &[Task],
+    ahead_of: impl Fn(&Task) -> Option<Cancel>,
 ) -> Result<Vec<Result<Skipped, UploadFailure>>, ReplicationError> {
     let mut results = Vec::new();
     for task in tasks {
-        match sender.add_content(&task.root) {
+        match sender.add_content(&task.root, ahead_of(task)) {
             Ok(skipped) => results.push(Ok(skipped)),
             Err(
                 error @ (ReplicationError::Backend(_)

@@ -5,6 +5,7 @@
 //! is where a writer waits for the result.
 
 pub(super) mod acknowledge;
+pub(super) mod ahead;
 pub(super) mod complete_nodes;
 pub(super) mod deadline;
 pub(super) mod evidence;

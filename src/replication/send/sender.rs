@@ -15,10 +15,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairnfs_backends::wrap::discard_damaged;
-use cairnfs_backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Source};
+use cairnfs_backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
 use cairnfs_base::content::{is_self_contained, parse_node, walk_post_order};
+use cairnfs_base::runtime::Cancel;
 use cairnfs_base::runtime::progress::inherit_in_task;
 use cairnfs_base::types::{Block, Cid, cid};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::task::{JoinError, JoinSet};
 
@@ -173,17 +175,29 @@ impl<'s> Sender<'s> {
     ///
     /// Returns the blocks that were skipped as present, and that no recent upload by this session
     /// vouches for.
-    pub fn add_content(&mut self, root: &Cid) -> Result<Skipped> {
+    ///
+    /// `ahead` signals the end of an upload of the same content that began before its commit.
+    pub fn add_content(&mut self, root: &Cid, ahead: Option<Cancel>) -> Result<Skipped> {
         // A CID that embeds its whole content needs no upload.
         if is_self_contained(root) {
             return Ok(Skipped::default());
         }
-        if root.codec() == cid::RAW {
-            let data = self.fetcher.block(root)?;
-            self.add_leaf(Block { cid: *root, data })?;
-            return Ok(Skipped::default());
+
+        let leaf = (root.codec() == cid::RAW).then(|| self.fetcher.block(root)).transpose()?;
+        if let Some(ended) = ahead {
+            self.calls.wait(ended.cancelled().map(Ok))?;
+            if let Some(data) = &leaf {
+                let presence = self.calls.wait(self.backend.presence_for_upload(&[*root]))?;
+                if presence == [Presence::Present(data.len() as u64)] {
+                    return Ok(Skipped::default());
+                }
+            }
         }
-        self.add_dag(root)
+
+        match leaf {
+            Some(data) => self.add_leaf(Block { cid: *root, data }).map(|()| Skipped::default()),
+            None => self.add_dag(root),
+        }
     }
 
     /// Walks a DAG and uploads its missing blocks. Skips leaves that the backend has with the right
@@ -353,18 +367,8 @@ impl<'s> Sender<'s> {
 
         let source = Arc::clone(&self.source);
         let backend = Arc::clone(self.backend);
-        // The other blocks go along as a *trailer*, which the backend may store together with the
-        // leaves. If it does not, they follow in a call of their own.
-        let lazy_leaves = Leaves::new(lazy_leaves, source).with_trailer(batch);
-        async move {
-            if !lazy_leaves.rows().is_empty() {
-                backend.put_leaves(&lazy_leaves).await?;
-            }
-            match lazy_leaves.pending_trailer() {
-                [] => Ok(()),
-                batch => backend.put_many(batch).await,
-            }
-        }
+        let blocks = Leaves::new(lazy_leaves, source).with_trailer(batch);
+        async move { blocks.put_with_trailer(backend.as_ref()).await }
     }
 
     /// Takes the error of a lazy leaf that could not be read, if any.

@@ -24,14 +24,14 @@ use crate::machine::certain;
 use crate::policy::Policy;
 use crate::shared::Shared;
 
-/// Concurrent runs per backend. Three keep a pipeline full: one run's presence is queried while a
-/// second is written and a third is synced.
-const MAX_IN_FLIGHT: usize = 3;
+/// Concurrent runs per backend. One run's presence is queried while the packs of the others are
+/// uploaded.
+const MAX_IN_FLIGHT: usize = 5;
 /// Maximum queued runs per backend.
 const MAX_QUEUED: usize = 1024;
 /// A backend must have this multiple of the file's size free. If the file outgrew the backend, the
 /// uploaded leaves would waste space until the next garbage collection.
-const HEADROOM: u64 = 8;
+pub(super) const HEADROOM: u64 = 8;
 
 /// The streaming upload permits of each backend.
 #[derive(Default)]

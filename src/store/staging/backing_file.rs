@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairnfs_base::runtime::buffers::Buffer;
 use cairnfs_base::runtime::{failpoint, if_exists};
 use cairnfs_base::types::{Ino, SegmentId};
 
@@ -150,7 +151,7 @@ impl Staging {
         self.original_size = u64::from_le_bytes(*size);
         self.len = bytes.len() as u64;
         self.allow_large_row();
-        self.body = Body::Memory(bytes.to_vec());
+        self.body = Body::Memory(bytes.to_vec().into());
         Some(self.len)
     }
 
@@ -546,6 +547,27 @@ impl Staging {
         Ok(())
     }
 
+    /// Makes space in memory for an append that takes a new file beyond the usual limit. Returns
+    /// false for any other write. Such a file is then committed without a staging file, which
+    /// would cost more than its data.
+    pub(super) fn extend_memory(&mut self, written: std::ops::Range<u64>) -> bool {
+        let is_append_to_new_file = self.base_size == 0 && written.start == self.len;
+        let is_within_limits =
+            written.end > self.options.memory_limit && written.end <= self.new_file_limit;
+        let old: &[u8] = match &self.body {
+            _ if !is_append_to_new_file || !is_within_limits => return false,
+            Body::Memory(bytes) if bytes.capacity() as u64 >= written.end => return true,
+            Body::Memory(bytes) => bytes,
+            Body::Nothing if self.len == 0 => &[],
+            Body::Nothing | Body::File { .. } => return false,
+        };
+
+        let mut bytes = Buffer::with_capacity((written.end as usize).next_power_of_two());
+        bytes.extend_from_slice(old);
+        self.body = Body::Memory(bytes);
+        true
+    }
+
     /// Prepares the body for writes up to `end`: in memory if small enough, otherwise in a file.
     pub(super) fn materialize(&mut self, end: u64, base: &dyn BaseReader) -> Result<()> {
         self.copy_if_sealed()?;
@@ -554,7 +576,7 @@ impl Staging {
             Body::Nothing if is_small => {
                 let mut bytes = vec![0; self.len as usize];
                 self.read_base(0, &mut bytes, base)?;
-                self.body = Body::Memory(bytes);
+                self.body = Body::Memory(bytes.into());
                 Ok(())
             }
             Body::Memory(_) if is_small => Ok(()),

@@ -26,7 +26,7 @@ pub trait BaseReader {
 }
 
 /// A base that always fails, for reads that must not reach it.
-pub(super) struct NoBase;
+pub struct NoBase;
 
 impl BaseReader for NoBase {
     fn read_at(&self, _: u64, _: &mut [u8]) -> Result<()> {

@@ -364,7 +364,7 @@ impl Staging {
     pub fn freeze(&mut self) -> FrozenStaging {
         let body = match &self.body {
             Body::Nothing => Body::Nothing,
-            Body::Memory(bytes) => Body::Memory(bytes.clone()),
+            Body::Memory(bytes) => Body::Memory(bytes.to_vec().into()),
             Body::File { path, file } => {
                 let pages = PageMap::new(COPY_BYTES);
                 let name = layout::staging_name(self.ino, layout::new_id(SegmentKind::Flat));

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cairnfs_base::runtime::buffers;
+use cairnfs_base::runtime::buffers::{self, Buffer};
 use cairnfs_base::types::{Cid, Ino, SegmentId};
 use parking_lot::Mutex;
 
@@ -84,7 +84,7 @@ pub enum Body {
     /// Nothing was written, so every byte is zero or comes from the base.
     Nothing,
     /// The whole file is in memory, including a copy of its small base.
-    Memory(Vec<u8>),
+    Memory(Buffer),
     /// A sparse file of the same length as the staged file.
     File {
         /// Current path of the file.
@@ -119,6 +119,8 @@ pub struct Staging {
     /// The file's future segment id, assigned at creation.
     pub id: SegmentId,
     pub options: StagingOptions,
+    /// The size up to which a file without a base stays in memory while it is only appended to.
+    pub new_file_limit: u64,
     pub len: u64,
     /// The length of the base that is still visible after any truncation.
     pub base_size: u64,
@@ -182,6 +184,7 @@ impl Staging {
             ino,
             id: layout::new_id(SegmentKind::Flat),
             options,
+            new_file_limit: 0,
             len: base_size,
             base_size,
             original_size: base_size,
@@ -337,12 +340,15 @@ impl Staging {
         let end = Self::checked_end(offset, data.len() as u64)?;
         // A write beyond the end also changes the leaves of the gap before it.
         self.advance_generations(offset.min(self.len), end);
-        self.materialize(end, base)?;
+        if !self.extend_memory(offset..end) {
+            self.materialize(end, base)?;
+        }
         if let Body::Memory(bytes) = &mut self.body {
-            if bytes.len() < end as usize {
-                bytes.resize(end as usize, 0);
-            }
-            bytes[offset as usize..end as usize].copy_from_slice(data);
+            let overwritten = data.len().min(bytes.len().saturating_sub(offset as usize));
+            let kept = bytes.len().max(offset as usize);
+            bytes.resize(kept, 0);
+            bytes[offset as usize..][..overwritten].copy_from_slice(&data[..overwritten]);
+            bytes.extend_from_slice(&data[overwritten..]);
         } else {
             self.fill_partial_pages(offset..end, base)?;
             self.write_file(offset, data)?;

@@ -19,6 +19,10 @@ use crate::node_state::NodeState;
 use crate::options::VfsOptions;
 use crate::shared::Shared;
 
+/// A new file may be this many times as large in memory as one that is edited, whose old content
+/// has to be copied there.
+const NEW_FILE_FACTOR: u64 = 8;
+
 /// Returns by how much a file of `len` bytes exceeds its stored size, which is what quotas are
 /// charged before the commit. It is negative if the file shrinks.
 fn growth_to(state: &NodeState, len: u64) -> i64 {
@@ -104,6 +108,12 @@ impl DirtyBudget {
     pub(crate) fn staging_options(&self) -> StagingOptions {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         StagingOptions { memory_limit: self.options.memory_file_bytes.min(leaf_size), leaf_size }
+    }
+
+    /// Returns the size up to which a new file that is written from start to end stays in memory.
+    pub(crate) fn new_file_limit(&self) -> u64 {
+        let StagingOptions { memory_limit, leaf_size } = self.staging_options();
+        memory_limit.saturating_mul(NEW_FILE_FACTOR).min(leaf_size)
     }
 
     /// Charges quotas for a file that is about to be `len` bytes long. Fails if that exceeds one,

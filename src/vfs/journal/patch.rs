@@ -9,6 +9,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use cairnfs_base::runtime::buffers;
 use cairnfs_base::runtime::failpoint;
 use cairnfs_base::types::Cid;
 use cairnfs_base::types::macros::component;
@@ -120,13 +122,8 @@ impl Patcher {
         self.record_locally(node, state, sync)?;
         failpoint::reach("journal.patch.staged");
 
-        let chain = self.journal.add_patch(
-            node.ino,
-            state.record(),
-            state.chain().cloned(),
-            edit,
-            &data,
-        )?;
+        let chain =
+            self.journal.add_patch(node.ino, state.record(), state.chain().cloned(), edit, data)?;
         state.set_chain(Some(chain.clone()));
         node.pending.update(|changes| {
             changes.journaled = true;
@@ -167,17 +164,17 @@ impl Patcher {
         record: &InodeRecord,
         staging: &Staging,
         edit: &Edit,
-    ) -> Result<Vec<u8>> {
+    ) -> Result<Bytes> {
         let base = self.reader.base_of(record, staging.original_size());
-        let mut data = vec![0; edit.bytes() as usize];
-        let mut unfilled = data.as_mut_slice();
-        for range in &edit.ranges {
-            debug_assert!(range.end <= staging.len(), "a patch reaches beyond the end of its file");
-            let (buffer, tail) = unfilled.split_at_mut((range.end - range.start) as usize);
-            staging.read_at(range.start, buffer, &base)?;
-            unfilled = tail;
-        }
-        Ok(data)
+        buffers::filled(edit.bytes() as usize, |mut unfilled| {
+            for range in &edit.ranges {
+                debug_assert!(range.end <= staging.len(), "a patch reaches beyond its file");
+                let (buffer, tail) = unfilled.split_at_mut((range.end - range.start) as usize);
+                staging.read_at(range.start, buffer, &base)?;
+                unfilled = tail;
+            }
+            Ok(())
+        })
     }
 
     /// Returns whether `edit` should become a patch instead of a commit.

@@ -632,6 +632,7 @@ impl SyncRequest {
     fn start_commit(&mut self) -> Step<(), VfsError> {
         self.stage = Stage::Committed;
         let handle = Arc::clone(&self.handle);
+        handle.node.pending.update(|changes| changes.is_awaited = true);
         let committed = self.syncs.committer.begin_commit(&handle.node);
         Step::wait(async move {
             if let Err(error) = committed.await {

@@ -219,6 +219,7 @@ impl FileWriter {
         let staging = state.staging_or_create(|| {
             self.store.stage(node.ino, record.size, self.budget.staging_options())
         });
+        staging.new_file_limit = self.budget.new_file_limit();
         let base = self.reader.base_of(&record, staging.original_size());
 
         // If memory is short, move the staging to disk. Do that first, because a failure after the

@@ -159,10 +159,10 @@ fn retained_leaves_are_uploaded_from_memory_within_the_budget() {
     assert!(((RUN - 1) * LEAF..=RUN * LEAF).contains(&retained()), "{}", retained());
 
     // Only the memory still has the old bytes.
-    fixture.volume.vfs().write(file.handle, 20 * LEAF + 7, b"changed").unwrap();
+    fixture.volume.vfs().write(file.handle, 10 * LEAF + 7, b"changed").unwrap();
     fixture.backend.around().open.send_replace(true);
     fixture.wait_for_uploads(2 * RUN);
-    assert!(fixture.inner_backend.contains(&cid_of(20)));
+    assert!(fixture.inner_backend.contains(&cid_of(10)));
 
     fixture.close(file);
     fixture.assert_backend_blocks_intact();
@@ -181,13 +181,13 @@ fn changed_leaf_is_not_uploaded_under_old_cid() {
     fixture.stream(file.handle, 0, 0..RUN);
     wait_until(|| fixture.received() == RUN);
 
-    fixture.volume.vfs().write(file.handle, 20 * LEAF + 7, b"changed").unwrap();
+    fixture.volume.vfs().write(file.handle, 10 * LEAF + 7, b"changed").unwrap();
     fixture.backend.around().open.send_replace(true);
     fixture.wait_for_uploads(RUN);
-    assert!(!fixture.inner_backend.contains(&cid_of(20)));
+    assert!(!fixture.inner_backend.contains(&cid_of(10)));
 
     fixture.close(file);
-    assert!((21..RUN).all(|n| fixture.inner_backend.contains(&cid_of(n))));
+    assert!((11..RUN).all(|n| fixture.inner_backend.contains(&cid_of(n))));
     fixture.assert_backend_blocks_intact();
 }
 

@@ -329,7 +329,7 @@ impl Committer {
             }
 
             // If a block of the base is missing, this returns a future that fetches it.
-            let hash = || self.file_hasher.hash(ino, state);
+            let hash = || self.file_hasher.hash(node, state);
             match self.fetch.with_fetched(&request.fetched, hash) {
                 Ok(Step::Done(file)) => {
                     if let Err(error) = Self::sync_unsealed(state, &file) {

@@ -13,19 +13,25 @@ use cairnfs_base::content::{Changed, Link, Zeros};
 use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{Block, Checksum, Cid, Ino, RangeChecksums};
 use cairnfs_metadata::{Catalog, ContentCommit, InodeRecord};
+use cairnfs_replication::{Replicator, UncommittedContent};
 use cairnfs_store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
 
 use super::commit_queue::CommitQueue;
 use super::content_builder::{BuiltContent, ContentBuilder, NewContent, Rebuild};
 use super::leaf_hashes::{LeafHash, LeafHashes};
+use super::streaming_upload::{RUN_LEAVES, StagedLeaf};
 use super::write_behind::{HashedLeaf, LeafHasher};
 use crate::base::Base;
 use crate::base::policies::Policies;
 use crate::error::Result;
+use crate::node::Node;
 use crate::node_state::NodeState;
 use crate::options::VfsOptions;
 use crate::read::content::ContentReader;
 use crate::shared::Shared;
+
+/// The new blocks of a smaller change share a pack with those of other files.
+const MAX_BATCHED_BYTES: u64 = 128 << 10;
 
 /// The result of hashing one file.
 pub(super) struct HashedFile {
@@ -56,6 +62,7 @@ component! {
     ) {
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
         store: Arc<LocalStore> = Arc::clone(&shared.store),
+        replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
         policies: Arc<Policies> = Arc::clone(&base.policies),
@@ -66,17 +73,55 @@ component! {
 }
 
 impl FileHasher {
-    /// Hashes the changed leaves of a file. On failure, such as a missing block, the hashes
-    /// computed so far are kept for the retry.
-    pub fn hash(&self, ino: Ino, state: &mut NodeState) -> Result<HashedFile> {
+    /// Hashes the changed leaves of a file, and starts their upload if a sync waits for that. On
+    /// failure, such as a missing block, the hashes computed so far are kept for the retry.
+    pub fn hash(&self, node: &Node, state: &mut NodeState) -> Result<HashedFile> {
         debug_assert!(state.is_dirty(), "a clean file is being hashed");
 
         let mut hashes = std::mem::take(state.hashes_mut());
-        let hashed = self.hash_with(ino, state, &mut hashes);
-        if hashed.is_err() {
-            *state.hashes_mut() = hashes;
+        let hashed = self.hash_with(node.ino, state, &mut hashes);
+        match &hashed {
+            Err(_) => *state.hashes_mut() = hashes,
+            Ok(file) if node.pending.get().is_some_and(|changes| changes.is_awaited) => {
+                if let Some(policy) = self.leaf_hasher.policy_awaiting_replicas(state)
+                    && let Some(content) = self.uncommitted_content(state, hashes, file)
+                {
+                    self.replicator.send_ahead(&policy, &content);
+                }
+            }
+            Ok(_) => {}
         }
         hashed
+    }
+
+    /// Returns the new blocks of a file, if they are worth an upload of their own, and few enough.
+    fn uncommitted_content(
+        &self,
+        state: &NodeState,
+        hashes: LeafHashes,
+        file: &HashedFile,
+    ) -> Option<UncommittedContent> {
+        let HashedFile { commit, blocks } = file;
+        let staging = state.staging()?;
+        // Otherwise `blocks` does not list them all.
+        if blocks.appended != PackTicket::default() || commit.record.holes > 0 {
+            return None;
+        }
+
+        let staged_leaf = |leaf: &SealedLeaf| {
+            let index = leaf.offset / self.leaf_size();
+            let hash = hashes.get(index)?;
+            let checksum = hash.checksums.as_ref()?.whole();
+            let reader = staging.leaf_reader(index)?;
+            Some(StagedLeaf { index, link: hash.link, reader, checksum, retained: None })
+        };
+        let leaves = blocks.sealed.iter().take(RUN_LEAVES).map(staged_leaf);
+        let leaves = leaves.collect::<Option<_>>()?;
+        let blocks = hashes.upload.finish(leaves)?.with_trailer(blocks.to_append.clone());
+
+        let base = state.record().content.filter(|_| staging.base_size() > 0);
+        let content = UncommittedContent { root: commit.root?, base, blocks };
+        (content.blocks.bytes_with_trailer() > MAX_BATCHED_BYTES).then_some(content)
     }
 
     /// Does the work of [`Self::hash`], using and extending the `hashes` taken from the file's

@@ -41,6 +41,10 @@ impl LeafHashes {
             && self.leaves.get(&index).is_some_and(|hash| hash.generation == generation)
     }
 
+    pub fn get(&self, index: u64) -> Option<&LeafHash> {
+        self.leaves.get(&index)
+    }
+
     /// Returns the known hashes for `staging`, discarding those of any other staging.
     pub fn for_staging(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, LeafHash> {
         if self.staging.replace(staging) != Some(staging) {

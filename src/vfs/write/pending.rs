@@ -39,6 +39,8 @@ pub struct Changes {
     pub written: u64,
     /// An `fsync` has acknowledged some of the changes.
     pub acknowledged: bool,
+    /// A `close` or an `fsync` waits for their commit.
+    pub is_awaited: bool,
     /// The timer has queued a commit. If it fails, the committer's own backoff takes over.
     pub commit_queued: bool,
     /// A timed flush has failed, and the failure was reported.
@@ -83,6 +85,7 @@ impl Pending {
             unflushed_since: None,
             written: 0,
             acknowledged: false,
+            is_awaited: false,
             commit_queued: false,
             flush_failed: false,
             journaled: false,

@@ -14,8 +14,8 @@ use cairnfs_base::content::Link;
 use cairnfs_base::types::{Checksum, Cid};
 use cairnfs_store::LeafReader;
 
-/// Leaves per upload run. The leaves of a run share their syncs at a backend.
-pub(crate) const RUN_LEAVES: usize = 32;
+/// Leaves per upload run. By default, a run fills one pack.
+pub(crate) const RUN_LEAVES: usize = 16;
 
 /// Counts the hashed leaves that stay in memory until they are uploaded.
 #[derive(Default)]
@@ -113,10 +113,28 @@ struct SubmittedRun {
 #[derive(Default)]
 pub(crate) struct StreamingUpload {
     current_run: LeafRun,
+    /// The submitted runs whose uploads have not ended.
     submitted: Vec<SubmittedRun>,
+    has_submitted: bool,
 }
 
 impl StreamingUpload {
+    /// Returns the final `leaves` of a file that is being committed, for an upload of their own.
+    /// Returns `None` if a run has been submitted, or if they would fill one.
+    pub fn finish(mut self, leaves: Vec<StagedLeaf>) -> Option<Leaves> {
+        if self.has_submitted || leaves.len() >= RUN_LEAVES {
+            return None;
+        }
+
+        let mut run = LeafRun::default();
+        for mut leaf in leaves {
+            let hashed_earlier = self.current_run.by_cid.remove(&leaf.link.cid);
+            leaf.retained = hashed_earlier.and_then(|earlier| earlier.retained);
+            run.by_cid.insert(leaf.link.cid, leaf);
+        }
+        Some(Leaves::new(run.sizes_by_cid(), Arc::new(run)))
+    }
+
     /// Adds a leaf, and passes the run to `send` once it is full. `send` starts its uploads, and
     /// returns whether no backend will need to read the run later.
     ///
@@ -135,6 +153,7 @@ impl StreamingUpload {
             let leaves = Arc::new(Leaves::new(run.sizes_by_cid(), Arc::clone(&run) as _));
             let reaches_all_backends = send(&leaves);
             self.submitted.push(SubmittedRun { leaves, run, reaches_all_backends });
+            self.has_submitted = true;
         }
 
         // The uploads of a run hold weak references to its leaves until they end.

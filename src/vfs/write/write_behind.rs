@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairnfs_base::content::{Link, Zeros, encode_leaves};
-use cairnfs_base::runtime::buffers::Buffer;
+use cairnfs_base::runtime::buffers;
 use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{RangeChecksums, SegmentId, sha256};
 use cairnfs_replication::{Level, Policy, Replicator, WaitOn};
-use cairnfs_store::{LeafReader, Staging};
+use cairnfs_store::{LeafReader, NoBase, Staging};
 
 use super::content_builder::ContentBuilder;
 use super::hash_queue::{HashQueue, LeafRange};
@@ -219,7 +219,7 @@ impl LeafHasher {
     }
 
     /// Returns the file's policy if it makes a close or sync wait for backends.
-    fn policy_awaiting_replicas(&self, state: &NodeState) -> Option<Policy> {
+    pub(super) fn policy_awaiting_replicas(&self, state: &NodeState) -> Option<Policy> {
         let policy = self.policies.policy_of_locked(state.record()).ok()?;
         let is_local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
         // An unlinked file is never replicated, and a hard-linked file has the policies of all its
@@ -288,10 +288,9 @@ impl LeafHasher {
         let mut buffers = Vec::with_capacity(indexes.len());
         for index in indexes {
             let len = staging.len().saturating_sub(index * leaf_size).min(leaf_size);
-            let mut buffer = Buffer::with_capacity(len as usize);
-            staging.read_leaf(*index, &mut buffer)?;
+            let read = |buffer: &mut [u8]| staging.read_at(index * leaf_size, buffer, &NoBase);
+            buffers.push(buffers::filled(len as usize, |buffer| read(buffer).map(drop))?);
             self.builder.count_hashed(len);
-            buffers.push(buffer);
         }
 
         let data: Vec<&[u8]> = buffers.iter().map(AsRef::as_ref).collect();
@@ -305,7 +304,7 @@ impl LeafHasher {
             let hash = LeafHash { generation: staging.generation(index), link, checksums };
             // A leaf in memory has to be copied into the store. Keep it, to avoid a second read.
             if block.is_none() && in_memory {
-                block = Some(buffer.freeze());
+                block = Some(buffer);
             }
             leaves.push(HashedLeaf { index, hash, block });
         }

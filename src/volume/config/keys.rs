@@ -146,7 +146,8 @@ pub(super) const KEYS: &[Key] = &[
         "mount",
         "memory_file_bytes",
         Size,
-        "Largest file that stays in memory until it is committed.",
+        "Largest file that stays in memory until it is committed. A new file may be eight times \
+         as large, up to 1 MiB.",
     ),
     Key::new("mount", "hash_threads", U32, "Threads that hash a large file."),
     Key::new(
@@ -217,7 +218,7 @@ pub(super) const KEYS: &[Key] = &[
         "checkpoint",
         "delta_interval_s",
         SECONDS,
-        "Longest time between metadata checkpoints while there are changes.",
+        "Longest time between metadata checkpoints while files change.",
     ),
     Key::new(
         "checkpoint",

@@ -2,11 +2,11 @@
 //! spinning disk a seek.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    Mount, Process, Random, Volume, World, data_files, require_programs, wait_until,
+    Mount, PATIENCE, Process, Random, Volume, World, data_files, require_programs, run, wait_until,
 };
 
 const POLICY: &str = "min=2,target=2,max=2";
@@ -59,9 +59,10 @@ fn flushes_during(world: &World, mount: &Mount<'_>, work: impl FnOnce()) -> Vec<
     trace.lines().filter(|line| !line.contains("resumed>")).filter_map(path).collect()
 }
 
-#[test]
-fn photo_costs_three_flushes_on_a_directory_and_four_locally() {
-    const PHOTOS: usize = 40;
+/// Writes new files of `len` bytes, and returns the flushes that each costs on the backend and in
+/// the volume's directory. Checks that the closes alone have made the files recoverable.
+fn flushes_per_file(len: usize) -> (usize, usize) {
+    const FILES: usize = 40;
     let world = World::mountable();
     require_programs(&["strace"]);
     let volume = world.volume(&["disk"], POLICY);
@@ -74,20 +75,68 @@ fn photo_costs_three_flushes_on_a_directory_and_four_locally() {
     let mount = volume.mount();
     write_photos(&mount, 100..101);
 
-    let flushed = flushes_during(&world, &mount, || write_photos(&mount, 0..PHOTOS as u64));
+    let bytes = |number: usize| Random::new(number as u64 + 1).bytes(len);
+    let write = |number: usize| fs::write(mount.path(&number.to_string()), bytes(number)).unwrap();
+    let flushed = flushes_during(&world, &mount, || (0..FILES).for_each(write));
+    // A new shard costs one more flush, but a backend has only 1,024 of them.
     let count = |folder: PathBuf| {
-        flushed.iter().filter(|path| Path::new(path).starts_with(&folder)).count()
+        let paths = flushed.iter().map(Path::new);
+        paths.filter(|path| path.starts_with(&folder) && !path.ends_with("blocks")).count()
     };
-
     // The division drops the fixed costs, such as the flushes of a new journal segment.
-    assert_eq!(count(world.path("disk")) / PHOTOS, 3, "{flushed:#?}");
-    assert_eq!(count(volume.dir.clone()) / PHOTOS, 4, "{flushed:#?}");
-    assert_eq!(large_files(&world).len(), PHOTOS + 1);
+    let flushes = (count(world.path("disk")) / FILES, count(volume.dir.clone()) / FILES);
+    assert_eq!(data_files(&world.path("disk"), len as u64).len(), FILES + 1);
 
-    // The closes alone have made them recoverable.
     mount.kill();
     fs::remove_dir_all(&volume.dir).unwrap();
-    assert_recovers(&world, 0..PHOTOS as u64);
+    let (recovered, _) = world.recover("disk", "recovered");
+    let mount = recovered.mount();
+    for number in 0..FILES {
+        assert!(fs::read(mount.path(&number.to_string())).unwrap() == bytes(number));
+    }
+    flushes
+}
+
+#[test]
+fn photo_costs_three_flushes_on_a_directory_and_four_locally() {
+    assert_eq!(flushes_per_file(PHOTO_BYTES), (3, 4));
+}
+
+#[test]
+fn file_of_one_leaf_costs_three_flushes_on_a_directory_and_two_locally() {
+    assert_eq!(flushes_per_file(750_000), (3, 2));
+}
+
+#[test]
+fn power_cut_during_the_write_of_a_pack_costs_no_closed_photo() {
+    let world = World::mountable();
+    let volume = world.volume(&["disk"], POLICY);
+    let first = volume.mount();
+    write_photos(&first, 0..1);
+    first.umount().ok();
+
+    // The daemon dies when the pack of a photo has its name, and the disk then loses a part of it.
+    let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
+    command.env("CAIRN_CRASH_AT", "backend.pack.provisional");
+    command.arg("mount").arg(world.path("mnt")).args(["--volume", &volume.text()]);
+    run(command, PATIENCE).ok();
+    let mount = volume.mounted();
+    let file = fs::File::create(mount.path("1.jpg")).unwrap();
+    file.write_all_at(&photo(1), 0).unwrap();
+    file.sync_all().unwrap_err();
+    drop(file);
+    mount.kill_leftovers();
+    let is_provisional = |path: &PathBuf| path.metadata().unwrap().mode() & 0o1000 != 0;
+    let pack = large_files(&world).into_iter().find(is_provisional).unwrap();
+    let pack = fs::File::options().write(true).open(pack).unwrap();
+    pack.write_all_at(&[0; 4096], 2 * LEAF_BYTES).unwrap();
+
+    // The same photo again must not be taken for one that the backend has.
+    let mount = volume.mount();
+    write_photos(&mount, 1..2);
+    mount.kill();
+    fs::remove_dir_all(&volume.dir).unwrap();
+    assert_recovers(&world, 0..2);
 }
 
 fn collect_garbage(volume: &Volume<'_>) {
