@@ -27,12 +27,12 @@ use super::options::ReplicatorOptions;
 use super::policy::Policy;
 use super::policy::book::PolicyBook;
 use super::scrub::read_log::ScrubState;
-use super::send::ahead::UploadsAhead;
 use super::send::complete_nodes::CompleteNodes;
 use super::send::evidence::Evidence;
 use super::send::memory_budget::{MemoryBudget, Share};
 use super::send::space::VoterSpace;
 use super::send::streaming::StreamingUploads;
+use super::send::uploads_ahead::UploadsAhead;
 use super::send::waiters::Waiters;
 
 /// State shared by the scheduler, workers, verifier and probes. The machine makes all decisions.

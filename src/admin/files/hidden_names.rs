@@ -28,7 +28,9 @@ impl HiddenNames {
     pub fn take(&self, volume: &Volume, parent: Ino) -> Result<HiddenName> {
         let mut unused = self.0.lock();
         unused.retain(|hidden| hidden.parent == parent && hidden.spool.path().exists());
-        if let Some(hidden) = unused.pop() {
+        // A restore of a state that was saved during an upload can bring its name back.
+        let is_free = |hidden: &HiddenName| volume.namespace.lookup(parent, &hidden.name).is_err();
+        if let Some(hidden) = unused.pop().filter(is_free) {
             return Ok(hidden);
         }
         drop(unused);

@@ -4,26 +4,17 @@
 //! waits for it, and then finds the blocks. Other kinds of backend are left out: there, finding the
 //! blocks would take longer than the local flush.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use cairnfs_backends::wrap::{Express, Wrapped};
 use cairnfs_backends::{Backend, Leaves};
-use cairnfs_base::runtime::Cancel;
 use cairnfs_base::types::{BackendId, Cid};
-use parking_lot::Mutex;
 
 use super::streaming::HEADROOM;
 use crate::machine::{Candidate, LONG_DELAY, certain};
 use crate::policy::Policy;
 use crate::shared::Shared;
 use crate::voting::wait::has_good_copy;
-
-/// The most uploads that run at once on one backend. Further contents share the batches of the
-/// regular uploads.
-const MAX_RUNNING: usize = 4;
-/// The most uploads that are remembered after their end.
-const MAX_ENDED: usize = 64;
 
 /// A content whose commit has begun.
 pub struct UncommittedContent {
@@ -32,54 +23,6 @@ pub struct UncommittedContent {
     pub base: Option<Cid>,
     /// The new leaves, with all other new blocks as their trailer.
     pub blocks: Leaves,
-}
-
-struct Upload {
-    backend: BackendId,
-    root: Cid,
-    /// Cancelled when the upload ends, however that happens.
-    ended: Cancel,
-}
-
-/// The uploads ahead of a commit that no regular upload has taken over, oldest first.
-#[derive(Default)]
-pub(crate) struct UploadsAhead(Mutex<VecDeque<Upload>>);
-
-impl UploadsAhead {
-    /// Registers an upload, unless too many are running.
-    fn begin(&self, backend: &BackendId, root: Cid) -> Option<EndGuard> {
-        let mut uploads = self.0.lock();
-        let is_running =
-            |upload: &&Upload| upload.backend == *backend && !upload.ended.is_cancelled();
-        if uploads.iter().filter(is_running).count() >= MAX_RUNNING {
-            return None;
-        }
-
-        if uploads.len() >= MAX_ENDED
-            && let Some(oldest) = uploads.iter().position(|upload| upload.ended.is_cancelled())
-        {
-            uploads.remove(oldest);
-        }
-        let ended = Cancel::default();
-        uploads.push_back(Upload { backend: backend.clone(), root, ended: ended.clone() });
-        Some(EndGuard(ended))
-    }
-
-    /// Returns the signal of the end of a recent upload of `root`, if there is one.
-    pub(super) fn end_of(&self, backend: &BackendId, root: &Cid) -> Option<Cancel> {
-        let uploads = self.0.lock();
-        let is_wanted = |upload: &&Upload| upload.backend == *backend && upload.root == *root;
-        uploads.iter().rfind(is_wanted).map(|upload| upload.ended.clone())
-    }
-}
-
-/// Signals the end of an upload when it is dropped.
-struct EndGuard(Cancel);
-
-impl Drop for EndGuard {
-    fn drop(&mut self) {
-        self.0.cancel();
-    }
 }
 
 /// Implements [`crate::Replicator::send_ahead`].

@@ -19,4 +19,5 @@ pub(super) mod streaming;
 pub(super) mod throttle;
 pub(super) mod upload_limit;
 mod upload_watch;
+pub(super) mod uploads_ahead;
 pub(super) mod waiters;

@@ -198,15 +198,15 @@ fn stuck_backend_does_not_block_streaming_writer() {
     fixture.inner_backend.fail_times(Operation::PutMany, ErrorKind::Other, 2);
 
     let file = fixture.create_and_open("stream");
-    fixture.stream(file.handle, 0, 0..5 * RUN);
-    wait_until(|| fixture.received() == 3 * RUN);
+    fixture.stream(file.handle, 0, 0..7 * RUN);
+    wait_until(|| fixture.received() == 5 * RUN);
 
     fixture.backend.around().open.send_replace(true);
-    fixture.wait_for_uploads(5 * RUN);
-    assert!((0..5 * RUN).any(|n| !fixture.inner_backend.contains(&cid_of(n))));
+    fixture.wait_for_uploads(7 * RUN);
+    assert!((0..7 * RUN).any(|n| !fixture.inner_backend.contains(&cid_of(n))));
 
     fixture.close(file);
-    assert!((0..5 * RUN).all(|n| fixture.inner_backend.contains(&cid_of(n))));
+    assert!((0..7 * RUN).all(|n| fixture.inner_backend.contains(&cid_of(n))));
     fixture.assert_backend_blocks_intact();
 }
 

@@ -30,6 +30,8 @@ pub(crate) struct LeafHashes {
     leaves: BTreeMap<u64, LeafHash>,
     /// The byte range of the latest run of sequential writes.
     pub sequential_range: Range<u64>,
+    /// The latest write has filled the first leaf of a file that had no staging file yet.
+    pub has_full_leaf_in_memory: bool,
     /// The upload of the hashed leaves to backends, which begins before the commit.
     pub upload: StreamingUpload,
 }

@@ -108,8 +108,14 @@ impl LeafHasher {
         state.hashes_mut().sequential_range = run_start..start + len;
 
         let leaf_size = u64::from(self.options.profile.chunk_size);
-        let filled_leaves = start / leaf_size..(start + len) / leaf_size;
+        let mut filled_leaves = start / leaf_size..(start + len) / leaf_size;
         let is_in_file = state.staging().is_some_and(|staging| !staging.is_in_memory());
+        // The first leaf can fill up in memory. It is queued with the write that spills it.
+        let fills_leaf_in_memory = !is_in_file && !filled_leaves.is_empty();
+        if std::mem::replace(&mut state.hashes_mut().has_full_leaf_in_memory, fills_leaf_in_memory)
+        {
+            filled_leaves.start = 0;
+        }
         if !is_sequential
             || !is_in_file
             || filled_leaves.is_empty()

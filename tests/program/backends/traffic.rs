@@ -106,6 +106,26 @@ fn sqlite_commit_costs_one_small_request() {
 }
 
 #[test]
+fn mount_after_a_crash_does_not_download_the_journal() {
+    const COMMITS: usize = 400;
+    let world = World::mountable();
+    let site = Site::start(&world, "");
+    let mount = site.mount();
+    let log = fs::File::create(mount.path("log")).unwrap();
+    for number in 0..COMMITS {
+        log.write_all_at(b"line\n", 5 * number as u64).unwrap();
+        log.sync_all().unwrap();
+    }
+    mount.kill();
+    drop(log);
+
+    let mut mount = None;
+    let traffic = site.proxy.measure(|| mount = Some(site.volume.mount()));
+    assert!(traffic.requests < COMMITS as u64 / 2, "{} requests", traffic.requests);
+    assert_eq!(fs::read_to_string(mount.unwrap().path("log")).unwrap(), "line\n".repeat(COMMITS));
+}
+
+#[test]
 fn sqlite_commits_leave_no_garbage_in_a_directory() {
     let world = World::mountable();
     let mount = world.mount_new_volume(&[]);
