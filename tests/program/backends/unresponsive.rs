@@ -639,6 +639,8 @@ fn stuck_readahead_does_not_block_local_reads() {
     let world = World::mountable();
     let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
+    // Each file gets a segment of its own.
+    lost.set(&["mount.memory_file_bytes=16KiB"]);
     let mount = lost.mount();
     let names: Vec<String> = (0..40).map(|n| format!("cold-{n}")).collect();
     for name in &names {

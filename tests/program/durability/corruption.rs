@@ -127,6 +127,8 @@ fn missing_store_is_refilled_from_backends() {
 fn unrepairable_corruption_names_the_block() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
+    // Each file gets a segment of its own.
+    volume.set(&["mount.memory_file_bytes=16KiB"]);
     let mount = volume.mount();
     let good = vec![7; 300_000];
     fs::write(mount.path("good"), &good).unwrap();

@@ -57,7 +57,7 @@ fn repair_that_loses_the_writes_to_an_open_file_fails() {
     volume.mount().umount().ok();
     let mount = volume.mount();
     let mut log = fs::File::create(mount.path("log")).unwrap();
-    log.write_all(&vec![7; 300_000]).and_then(|()| log.sync_all()).unwrap();
+    log.write_all(&vec![7; 1_300_000]).and_then(|()| log.sync_all()).unwrap();
     mount.kill();
     drop(log);
     fs::write(volume.dir.join("meta/version"), "????").unwrap();
