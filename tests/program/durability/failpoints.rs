@@ -304,7 +304,13 @@ impl<'w> Case<'w> {
             for folder in ["staging", "segments", "packs"] {
                 walk(&store.join(folder), &mut files);
             }
-            files.retain(|(path, bytes)| !(path.contains("/packs/") && *bytes < 2 << 20));
+            // The open pack is the newest, and its last block may take it beyond the limit.
+            let is_pack = |path: &String| path.contains("/packs/");
+            let newest = files.iter().map(|(path, _)| path.clone()).filter(is_pack).max();
+            files.retain(|(path, bytes)| {
+                let last_block = if Some(path) == newest.as_ref() { 512 << 10 } else { 0 };
+                !(is_pack(path) && *bytes < (2 << 20) + last_block)
+            });
             files
         };
 
