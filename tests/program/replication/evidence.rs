@@ -66,8 +66,9 @@ fn upload_replaces_a_damaged_object_of_the_right_length() {
 
 #[test]
 fn skipped_leaf_is_not_taken_as_verified() {
-    // The sender looks for the first leaf, and leaves those in the middle to the backend.
-    damaged_leaf_is_repaired("", 0);
+    // The sender looks for the first leaf, and leaves those in the middle to the backend. Without a
+    // limit, so small an upload would not look outside the packs.
+    damaged_leaf_is_repaired("&bandwidth=100MiB", 0);
     damaged_leaf_is_repaired("&packs=0", 1);
 }
 

@@ -10,7 +10,7 @@ use std::slice;
 use std::time::Duration;
 
 use cairnfs_base::runtime::buffers;
-use cairnfs_base::types::{Block, Cid};
+use cairnfs_base::types::{Block, Cid, cid};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -37,8 +37,8 @@ const TRUSTED_FOR: Duration = Duration::from_mins(1);
 /// looked up as a separate object.
 const SAMPLING_THRESHOLD: usize = 8;
 const SAMPLE_STEP: usize = 32;
-/// Up to this many blocks are not looked up as separate objects on a remote store.
-const UNSEARCHED_BLOCKS: usize = 5;
+/// Up to this many new leaves of a packed file are not looked up as separate objects.
+const UNSEARCHED_LEAVES: usize = 5;
 
 /// The state of a backend's uploads of leaf packs.
 pub(super) struct LeafPacks {
@@ -137,9 +137,12 @@ impl LeafPacks {
             .filter(|(_, state)| **state == Presence::Absent)
             .unzip();
 
-        // Few blocks of a larger file are separate objects. For a small upload or edit, the round
-        // trips of the search would cost more than they could save.
-        if (is_express() || unpacked.len() <= UNSEARCHED_BLOCKS) && !backend.is_directory() {
+        // For a small upload, a node, or a small edit of a file that is in packs, the round trips of
+        // the search would cost more than they could save. A file that is in no pack may have been
+        // stored by a release without leaf packs, and must not be uploaded again for an edit.
+        let is_small_edit = unpacked.len() < cids.len() && unpacked.len() <= UNSEARCHED_LEAVES;
+        let has_no_leaf = unpacked.iter().all(|block| block.codec() != cid::RAW);
+        if (is_express() || is_small_edit || has_no_leaf) && !backend.is_directory() {
             return Ok(presences);
         }
 

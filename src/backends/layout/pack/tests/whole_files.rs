@@ -77,3 +77,14 @@ async fn root_lies_right_behind_the_leaves_of_its_file() {
         }
     }
 }
+
+#[tokio::test]
+async fn upload_finds_the_leaves_of_a_file_that_is_in_no_pack() {
+    let fixture = Fixture::new();
+    let blocks = file_blocks(1, 3 * MIB);
+    fixture.inner.put_many(&blocks).await.unwrap();
+
+    let backend = fixture.open().1.with_leaf_packs();
+    let presences = backend.presence_for_upload(&[blocks[0].cid, blocks[2].cid]).await.unwrap();
+    assert_eq!(presences, [Presence::Present(MIB as u64); 2]);
+}
