@@ -7,7 +7,9 @@
 
 Cairn has default settings and one backend. The site `dir` is a directory, `slow` is one on the
 simulated disk of the suite `everyday`, which needs root, and `s3` is MinIO behind a round trip. A
-point's time runs until its data is in the store and `sync` has returned.
+point's time runs until its data is in the store and `sync` has returned. Cairn keeps small changes
+in its journal there, and seals them into blocks later. That is forced after each point, and its
+time is listed apart.
 """
 
 import argparse
@@ -82,6 +84,13 @@ class Cairn(mounts.Cairn):
         super().warm_up()
         self.token = run(self.program, "token", "create", "bench", self.root, "--role=admin").strip()
 
+    def flush(self) -> None:
+        """Every call has waited for the one backend."""
+
+    def seal(self) -> None:
+        run(self.program, "sync", self.root)
+        os.sync()
+
     def upload(self, names: list[str], size: int, data: Data) -> None:
         headers = {"Authorization": f"Bearer {self.token}", "Content-Length": str(size)}
         with closing(http.client.HTTPConnection(self.address)) as connection:
@@ -125,7 +134,6 @@ def time_point(system: System, series: Series, size: int, data: Data) -> Rows:
     if series.work == "overwrite":
         for name in names:
             write_new(system.root / name, OVERWRITTEN_BYTES, data)
-        system.flush()
 
     def work() -> None:
         with ThreadPoolExecutor(series.writers) as pool:
@@ -133,7 +141,10 @@ def time_point(system: System, series: Series, size: int, data: Data) -> Rows:
 
     touch_free_memory(64 + 5 * calls * series.writers * size // MIB)
     sample = system.measure_write(work)
-    yield series.label(size), sample | {"ms per call": 1000 * sample["s"] / calls}
+    sample["ms per call"] = 1000 * sample["s"] / calls
+    if isinstance(system, Cairn):
+        sample["s to seal"] = system.measure(system.seal)["s"]
+    yield series.label(size), sample
 
 
 def sizes_of(series: Series, options: argparse.Namespace) -> list[int]:
