@@ -57,6 +57,8 @@ pub(super) struct Shared {
     pub workers: WorkerNotifiers,
     /// Signals that the replicas of a pin have changed.
     pub waiters: Waiters,
+    /// Counts the waits for journal records, to which the verifier gives way.
+    pub record_waits: AtomicU64,
     /// Resolves the policy numbers in pin records.
     pub policies: Arc<PolicyBook>,
     /// The total size of the upload tasks that have succeeded, including the blocks that they
@@ -110,6 +112,7 @@ impl Shared {
             scheduler,
             workers: WorkerNotifiers::default(),
             waiters: Waiters::new(),
+            record_waits: AtomicU64::new(0),
             policies,
             bytes_sent: AtomicU64::new(0),
             complete_nodes: CompleteNodes::default(),

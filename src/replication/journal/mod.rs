@@ -13,11 +13,13 @@
 mod appender;
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
+mod gathering;
 pub(super) mod patches;
 pub(super) mod quorum;
 pub(super) mod reader;
 pub(super) mod record;
 pub(super) mod segments;
 pub(super) mod streams;
+pub(super) mod ticket;
 mod write_times;
 pub(super) mod writer;

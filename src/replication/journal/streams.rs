@@ -19,6 +19,7 @@ use cairnfs_base::types::{BackendId, WriterId};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
 
+use super::gathering::{Caller, Callers, Gathering};
 use super::record::Header;
 use super::segments::{Segment, SegmentId};
 use super::write_times::WriteTimes;
@@ -85,6 +86,7 @@ struct ActiveRun {
     window_bytes: usize,
     pace: Duration,
     last_write: Option<Instant>,
+    gathering: Option<Gathering>,
 }
 
 impl ActiveRun {
@@ -101,6 +103,7 @@ impl ActiveRun {
             window_bytes: MIN_CONGESTED_BYTES,
             pace: target.pace,
             last_write: None,
+            gathering: None,
         }
     }
 
@@ -113,13 +116,15 @@ impl ActiveRun {
         self.pace.is_zero() && self.writing_bytes + self.queued_bytes() > self.window_bytes
     }
 
-    /// Adapts the window to the speed of the write that has ended `now`.
-    fn end_write(&mut self, now: Instant) {
+    /// Adapts the window to the speed of the write that has ended `now`. `callers` have waited for
+    /// that write, or wait for the next.
+    fn end_write(&mut self, callers: usize, now: Instant) {
         let bytes = std::mem::take(&mut self.writing_bytes) as u128;
         let duration = self.last_write.map_or(Duration::MAX, |start| now.duration_since(start));
         let window = bytes * CONGESTED_AFTER.as_micros() / duration.as_micros().max(1);
         self.window_bytes =
             window.clamp(MIN_CONGESTED_BYTES as u128, MAX_QUEUED_BYTES as u128 / 2) as usize;
+        self.gathering = Gathering::after_write(callers, duration, now);
     }
 
     /// Returns how much longer the queue waits, or `None` if it is due. It is due early if it is
@@ -206,6 +211,7 @@ pub(crate) struct Streams {
     interrupted: AtomicBool,
     /// The newest record that a caller needs on the paced backends.
     urgent_record: AtomicU64,
+    callers: Callers,
     pub(super) write_times: WriteTimes,
 }
 
@@ -218,6 +224,7 @@ impl Streams {
             progress: watch::Sender::default(),
             interrupted: AtomicBool::new(false),
             urgent_record: AtomicU64::new(0),
+            callers: Callers::default(),
             write_times: WriteTimes::default(),
         }
     }
@@ -225,6 +232,18 @@ impl Streams {
     /// Returns a receiver that fires when a backend has stored records, or its run has ended.
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
         self.progress.subscribe()
+    }
+
+    /// Counts a caller as waiting for `record`, until the result is dropped.
+    pub(super) fn add_caller(&self, record: u64) -> Caller<'_> {
+        let caller = self.callers.add(record);
+        let is_gathering = |stream: &Stream| {
+            stream.active.as_ref().is_some_and(|active| active.gathering.is_some())
+        };
+        if self.by_backend.lock().values().any(is_gathering) {
+            self.appender_wakeup.notify_all();
+        }
+        caller
     }
 
     /// Returns whether a write to the backend has failed within the retry delay.
@@ -370,7 +389,11 @@ impl Streams {
 
             let now = self.clock.instant();
             let pause = active.remaining_pause(self.urgent_record.load(Ordering::Acquire), now);
-            if !active.queue.is_empty() && pause.is_none() {
+            let callers = self.callers.beyond(active.run.stored);
+            let gathering =
+                active.gathering.and_then(|gathering| gathering.remaining(callers, now));
+            if !active.queue.is_empty() && pause.is_none() && gathering.is_none() {
+                active.gathering = None;
                 active.last_write = Some(now);
                 active.writing_bytes = active.queued_bytes();
                 let target = Target {
@@ -388,11 +411,15 @@ impl Streams {
 
             // A waiting appender must not keep the backend open.
             drop(backend);
-            match pause {
-                Some(pause) => {
-                    self.appender_wakeup.wait_for(&mut streams, pause);
-                }
-                None => self.appender_wakeup.wait(&mut streams),
+            let Some(pause) = pause.or(gathering) else {
+                self.appender_wakeup.wait(&mut streams);
+                continue;
+            };
+            // A gathering ends with its timeout, even if the clock of a test stands still.
+            if self.appender_wakeup.wait_for(&mut streams, pause).timed_out()
+                && let Some(active) = streams.get_mut(id).and_then(|stream| stream.active.as_mut())
+            {
+                active.gathering = None;
             }
         }
     }
@@ -422,8 +449,8 @@ impl Streams {
                 batch.run.stored <= active.queued.stored,
                 "a stored record was never queued"
             );
+            active.end_write(self.callers.beyond(active.run.stored), self.clock.instant());
             active.run = batch.run;
-            active.end_write(self.clock.instant());
         }
         drop(streams);
         self.progress.send_replace(());
@@ -515,6 +542,7 @@ mod tests {
             window_bytes: MIN_CONGESTED_BYTES,
             pace: Duration::from_secs(10),
             last_write: Some(last_write),
+            gathering: None,
         }
     }
 
@@ -543,7 +571,7 @@ mod tests {
             assert!(active.is_congested());
 
             clock.advance(Duration::from_millis(millis));
-            active.end_write(clock.instant());
+            active.end_write(1, clock.instant());
             active.queue.push(vec![0; 500_000].into());
             assert_eq!(active.is_congested(), is_congested);
         }

@@ -26,7 +26,8 @@ use tokio::sync::watch::Receiver;
 use super::appender::Appender;
 use super::quorum::Quorum;
 use super::record::{Edit, Header, Patch};
-use super::streams::{Run, Target};
+use super::streams::Target;
+use super::ticket::{Receipt, Ticket};
 use crate::backend::registry::WaitProgress;
 use crate::checkpoint::checkpointer::Checkpointer;
 use crate::error::{ReplicationError, Result};
@@ -50,47 +51,6 @@ const TINY_PATCH_BYTES: u64 = 2 << 10;
 const DEFAULT_GATHER_DELAY: Duration = Duration::from_secs(1);
 /// Waiters also poll at this interval, because a backend that goes down does not wake them.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A point in the stream that a caller waits for.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Ticket {
-    /// The record that contains the caller's changes.
-    record: u64,
-    /// The oldest checkpoint to which that record can be applied.
-    anchor: u64,
-    /// If set, the caller also needs the patches in all records after the one with this sequence. A
-    /// checkpoint has no patches, so it cannot replace those records.
-    patches_after: Option<u64>,
-}
-
-impl Ticket {
-    /// Returns whether a backend with this run has received, or will receive, what the ticket
-    /// needs.
-    fn is_within(&self, run: &Run) -> bool {
-        run.after < self.record && self.patches_after.is_none_or(|after| run.after <= after)
-    }
-
-    /// Returns whether a backend with this run and this newest checkpoint could restore the ticket.
-    fn is_stored(&self, run: Option<Run>, checkpoint: u64) -> bool {
-        // A run helps only if the checkpoint covers everything before it. A later checkpoint
-        // replaces the record, but has no file data of its patches.
-        let in_run =
-            |run: Run| self.is_within(&run) && run.stored >= self.record && checkpoint > run.after;
-        let in_checkpoint = self.patches_after.is_none() && checkpoint > self.record;
-        checkpoint >= self.anchor && (in_checkpoint || run.is_some_and(in_run))
-    }
-}
-
-/// The result of waiting for a ticket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Receipt {
-    /// The quorum has stored the ticket.
-    Stored,
-    /// The deadline passed, and the policy accepts degraded writes.
-    Late,
-    /// The journal cannot reach the quorum. Use blocks and a checkpoint instead.
-    Refused,
-}
 
 /// The backends that count towards the quorum of a ticket.
 #[derive(Default)]
@@ -582,6 +542,8 @@ impl Journal {
         let streams = self.checkpointer.streams();
         let mut deadline =
             LevelDeadline::new(self.shared.options.level_deadline, &self.shared.clock);
+        let _caller = streams.add_caller(ticket.record);
+        self.shared.record_waits.fetch_add(1, Ordering::Relaxed);
         let mut records = streams.subscribe();
         let mut checkpoints = self.checkpointer.subscribe();
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());

@@ -5,12 +5,14 @@
 //! verification is older than the scrub period. The replication state machine (`shared.machine`)
 //! keeps the queue of replicas to verify.
 //!
-//! The thread works for half of the time, or a twentieth while the backend queues are busy. It
-//! rests after each time slice. A large file overruns its slice, so the thread rests before reading
-//! one instead. Otherwise new uploads would wait behind a single verification.
+//! The thread works for half of the time, or a twentieth while the backend queues are busy or
+//! programs sync their files. It rests after each time slice. A large file overruns its slice, so
+//! the thread rests before reading one instead. Otherwise new uploads would wait behind a single
+//! verification.
 //! No rest exceeds `MAX_REST`, so the thread works for more of the time on a slow line.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use cairnfs_backends::Backend;
@@ -93,6 +95,7 @@ fn run(shared: &Shared) {
         }
 
         let start = Instant::now();
+        let waits_before = shared.record_waits.load(Ordering::Relaxed);
         let verification = check_returned_backends(shared)
             .and_then(|()| verify_slice(shared, &mut summary, &mut pacing));
         for (id, text) in summary.due(Instant::now()) {
@@ -108,7 +111,8 @@ fn run(shared: &Shared) {
             Ok(SliceTotals { replicas: 0, .. }) => PAUSE,
             Ok(SliceTotals { bytes_read, .. }) => {
                 last_slice_bytes = bytes_read;
-                rest_after(start.elapsed(), shared.is_idle())
+                let has_synced = shared.record_waits.load(Ordering::Relaxed) > waits_before;
+                rest_after(start.elapsed(), shared.is_idle() && !has_synced)
             }
             Err(ReplicationError::ShuttingDown) => return,
             Err(error) => {
