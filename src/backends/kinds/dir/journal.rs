@@ -79,7 +79,8 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
 
 /// Writes the content of a new segment, syncs it, and closes the file.
 fn write_and_close(mut file: File, data: &[u8]) -> Result<(), Errno> {
-    let used = data.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let last_used = data.chunks(SECTOR_BYTES).rposition(|part| part != [0; SECTOR_BYTES]);
+    let used = last_used.map_or(0, |last| data.len().min((last + 1) * SECTOR_BYTES));
     let written = if used < SPARSE_FROM_BYTES { data } else { &data[..used] };
     for part in written.chunks(WRITE_BYTES) {
         file.write_all(part).map_err(|error| errno_of(&error))?;
