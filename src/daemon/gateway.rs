@@ -22,10 +22,10 @@ use cairnfs_backends::node::{
 use cairnfs_backends::{BackendError, ErrorKind};
 use cairnfs_base::runtime::{Step, Worker};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, usage};
-use cairnfs_base::types::{Cid, FileKind, Ino, Name};
+use cairnfs_base::types::{Cid, FileKind, HIDDEN, Ino, Name};
 use cairnfs_metadata::{InodeRecord, Principal};
 use cairnfs_replication::{BackendState, ReplicationError};
-use cairnfs_vfs::{FetchedBlocks, HIDDEN, HandleId, OpenOptions, VfsError};
+use cairnfs_vfs::{FetchedBlocks, HandleId, OpenOptions, VfsError};
 use cairnfs_volume::protocol::auth::Access;
 use cairnfs_volume::protocol::operations::daemon::{GatewayUrls, ServeGateway, ServerStopped};
 use cairnfs_volume::protocol::request::Sink;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairnfs_base::runtime::{Step, buffers};
-use cairnfs_base::types::{Acl, Ino, Name, Timestamp, acl};
+use cairnfs_base::types::{Acl, HIDDEN, Ino, Name, Timestamp, acl};
 use cairnfs_metadata::{
     Checks, EntryName, InodeFlags, InodeRecord, NewNode, RenameMode, XattrFlags,
 };
@@ -39,7 +39,6 @@ use super::interface::{
 use super::ops::attr::{SetAttr, StatFs};
 use super::ops::dir::DirEntry;
 use super::ops::dir::NewlyProtected;
-use super::ops::graft::HIDDEN;
 use super::ops::orphans::ReferencedInode;
 use super::ops::xattr::VIRTUAL_PREFIX;
 use super::read::fetched_blocks::FetchedBlocks;

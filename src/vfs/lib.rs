@@ -61,7 +61,7 @@ pub use self::handle::{HandleId, OpenOptions};
 pub use self::journal::sealer::ReleaseCause;
 pub use self::ops::attr::{SetAttr, StatFs};
 pub use self::ops::dir::DirEntry;
-pub use self::ops::graft::{HIDDEN, Making};
+pub use self::ops::graft::Making;
 pub use self::options::{VfsOptions, VfsParts};
 pub use self::read::fetched_blocks::FetchedBlocks;
 pub use self::write::commit::ClosedFiles;

@@ -2,7 +2,8 @@
 //!
 //! An import builds its tree under a hidden name and renames it when complete. It records that name
 //! in its spool directory before creating anything. After a crash, the next open removes the
-//! partial tree and then the spool directory.
+//! partial tree and then the spool directory. Metadata that comes from another folder has no such
+//! records, so the next open searches it for hidden names.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,6 +24,8 @@ use super::lookup::vfs_failure;
 const FORMAT: u32 = 1;
 /// The file in a spool directory that records where the import builds its tree.
 const TARGET_FILE: &str = "place.json";
+/// An empty spool directory of this name requests a search for hidden names.
+const SEARCH_REQUEST: &str = "search";
 
 /// The number of directory entries that a removal reads at a time.
 const PAGE_ENTRIES: usize = 1024;
@@ -57,6 +60,13 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
+/// Has the next open remove all incomplete imports, whether they are recorded here or not.
+pub(crate) fn request_search(volume: &Path) -> io::Result<()> {
+    fs::create_dir_all(spool_root(volume).join(SEARCH_REQUEST))?;
+    sync_dir(&spool_root(volume))?;
+    sync_dir(volume)
+}
+
 impl Spool {
     pub fn new(volume: &Path) -> io::Result<Self> {
         let folder = spool_root(volume);
@@ -73,8 +83,11 @@ impl Spool {
     }
 
     /// Durably records the import's location. Call this before creating `name` in `parent`.
-    pub fn record(&self, parent: Ino, name: &str) -> io::Result<()> {
-        let target = ImportTarget { format: FORMAT, parent: parent.0, name: name.to_owned() };
+    pub fn record(&self, parent: Ino, name: &Name) -> io::Result<()> {
+        debug_assert!(name.is_hidden(), "a name that a user may have chosen would be removed");
+
+        let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
+        let target = ImportTarget { format: FORMAT, parent: parent.0, name };
         let mut file = File::create_new(self.path().join(TARGET_FILE))?;
         file.write_all(&serde_json::to_vec(&target)?)?;
         file.sync_all()?;
@@ -103,7 +116,9 @@ impl Volume {
         };
         for entry in entries {
             let path = entry.map_err(failed)?.path();
-            if let Some(target) = read_target(&path)? {
+            if path.ends_with(SEARCH_REQUEST) {
+                self.remove_all_imports()?;
+            } else if let Some(target) = read_target(&path)? {
                 tracing::info!(
                     name = target.name,
                     "removing whatever an import or upload has left"
@@ -114,6 +129,14 @@ impl Volume {
             fs::remove_dir_all(&path).map_err(failed)?;
         }
 
+        Ok(())
+    }
+
+    fn remove_all_imports(&self) -> Result<()> {
+        let found = self.namespace.views.now().and_then(|view| view.hidden_names());
+        for (parent, name) in found.map_err(failed)? {
+            self.remove_import(parent, &name)?;
+        }
         Ok(())
     }
 
@@ -200,7 +223,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::new(dir.path()).unwrap();
         let path = spool.path().to_owned();
-        spool.record(Ino(7), ".cairn-import-x").unwrap();
+        spool.record(Ino(7), &Name::hidden()).unwrap();
 
         tracing::subscriber::with_default(tracing::subscriber::NoSubscriber::new(), || {
             spool.leave();
@@ -213,14 +236,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::new(dir.path()).unwrap();
         assert_eq!(read_target(spool.path()).unwrap(), None);
-        spool.record(Ino(7), ".cairn-import-x").unwrap();
-        let target = ImportTarget { format: 1, parent: 7, name: ".cairn-import-x".into() };
+        let name = ".cairn-import-67e55044-10b1-426f-9247-bb680e5fe0c8";
+        spool.record(Ino(7), &Name::new(name).unwrap()).unwrap();
+        let target = ImportTarget { format: 1, parent: 7, name: name.into() };
         assert_eq!(read_target(spool.path()).unwrap(), Some(target));
 
         let file = spool.path().join("place.json");
         assert_eq!(
             fs::read_to_string(&file).unwrap(),
-            r#"{"format":1,"parent":7,"name":".cairn-import-x"}"#
+            format!(r#"{{"format":1,"parent":7,"name":"{name}"}}"#)
         );
 
         fs::write(&file, r#"{"format":1,"par"#).unwrap();

@@ -19,7 +19,7 @@ use cairnfs_base::runtime::{Streamed, failpoint};
 use cairnfs_base::types::error::{Error, Result, damaged, failed, not_found, usage};
 use cairnfs_base::types::{BackendId, Block, Cid, FileKind, Ino, Name, WideCid, printable_path};
 use cairnfs_metadata::{Change, DIRECTORY_PROFILE, DentryRecord, MetadataError, TreeView};
-use cairnfs_vfs::{Cut, HIDDEN, Making};
+use cairnfs_vfs::{Cut, Making};
 use cairnfs_volume::lookup::{known_backend, resolve, split_path, vfs_failure};
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
 use cairnfs_volume::protocol::operations::archive::{
@@ -484,11 +484,10 @@ pub(crate) fn create_atomically<T>(
 ) -> Result<Created<T>> {
     let entry = resolve_new_entry(volume, path)?;
     let parent = entry.parent;
-    let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
+    let hidden = Name::hidden();
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
 
-    let hidden = Name::new(hidden).map_err(failed)?;
     let making = volume.vfs.begin_making(parent, &hidden);
     let result = build(&making, parent, &hidden).and_then(|output| {
         failpoint::reach("daemon.import.grafted");

@@ -4,9 +4,8 @@
 //! cannot interleave there. An edit is durable before it is reported as a success.
 
 use cairnfs_base::types::error::{Result, busy, failed, not_found, usage};
-use cairnfs_base::types::{FileKind, Ino, printable_path};
+use cairnfs_base::types::{FileKind, HIDDEN, Ino, printable_path};
 use cairnfs_metadata::{InodeRecord, Principal};
-use cairnfs_vfs::HIDDEN;
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::vfs_failure;
 use cairnfs_volume::protocol::auth::Access;

@@ -5,7 +5,6 @@
 
 use cairnfs_base::types::error::{Result, failed};
 use cairnfs_base::types::{Ino, Name};
-use cairnfs_vfs::HIDDEN;
 use cairnfs_volume::Volume;
 use cairnfs_volume::spool::Spool;
 use parking_lot::Mutex;
@@ -19,6 +18,15 @@ pub(super) struct HiddenName {
     pub spool: Spool,
 }
 
+impl HiddenName {
+    pub fn reserve(volume: &Volume, parent: Ino) -> Result<Self> {
+        let name = Name::hidden();
+        let spool = Spool::new(&volume.dir).map_err(failed)?;
+        spool.record(parent, &name).map_err(failed)?;
+        Ok(Self { parent, name, spool })
+    }
+}
+
 /// The names that finished uploads have left.
 #[derive(Default)]
 pub(super) struct HiddenNames(Mutex<Vec<HiddenName>>);
@@ -28,17 +36,11 @@ impl HiddenNames {
     pub fn take(&self, volume: &Volume, parent: Ino) -> Result<HiddenName> {
         let mut unused = self.0.lock();
         unused.retain(|hidden| hidden.parent == parent && hidden.spool.path().exists());
-        // A restore of a state that was saved during an upload can bring its name back.
-        let is_free = |hidden: &HiddenName| volume.namespace.lookup(parent, &hidden.name).is_err();
-        if let Some(hidden) = unused.pop().filter(is_free) {
+        if let Some(hidden) = unused.pop() {
             return Ok(hidden);
         }
         drop(unused);
-
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        let name = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
-        spool.record(parent, &name).map_err(failed)?;
-        Ok(HiddenName { parent, name: Name::new(name).map_err(failed)?, spool })
+        HiddenName::reserve(volume, parent)
     }
 
     pub fn put_back(&self, hidden: HiddenName) {

@@ -5,9 +5,9 @@
 //! reads the attributes of the selected entries, and their pins.
 
 use cairnfs_base::types::error::{Result, failed, usage};
-use cairnfs_base::types::{FileKind, Ino, path_in_url, printable_path};
+use cairnfs_base::types::{FileKind, HIDDEN, Ino, path_in_url, printable_path};
 use cairnfs_metadata::MetadataError;
-use cairnfs_vfs::{HIDDEN, VfsError};
+use cairnfs_vfs::VfsError;
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::resolve;
 use cairnfs_volume::protocol::operations::files::{FileListing, ListFiles, ListedEntry};

@@ -8,9 +8,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use cairnfs_base::types::error::{Result, busy, failed};
-use cairnfs_base::types::{FileKind, Ino, path_in_url};
+use cairnfs_base::types::{FileKind, HIDDEN, Ino, path_in_url};
 use cairnfs_metadata::MetadataError;
-use cairnfs_vfs::{HIDDEN, VfsError};
+use cairnfs_vfs::VfsError;
 use cairnfs_volume::Volume;
 use cairnfs_volume::protocol::operations::files::{FileOrder, SortBy};
 use percent_encoding::percent_decode_str;

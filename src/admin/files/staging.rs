@@ -2,15 +2,14 @@
 //! directory see them arrive, and never see them incomplete.
 //!
 //! Each entry is built under a hidden name in its final directory, and renamed when it is complete.
-//! The hidden name is recorded in a [`Spool`] beforehand, so that an incomplete entry is removed
+//! The hidden name is recorded beforehand, so that an incomplete entry is removed
 //! when the volume is next opened after a crash.
 
 use cairnfs_base::types::error::{Result, failed};
 use cairnfs_base::types::{Ino, Name};
-use cairnfs_vfs::HIDDEN;
 use cairnfs_volume::Volume;
-use cairnfs_volume::spool::Spool;
 
+use super::hidden_names::HiddenName;
 use super::names::{EntryPath, NameEditor};
 
 /// The hidden name under which the new entries of one directory are built, one after the other.
@@ -18,21 +17,6 @@ pub(crate) struct StagingName {
     pub directory: Ino,
     /// `None` until the first entry is built.
     hidden: Option<HiddenName>,
-}
-
-/// A hidden name, with the record that removes it after a crash.
-struct HiddenName {
-    name: Name,
-    spool: Spool,
-}
-
-impl HiddenName {
-    fn reserve(volume: &Volume, directory: Ino) -> Result<Self> {
-        let text = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        spool.record(directory, &text).map_err(failed)?;
-        Ok(Self { name: Name::new(text).map_err(failed)?, spool })
-    }
 }
 
 impl StagingName {
@@ -46,20 +30,20 @@ impl StagingName {
         volume: &Volume,
         work: impl FnOnce(&Name) -> Result<T>,
     ) -> Result<T> {
-        let HiddenName { name, spool } = match self.hidden.take() {
+        let hidden = match self.hidden.take() {
             Some(hidden) => hidden,
             None => HiddenName::reserve(volume, self.directory)?,
         };
 
-        let result = work(&name);
+        let result = work(&hidden.name);
         if result.is_err()
-            && let Err(error) = volume.remove_import(self.directory, &name)
+            && let Err(error) = volume.remove_import(self.directory, &hidden.name)
         {
             tracing::error!(%error, "cannot remove a partially restored file");
             // Keep the record, so that the next open of the volume retries the removal.
-            spool.leave();
+            hidden.spool.leave();
         } else {
-            self.hidden = Some(HiddenName { name, spool });
+            self.hidden = Some(hidden);
         }
 
         result

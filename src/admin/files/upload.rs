@@ -8,9 +8,9 @@ use std::io::{Seek, Write};
 use std::sync::Arc;
 
 use cairnfs_base::types::error::{ErrorCode, Result, busy, failed, not_found, usage};
-use cairnfs_base::types::{FileKind, Name};
+use cairnfs_base::types::{FileKind, HIDDEN, Name};
 use cairnfs_replication::WriteResult;
-use cairnfs_vfs::{HIDDEN, HandleId, Making, OpenOptions};
+use cairnfs_vfs::{HandleId, Making, OpenOptions};
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
 use cairnfs_volume::protocol::auth::Access;

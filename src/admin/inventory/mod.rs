@@ -9,10 +9,9 @@ mod holdings;
 use std::collections::HashMap;
 
 use cairnfs_base::types::error::{Error, Result, failed, not_found};
-use cairnfs_base::types::{FileKind, Ino, Name, printable};
+use cairnfs_base::types::{FileKind, HIDDEN, Ino, Name, printable};
 use cairnfs_metadata::tabular::{ColumnType, Field, TableWriter, name_text};
 use cairnfs_metadata::{InodeRecord, TreeView};
-use cairnfs_vfs::HIDDEN;
 use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};

@@ -5,11 +5,10 @@ use std::rc::Rc;
 use cairnfs_archive::backup::manifest::Manifest;
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
 use cairnfs_base::types::input::time::{rfc3339, rfc3339_exact, rfc3339_rounded_up};
-use cairnfs_base::types::{Ino, Name, Timestamp, printable, printable_path};
+use cairnfs_base::types::{HIDDEN, Ino, Name, Timestamp, printable, printable_path};
 use cairnfs_metadata::{
     MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
 };
-use cairnfs_vfs::HIDDEN;
 use cairnfs_volume::Volume;
 use cairnfs_volume::protocol::operations::restore_points::{Moment, StateSource};
 

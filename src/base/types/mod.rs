@@ -30,7 +30,7 @@ pub use self::checksum::{Checksum, RangeChecksums};
 pub use self::cid::Cid;
 pub use self::ids::{BackendId, InvalidBackendId, SegmentId, VolumeId, WriterId};
 pub use self::inode::{AccessTimes, FileKind, Ino};
-pub use self::name::{InvalidName, Name};
+pub use self::name::{HIDDEN, InvalidName, Name};
 pub use self::pinned::{DirectoryId, named_path, pin_directory};
 pub use self::secret::Secret;
 pub use self::suggestion::{Suggestion, name_volume, shell_word};

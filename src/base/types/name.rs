@@ -3,6 +3,11 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+/// The prefix of a *hidden* name, under which an import, an upload or a restore builds its entry.
+/// The kernel must not cache such names, because they are removed without its knowledge.
+pub const HIDDEN: &str = ".cairn-import-";
 
 /// One component of a path: 1 to 255 bytes without `/` or NUL, not `.` or `..`.
 /// Any other byte is allowed; a name need not be UTF-8.
@@ -39,6 +44,18 @@ impl Name {
             return Err(InvalidName::Malformed);
         }
         Ok(Self(bytes))
+    }
+
+    /// Returns a new hidden name.
+    #[doc(hidden)]
+    pub fn hidden() -> Self {
+        Self(format!("{HIDDEN}{}", Uuid::new_v4()).into_bytes())
+    }
+
+    /// Returns whether the name comes from [`Self::hidden`], so that its entry is incomplete.
+    #[doc(hidden)]
+    pub fn is_hidden(&self) -> bool {
+        self.0.strip_prefix(HIDDEN.as_bytes()).is_some_and(|id| Uuid::try_parse_ascii(id).is_ok())
     }
 
     /// Returns the name as a byte slice.

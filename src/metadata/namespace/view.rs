@@ -2,6 +2,9 @@
 //!
 //! A [`TreeView`] wraps one reader of rows: a snapshot of the engine, or the rows as of a restore
 //! point. It lists directories in name order, so that two views can be walked side by side.
+//!
+//! Listings leave out the hidden names of imports and uploads that are in progress. No snapshot,
+//! backup or restore therefore has a partial file.
 
 use std::ops::ControlFlow;
 
@@ -10,7 +13,7 @@ use cairnfs_base::types::{Cid, Ino, Name};
 use super::limits::MAX_DEPTH;
 use super::quota::records::XATTR as QUOTA_XATTR;
 use super::xattrs;
-use crate::engine::scan::Scan;
+use crate::engine::scan::{Scan, continue_if};
 use crate::engine::traits::Reader;
 use crate::error::Result;
 use crate::keys;
@@ -177,12 +180,33 @@ impl<'n> TreeView<'n> {
         let last_name = after.map(Name::as_bytes).unwrap_or_default();
         // The trailing zero byte gives the smallest key after that of the name `after`.
         let start = [prefix.as_slice(), last_name, &[0]].concat();
-        let rows = self.rows.page(&start, &keys::end_of(&prefix), PAGE)?;
-        let mut entries = Vec::with_capacity(rows.len());
-        for (key, value) in &rows {
-            let name = Name::new(&key[prefix.len()..]).map_err(|e| damaged(key, e.to_string()))?;
-            entries.push((name, decode(key, value)?));
-        }
+        let mut entries = Vec::new();
+        self.rows.try_scan(&start, &keys::end_of(&prefix), |key, value| -> Result<_> {
+            let name = name_in(key)?;
+            if !name.is_hidden() {
+                entries.push((name, decode(key, value)?));
+            }
+            Ok(continue_if(entries.len() < PAGE))
+        })?;
         Ok(entries)
     }
+
+    /// Returns the hidden names outside snapshots, each with its directory. Reads all names.
+    pub fn hidden_names(&self) -> Result<Vec<(Ino, Name)>> {
+        let end = keys::number(keys::DENTRY, Ino::SNAPSHOTS.0);
+        let mut found = Vec::new();
+        self.rows.try_scan(&[keys::DENTRY], &end, |key, _| -> Result<_> {
+            let name = name_in(key)?;
+            if let Some(directory) = keys::number_in(key).filter(|_| name.is_hidden()) {
+                found.push((Ino(directory), name));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(found)
+    }
+}
+
+/// Returns the name in the key of a directory entry.
+fn name_in(key: &[u8]) -> Result<Name> {
+    Name::new(keys::rest_of(key).unwrap_or_default()).map_err(|e| damaged(key, e.to_string()))
 }

@@ -30,10 +30,6 @@ use crate::shared::Shared;
 use crate::write::WritePath;
 use crate::write::content_builder::{ContentBuilder, GraftContent};
 
-/// Name prefix of an incomplete import. The kernel must not cache such names, because they are
-/// removed without its knowledge.
-pub const HIDDEN: &str = ".cairn-import-";
-
 const OWNER_BITS: u32 = 0o700;
 const GROUP_AND_OTHERS: u32 = 0o077;
 
