@@ -29,6 +29,7 @@ use super::ops::attr::Attributes;
 use super::ops::dir::Directories;
 use super::ops::directory_cid::CidCalculator;
 use super::ops::file::OpenFiles;
+use super::ops::file_sync::FileSyncs;
 use super::ops::graft::Grafts;
 use super::ops::orphans::Orphans;
 use super::ops::snapshots::Snapshots;
@@ -74,6 +75,7 @@ pub struct Vfs {
     pub(super) directories: Arc<Directories>,
     pub(super) files: Arc<OpenFiles>,
     pub(super) syncs: Arc<Syncs>,
+    pub(super) file_syncs: Arc<FileSyncs>,
     /// Adds files to the tree without a request from the kernel, as an import does.
     pub(super) grafts: Arc<Grafts>,
 }
@@ -116,6 +118,7 @@ impl Vfs {
                 &orphans,
             ),
             syncs: Syncs::new(&shared, &base, &write),
+            file_syncs: FileSyncs::new(&shared, &base, &write),
             grafts: Grafts::new(&shared, &base, &write),
             deltas,
             cuts,

@@ -328,10 +328,16 @@ impl Vfs {
         self.finish(self.syncs.seal_steps(id))
     }
 
+    /// Puts one file's data into blocks on the local disk.
+    #[doc(hidden)]
+    pub fn commit_file(&self, ino: Ino) -> Result<()> {
+        self.file_syncs.commit(ino)
+    }
+
     /// Waits for the data and the name of one file.
     #[doc(hidden)]
     pub fn sync_file(&self, ino: Ino) -> Result<WriteResult> {
-        self.syncs.sync_file(ino)
+        self.file_syncs.sync(ino)
     }
 
     /// Waits for the data at and below `ino`, calls `before_metadata`, and waits for the metadata.

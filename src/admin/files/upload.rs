@@ -2,13 +2,16 @@
 //!
 //! Like an import, a file is written under a hidden name and renamed when complete, so a broken
 //! connection leaves nothing behind. An existing file is replaced through the mount (see `names`).
+//!
+//! A file gets its name once it has its replicas, so that a failure cannot cost the file that it
+//! replaces. A small new file gets it at once, and its data and name are replicated together.
 
 use std::fs::File;
 use std::io::{Seek, Write};
 use std::sync::Arc;
 
 use cairnfs_base::types::error::{ErrorCode, Result, busy, failed, not_found, usage};
-use cairnfs_base::types::{FileKind, HIDDEN, Name};
+use cairnfs_base::types::{FileKind, HIDDEN, Ino, Name};
 use cairnfs_replication::WriteResult;
 use cairnfs_vfs::{HandleId, Making, OpenOptions};
 use cairnfs_volume::Volume;
@@ -25,6 +28,10 @@ use super::names::{EntryPath, ExistingEntry, NameEditor, describe_inode};
 use crate::backup::car_import::{Unpacking, import};
 use crate::backup::transfer::resolve_new_entry;
 
+/// A new file up to this size gets its name before its replicas. A larger one would gain little,
+/// and be visible for long before its upload succeeds or fails.
+const MAX_EARLY_BYTES: u64 = 16 << 20;
+
 /// A file upload in progress.
 pub struct FileUpload {
     volume: Arc<Volume>,
@@ -37,6 +44,7 @@ pub struct FileUpload {
     name_editor: Arc<NameEditor>,
     /// The name of the file until it is complete.
     hidden_name: Name,
+    ino: Ino,
     /// `None` once the file is closed.
     handle: Option<HandleId>,
     offset: u64,
@@ -115,6 +123,7 @@ impl FileUpload {
             expected,
             name_editor,
             hidden_name,
+            ino: created.ino,
             handle: None,
             offset: 0,
             making: Some(making),
@@ -133,51 +142,85 @@ impl FileUpload {
         self.handle.ok_or_else(|| failed("the file is already closed"))
     }
 
-    /// Waits for the replicas that the file's policy requires, closes it, and renames it into
-    /// place. Returns `true` if it replaced no file.
-    fn close_and_rename(&mut self) -> Result<bool> {
-        let vfs = Arc::clone(&self.volume.vfs);
+    fn close(&mut self) -> Result<()> {
         let handle = self.handle()?;
-        let entry = &self.entry;
-        vfs.sync_as_blocks(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
         self.handle = None;
-        vfs.release(handle).map_err(|e| vfs_failure(e, &entry.display_path))?;
-        let lock = self.name_editor.lock();
+        self.volume.vfs.release(handle).map_err(|e| vfs_failure(e, &self.entry.display_path))
+    }
 
-        // The target may have changed during the upload.
-        let owner = authorize_change(&self.volume, &self.access, entry)?;
-        let existing = entry.check(&self.volume, &self.expected)?;
-        authorize_replacement(
-            owner,
-            existing.as_ref().map(|old| &old.record),
-            &entry.display_path,
-        )?;
+    /// Returns whether the upload replaces a file. The target may have changed during the upload,
+    /// so this repeats the checks. The caller holds the name editor's lock until the rename.
+    fn check_target(&self) -> Result<bool> {
+        let owner = authorize_change(&self.volume, &self.access, &self.entry)?;
+        let existing = self.entry.check(&self.volume, &self.expected)?;
+        let old_record = existing.as_ref().map(|old| &old.record);
+        authorize_replacement(owner, old_record, &self.entry.display_path)?;
+        Ok(existing.is_some())
+    }
 
-        let is_new = existing.is_none();
-        if is_new {
-            // An append-only directory accepts a new file.
-            let result = vfs.rename_ignoring_flags(entry.parent, &self.hidden_name, &entry.name);
-            if let Err(error) = result {
-                // A process may have created the name through the mount first.
-                entry.check(&self.volume, &Expected::Nothing)?;
-                return Err(vfs_failure(error, &entry.display_path));
-            }
-        } else {
-            self.name_editor.replace(&self.volume, &self.hidden_name, entry)?;
+    /// Gives the file its name, which must be free.
+    fn rename_to_free_name(&mut self) -> Result<()> {
+        let EntryPath { parent, name, display_path, .. } = &self.entry;
+        // An append-only directory accepts a new file.
+        let result = self.volume.vfs.rename_ignoring_flags(*parent, &self.hidden_name, name);
+        if let Err(error) = result {
+            // A process may have created the name through the mount first.
+            self.entry.check(&self.volume, &Expected::Nothing)?;
+            return Err(vfs_failure(error, display_path));
         }
-        drop(lock);
         self.making = None;
+        Ok(())
+    }
 
-        // A replacement goes through the mount, so the kernel may remember its hidden name.
-        if let Some(spool) = self.spool.take().filter(|_| is_new) {
-            let name = self.hidden_name.clone();
-            self.name_editor.hidden_names.put_back(HiddenName {
-                parent: entry.parent,
-                name,
-                spool,
-            });
+    /// Names a small file before it has replicas, unless it would replace one. Returns `None` if it
+    /// has done nothing.
+    fn finish_early(&mut self) -> Result<Option<WriteResult>> {
+        if self.offset > MAX_EARLY_BYTES {
+            return Ok(None);
         }
-        Ok(is_new)
+
+        let vfs = Arc::clone(&self.volume.vfs);
+        let what = self.entry.display_path.clone();
+        vfs.commit_file(self.ino).map_err(|e| vfs_failure(e, &what))?;
+        let record = vfs.attributes(self.ino).map_err(|e| vfs_failure(e, &what))?;
+
+        let name_editor = Arc::clone(&self.name_editor);
+        let lock = name_editor.lock();
+        if self.check_target()? {
+            return Ok(None);
+        }
+        self.close()?;
+        self.rename_to_free_name()?;
+        drop(lock);
+
+        let result = vfs.sync_file(self.ino).map_err(|e| vfs_failure(e, &what));
+        if result.is_err() {
+            // A failed upload leaves no file, unless a program has changed it meanwhile.
+            let tags = describe_inode(self.ino, &record).map(|file| file.tag());
+            let unchanged = Expected::Tagged(tags.into_iter().collect());
+            if let Err(error) = remove_entry(&self.volume, &name_editor, &self.entry, &unchanged) {
+                tracing::warn!(%error, "cannot remove the file of a failed upload");
+            }
+        }
+        result.map(Some)
+    }
+
+    /// Waits for the replicas that the file's policy requires, and then renames it into place.
+    /// Returns `true` if it replaced no file.
+    fn replicate_and_rename(&mut self) -> Result<bool> {
+        let synced = self.volume.vfs.sync_as_blocks(self.handle()?);
+        synced.map_err(|e| vfs_failure(e, &self.entry.display_path))?;
+        self.close()?;
+
+        let name_editor = Arc::clone(&self.name_editor);
+        let _lock = name_editor.lock();
+        if !self.check_target()? {
+            self.rename_to_free_name()?;
+            return Ok(true);
+        }
+        name_editor.replace(&self.volume, &self.hidden_name, &self.entry)?;
+        self.making = None;
+        Ok(false)
     }
 }
 
@@ -191,11 +234,20 @@ pub fn remove(
 ) -> Result<()> {
     let entry = resolve_entry(volume, path)?;
     authorize_change(volume, access, &entry)?;
+    remove_entry(volume, name_editor, &entry, expected)
+}
+
+fn remove_entry(
+    volume: &Volume,
+    name_editor: &NameEditor,
+    entry: &EntryPath,
+    expected: &Expected,
+) -> Result<()> {
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
     let missing = || not_found(format!("{} does not exist", entry.display_path));
     let record = existing.ok_or_else(missing)?.record;
-    name_editor.remove(volume, &entry, record.kind)?;
+    name_editor.remove(volume, entry, record.kind)?;
     drop(lock);
 
     // The removal must survive a power failure once success is reported.
@@ -270,18 +322,29 @@ impl Upload for FileUpload {
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written> {
-        let is_new = self.close_and_rename()?;
-        let (ino, what) = resolve(&self.volume, &self.path)?;
-        let result = self.volume.vfs.sync_file(ino).map_err(|e| vfs_failure(e, &what))?;
-        // The file must survive a power failure once success is reported, whatever its policy.
-        self.volume.namespace.engine().persist().map_err(failed)?;
+        let mut is_new = true;
+        let result = if let Some(result) = self.finish_early()? {
+            result
+        } else {
+            is_new = self.replicate_and_rename()?;
+            let synced = self.volume.vfs.sync_file(self.ino);
+            synced.map_err(|e| vfs_failure(e, &self.entry.display_path))?
+        };
+
+        // The rename is durable now. A replacement goes through the mount, so the kernel may
+        // remember its hidden name.
+        if let Some(spool) = self.spool.take().filter(|_| is_new) {
+            let name = self.hidden_name.clone();
+            let hidden = HiddenName { parent: self.entry.parent, name, spool };
+            self.name_editor.hidden_names.put_back(hidden);
+        }
         describe_upload(&self.volume, &self.path, result, is_new)
     }
 }
 
 impl Drop for FileUpload {
     fn drop(&mut self) {
-        // The spool is gone once the file has its final name, and then there is nothing to remove.
+        // The spool is gone once the upload has succeeded, and then there is nothing to remove.
         let Some(spool) = self.spool.take() else { return };
         if let Some(handle) = self.handle.take()
             && let Err(error) = self.volume.vfs.release(handle)

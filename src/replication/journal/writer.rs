@@ -307,11 +307,15 @@ impl Journal {
 
     /// Returns whether a file's name may be recorded while its blocks are uploaded. Such a record
     /// does not say which backend has them. That is safe if there is only one, since a recovery
-    /// searches it. The nodes of a cluster need to be told.
-    pub fn may_precede_blocks(&self) -> bool {
+    /// searches it. The nodes of a cluster need to be told. The record of a file with a chain has
+    /// to wait, because it must also release the chain.
+    pub fn may_precede_blocks(&self, ino: Ino, quorum: &Quorum) -> bool {
         let locations = self.shared.registry.locations();
         let backends = locations.all.iter().filter(|location| !location.id.is_local()).count();
-        backends == 1 && self.shared.registry.peers().is_none()
+        backends == 1
+            && self.shared.registry.peers().is_none()
+            && self.shared.namespace.chains.get(ino).is_none()
+            && self.serves(quorum)
     }
 
     /// Returns whether the local copy alone meets the level of `quorum`.

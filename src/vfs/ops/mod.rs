@@ -4,6 +4,7 @@ pub(super) mod attr;
 pub(super) mod dir;
 pub(super) mod directory_cid;
 pub(super) mod file;
+pub(super) mod file_sync;
 pub(super) mod graft;
 pub(super) mod orphans;
 pub(super) mod snapshots;

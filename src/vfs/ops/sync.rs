@@ -255,20 +255,6 @@ impl Syncs {
         Ok(worst.max(self.checkpointer.acknowledge(&policy)?))
     }
 
-    /// Like [`Self::sync_with`] for one file. Its name goes into a record if the journal can meet
-    /// the quorum, which costs far less than a checkpoint.
-    pub fn sync_file(&self, ino: Ino) -> Result<WriteResult> {
-        let result = self.trees.sync_data(ino, &mut |_, _| {})?;
-        let quorum = Quorum { policy: self.policies.policy_of(ino)?, with_metadata: true };
-        if result <= WriteResult::QuorumAchieved && self.journal.serves(&quorum) {
-            let ticket = self.flusher.persisting(|| Ok(self.journal.flush(None)?))?;
-            if self.replicator.block_on(self.journal.wait(ticket, &quorum))? == Receipt::Stored {
-                return Ok(result);
-            }
-        }
-        Ok(result.max(self.checkpointer.acknowledge(&quorum.policy)?))
-    }
-
     /// Returns the policy that applies to the writes at `ino`.
     fn write_policy(&self, ino: Ino) -> Result<Policy> {
         if self.ignoring.is_in_use() && self.inodes.record(ino)?.is_ignored {
@@ -485,15 +471,11 @@ impl SyncRequest {
         }
     }
 
-    /// Sends the record with the file's name at once, which saves a round trip. A file with a chain
-    /// cannot do that, because its record must also release the chain.
+    /// Sends the record with the file's name at once if that is safe, which saves a round trip.
     fn record_during_upload(&self) -> Result<Option<Ticket>> {
-        let Syncs { journal, chains, flusher, replicator, .. } = &*self.syncs;
+        let Syncs { journal, flusher, replicator, .. } = &*self.syncs;
         let Some(root) = &self.awaited_root else { return Ok(None) };
-        if !journal.may_precede_blocks()
-            || !journal.serves(&self.quorum)
-            || chains.get(self.handle.node.ino).is_some()
-        {
+        if !journal.may_precede_blocks(self.handle.node.ino, &self.quorum) {
             return Ok(None);
         }
 

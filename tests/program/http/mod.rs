@@ -18,4 +18,5 @@ mod queries_and_uploads;
 mod rejected_requests;
 mod serve;
 mod tus;
+mod unfinished_uploads;
 mod unknown_input;

@@ -101,3 +101,26 @@ fn upload_is_recoverable_without_a_checkpoint_of_its_own() {
         assert_eq!(text, format!("/api/files/{number}"));
     }
 }
+
+#[test]
+fn upload_leaves_other_files_in_the_journal() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let http = HttpMount::new(&volume);
+    let admin = token(&volume, "admin", "admin");
+    fs::write(http.mount.path("db"), random_bytes(1, 8 << 20)).unwrap();
+    volume.cairn(&["sync"]).ok();
+    let before = data_bytes(&world.path("b"));
+
+    let database = File::options().write(true).open(http.mount.path("db")).unwrap();
+    for leaf in 0..8 {
+        database.write_all_at(b"row", leaf << 20).unwrap();
+        database.sync_all().unwrap();
+        let path = format!("/api/files/{leaf}");
+        assert_eq!(http.by(&admin, Method::PUT, &path, &path).status, 201);
+    }
+
+    database.sync_all().unwrap();
+    let grown = data_bytes(&world.path("b")).saturating_sub(before);
+    assert!(grown < 1 << 20, "{grown} bytes");
+}
