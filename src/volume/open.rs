@@ -224,7 +224,6 @@ impl Volume {
             // After a handover, the previous session still reads the follower's files.
             let former_follower = handover.is_none().then_some(&follower);
             self.complete_promotion(former_follower)?;
-            super::spool::request_search(&self.dir).map_err(failed)?;
         }
 
         self.checkpointer.await_reconciled(deadline);

@@ -34,7 +34,6 @@ use cairnfs_vfs::EngineIndex;
 use uuid::Uuid;
 
 use super::recovery::whole;
-use super::spool;
 use crate::config::{Config, Settings};
 
 /// The subdirectory in which the new metadata is built.
@@ -127,7 +126,6 @@ struct Stage {
 
 impl Stage {
     fn create(volume: &Path) -> Result<Self> {
-        spool::request_search(volume).map_err(failed)?;
         let dir = volume.join(STAGE_DIR);
         remove_all(&dir).and_then(|()| fs::create_dir(&dir)).map_err(failed)?;
         Ok(Self { namespace: new_namespace(&dir)?, dir })

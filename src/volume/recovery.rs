@@ -49,7 +49,6 @@ use super::identity::{Identity, Lock};
 use super::options::{RecoverOptions, VolumeMode, check_local};
 use super::rebuild::{new_namespace, note_backends};
 use super::settings::saved::{RestoredSettings, SavedSettings};
-use super::spool;
 use super::startup::{Intent, StartOptions};
 use crate::config::{Config, LocalChange, LocalRole};
 
@@ -526,7 +525,6 @@ fn load_volume(
     note_backends(&namespace, &backends.specs, &survey, &recovered.manifest, &markers)?;
 
     restore_event_log(dir, &discovered, &recovered, &namespace, &survey.bridge)?;
-    spool::request_search(dir).map_err(failed)?;
 
     let reachable: BTreeSet<BackendId> =
         survey.backends.iter().map(|surveyed| surveyed.id.clone()).collect();

@@ -2,8 +2,7 @@
 //!
 //! An import builds its tree under a hidden name and renames it when complete. It records that name
 //! in its spool directory before creating anything. After a crash, the next open removes the
-//! partial tree and then the spool directory. Metadata that comes from another folder has no such
-//! records, so the next open searches it for hidden names.
+//! partial tree and then the spool directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,8 +23,6 @@ use super::lookup::vfs_failure;
 const FORMAT: u32 = 1;
 /// The file in a spool directory that records where the import builds its tree.
 const TARGET_FILE: &str = "place.json";
-/// An empty spool directory of this name requests a search for hidden names.
-const SEARCH_REQUEST: &str = "search";
 
 /// The number of directory entries that a removal reads at a time.
 const PAGE_ENTRIES: usize = 1024;
@@ -58,13 +55,6 @@ fn spool_root(volume: &Path) -> PathBuf {
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
-}
-
-/// Has the next open remove all incomplete imports, whether they are recorded here or not.
-pub(crate) fn request_search(volume: &Path) -> io::Result<()> {
-    fs::create_dir_all(spool_root(volume).join(SEARCH_REQUEST))?;
-    sync_dir(&spool_root(volume))?;
-    sync_dir(volume)
 }
 
 impl Spool {
@@ -116,9 +106,7 @@ impl Volume {
         };
         for entry in entries {
             let path = entry.map_err(failed)?.path();
-            if path.ends_with(SEARCH_REQUEST) {
-                self.remove_all_imports()?;
-            } else if let Some(target) = read_target(&path)? {
+            if let Some(target) = read_target(&path)? {
                 tracing::info!(
                     name = target.name,
                     "removing whatever an import or upload has left"
@@ -129,14 +117,6 @@ impl Volume {
             fs::remove_dir_all(&path).map_err(failed)?;
         }
 
-        Ok(())
-    }
-
-    fn remove_all_imports(&self) -> Result<()> {
-        let found = self.namespace.views.now().and_then(|view| view.hidden_names());
-        for (parent, name) in found.map_err(failed)? {
-            self.remove_import(parent, &name)?;
-        }
         Ok(())
     }
 

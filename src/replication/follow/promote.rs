@@ -23,6 +23,7 @@ use crate::error::{ReplicationError, Result};
 use crate::history::{LocalHistory, Version};
 use crate::journal::patches::{PATCH_FILE, SavedPatches};
 use crate::recovery::availability::find_unrecorded_copies;
+use crate::recovery::hidden::remove_hidden;
 use crate::recovery::loss_list::LossList;
 use crate::recovery::rollback::{
     RolledBack, remove_unsent, rewind_to_chains, roll_back, roll_back_open_files,
@@ -99,6 +100,7 @@ impl Follower {
         mirror::prune(&self.checkpoints, manifest)?;
         let epoch = survey.highest_epoch();
         namespace.updater.make_writable(INO_GAP * (1 + epoch % INO_GAP_STEPS))?;
+        remove_hidden(namespace, SystemClock.now())?;
         namespace.ignored.remove_ignored()?;
 
         let Lineage { mut history, tip } = Lineage::of(manifest, progress.record);

@@ -18,6 +18,7 @@ use cairnfs_metadata::checkpoint::{Manifest, Table, load_tables};
 use cairnfs_metadata::{Change, Namespace};
 
 use super::availability::{CheckedCopies, check_copies};
+use super::hidden::remove_hidden;
 use super::loss_list::LossList;
 use super::pending::PendingRollback;
 use super::rollback::{RolledBack, Unsent, rewind_to_chains, roll_back};
@@ -158,8 +159,9 @@ impl Loaded {
         Self { patch_source: PatchSource::Final, ..self }
     }
 
-    /// Removes the ignored files, checks the replica records against the backends, and rolls back
-    /// each file whose content never reached one. Unless every backend has answered, the rollback is left pending.
+    /// Removes the ignored files and unfinished imports, checks the replica records against the
+    /// backends, and rolls back each file whose content never reached one. Unless every backend has
+    /// answered, the rollback is left pending.
     ///
     /// Returns the result of the recovery, and whether an acknowledged change may have been undone.
     pub fn check(self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
@@ -175,6 +177,7 @@ impl Loaded {
         survey: &Survey,
         losses: &mut LossList,
     ) -> Result<(Recovered, RolledBack)> {
+        remove_hidden(namespace, SystemClock.now())?;
         let ignored = namespace.ignored.remove_ignored()?;
         let CheckedCopies { mut unsent, is_conclusive } =
             check_copies(namespace, survey, SystemClock.now())?;

@@ -8,6 +8,7 @@
 
 pub(super) mod availability;
 pub(super) mod block_check;
+pub(super) mod hidden;
 pub(super) mod load;
 pub(super) mod loss_list;
 pub(super) mod lost;

@@ -1,6 +1,7 @@
 //! Tests of a mount's HTTP API and dashboard.
 
 mod files;
+mod unfinished_uploads;
 
 use std::collections::BTreeSet;
 use std::fs;

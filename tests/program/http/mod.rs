@@ -18,5 +18,4 @@ mod queries_and_uploads;
 mod rejected_requests;
 mod serve;
 mod tus;
-mod unfinished_uploads;
 mod unknown_input;

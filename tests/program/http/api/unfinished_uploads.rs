@@ -31,6 +31,11 @@ fn no_way_back_returns_a_partial_upload() {
     stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&[7; 1000])).unwrap();
     wait_until("the upload has started", || names(&site.mount.path("d")).len() == 2);
 
+    // This stands for an import that has created a part of its tree.
+    let import = site.mount.path("d/.cairn-import-67e55044-10b1-426f-9247-bb680e5fe0c8/below");
+    fs::create_dir_all(&import).unwrap();
+    fs::write(import.join("file"), "partial").unwrap();
+
     volume.cairn(&["snapshot", "create", "s"]).ok();
     world.cairn_ok(&["backup", "create", "mnt", "--to", "usb"]);
     world.cairn_ok(&["backup", "restore", "--from", "usb", "--to", "out"]);
@@ -38,10 +43,13 @@ fn no_way_back_returns_a_partial_upload() {
     let in_snapshot = names(&site.mount.path(".snapshots/s/d"));
 
     site.mount.kill();
-    let (recovered, _) = world.recover("b", "recovered");
+    let (recovered, report) = world.recover("b", "recovered");
     let (mount, _) = recovered.mount_apart(&[]);
     let found = [in_snapshot, names(&world.path("out/d")), names(&mount.path("d"))];
     assert_eq!(found, [["whole"]; 3]);
+    assert!(report.stdout.contains("Recovered 1 file"), "{report:?}");
+    mount.umount().ok();
+    recovered.cairn(&["fsck"]).ok();
 }
 
 #[test]
