@@ -328,6 +328,12 @@ impl Vfs {
         self.finish(self.syncs.seal_steps(id))
     }
 
+    /// Returns whether [`Self::sync_file`] succeeds even if no backend takes the file.
+    #[doc(hidden)]
+    pub fn accepts_degraded(&self, ino: Ino) -> Result<bool> {
+        self.file_syncs.accepts_degraded(ino)
+    }
+
     /// Puts one file's data into blocks on the local disk.
     #[doc(hidden)]
     pub fn commit_file(&self, ino: Ino) -> Result<()> {

@@ -4,7 +4,8 @@
 //! connection leaves nothing behind. An existing file is replaced through the mount (see `names`).
 //!
 //! A file gets its name once it has its replicas, so that a failure cannot cost the file that it
-//! replaces. A small new file gets it at once, and its data and name are replicated together.
+//! replaces. A small new file whose policy accepts degraded writes gets it at once, and its data
+//! and name are replicated together.
 
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -29,8 +30,8 @@ use crate::backup::car_import::{Unpacking, import};
 use crate::backup::transfer::resolve_new_entry;
 
 /// A new file up to this size gets its name before its replicas. A larger one would gain little,
-/// and be visible for long before its upload succeeds or fails.
-const MAX_EARLY_BYTES: u64 = 16 << 20;
+/// and a recovery from the middle of its upload would report it as lost.
+const MAX_EARLY_BYTES: u64 = 4 << 20;
 
 /// A file upload in progress.
 pub struct FileUpload {
@@ -172,37 +173,24 @@ impl FileUpload {
         Ok(())
     }
 
-    /// Names a small file before it has replicas, unless it would replace one. Returns `None` if it
-    /// has done nothing.
-    fn finish_early(&mut self) -> Result<Option<WriteResult>> {
-        if self.offset > MAX_EARLY_BYTES {
-            return Ok(None);
+    /// Names a small file before it has replicas, unless it would replace one, or missing replicas
+    /// would fail the upload. Returns whether it has done so.
+    fn try_rename_early(&mut self) -> Result<bool> {
+        let vfs = &self.volume.vfs;
+        let fs_error = |error| vfs_failure(error, &self.entry.display_path);
+        if self.offset > MAX_EARLY_BYTES || !vfs.accepts_degraded(self.ino).map_err(fs_error)? {
+            return Ok(false);
         }
-
-        let vfs = Arc::clone(&self.volume.vfs);
-        let what = self.entry.display_path.clone();
-        vfs.commit_file(self.ino).map_err(|e| vfs_failure(e, &what))?;
-        let record = vfs.attributes(self.ino).map_err(|e| vfs_failure(e, &what))?;
+        vfs.commit_file(self.ino).map_err(fs_error)?;
 
         let name_editor = Arc::clone(&self.name_editor);
-        let lock = name_editor.lock();
+        let _lock = name_editor.lock();
         if self.check_target()? {
-            return Ok(None);
+            return Ok(false);
         }
         self.close()?;
         self.rename_to_free_name()?;
-        drop(lock);
-
-        let result = vfs.sync_file(self.ino).map_err(|e| vfs_failure(e, &what));
-        if result.is_err() {
-            // A failed upload leaves no file, unless a program has changed it meanwhile.
-            let tags = describe_inode(self.ino, &record).map(|file| file.tag());
-            let unchanged = Expected::Tagged(tags.into_iter().collect());
-            if let Err(error) = remove_entry(&self.volume, &name_editor, &self.entry, &unchanged) {
-                tracing::warn!(%error, "cannot remove the file of a failed upload");
-            }
-        }
-        result.map(Some)
+        Ok(true)
     }
 
     /// Waits for the replicas that the file's policy requires, and then renames it into place.
@@ -234,20 +222,11 @@ pub fn remove(
 ) -> Result<()> {
     let entry = resolve_entry(volume, path)?;
     authorize_change(volume, access, &entry)?;
-    remove_entry(volume, name_editor, &entry, expected)
-}
-
-fn remove_entry(
-    volume: &Volume,
-    name_editor: &NameEditor,
-    entry: &EntryPath,
-    expected: &Expected,
-) -> Result<()> {
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
     let missing = || not_found(format!("{} does not exist", entry.display_path));
     let record = existing.ok_or_else(missing)?.record;
-    name_editor.remove(volume, entry, record.kind)?;
+    name_editor.remove(volume, &entry, record.kind)?;
     drop(lock);
 
     // The removal must survive a power failure once success is reported.
@@ -322,14 +301,9 @@ impl Upload for FileUpload {
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written> {
-        let mut is_new = true;
-        let result = if let Some(result) = self.finish_early()? {
-            result
-        } else {
-            is_new = self.replicate_and_rename()?;
-            let synced = self.volume.vfs.sync_file(self.ino);
-            synced.map_err(|e| vfs_failure(e, &self.entry.display_path))?
-        };
+        let is_new = self.try_rename_early()? || self.replicate_and_rename()?;
+        let synced = self.volume.vfs.sync_file(self.ino);
+        let result = synced.map_err(|e| vfs_failure(e, &self.entry.display_path))?;
 
         // The rename is durable now. A replacement goes through the mount, so the kernel may
         // remember its hidden name.

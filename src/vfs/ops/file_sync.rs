@@ -7,7 +7,7 @@ use cairnfs_base::types::macros::component;
 use cairnfs_base::types::{Cid, Ino};
 use cairnfs_metadata::Chains;
 use cairnfs_replication::{
-    Checkpointer, Journal, Policy, Quorum, Receipt, Replicator, Ticket, WriteResult,
+    Checkpointer, Journal, Policy, Quorum, Receipt, Replicator, Ticket, WaitProgress, WriteResult,
 };
 
 use crate::base::Base;
@@ -40,6 +40,13 @@ component! {
 }
 
 impl FileSyncs {
+    /// Returns whether a [`Self::sync`] of the file succeeds even if no backend takes it.
+    pub fn accepts_degraded(&self, ino: Ino) -> Result<bool> {
+        let wait = WaitProgress { is_on_backend: false, is_late: true };
+        let policy = self.policies.policy_of(ino)?;
+        Ok(self.replicator.registry().waiter(&policy, wait).accepts_degraded())
+    }
+
     /// Puts a file's data into blocks on the local disk, ahead of a [`Self::sync`].
     pub fn commit(&self, ino: Ino) -> Result<()> {
         let Some(node) = self.nodes.get(ino) else { return Ok(()) };
