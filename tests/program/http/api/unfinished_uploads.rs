@@ -56,7 +56,7 @@ fn no_way_back_returns_a_partial_upload() {
 fn upload_without_its_copies_changes_nothing() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,on_degraded=fail");
-    volume.set(&["level_deadline_s=1"]);
+    volume.set(&["replication.level_deadline_s=1"]);
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
     assert_eq!(site.by(&admin, Method::PUT, "/api/files/old", "first").status, 201);
