@@ -284,6 +284,14 @@ impl Tracker {
     /// Notes that the current checkpoint is taking its snapshot, and returns how much of the
     /// journal that checkpoint makes obsolete.
     pub fn snapshot(&mut self) -> JournalCover {
+        // A base takes a second snapshot, for the changes that were made while it was written.
+        // Those then belong to this checkpoint, and not after it.
+        if let Some(newest) = self.first_changes.back_mut()
+            && newest.after == self.last_checkpoint
+        {
+            newest.after = newest.after.saturating_sub(1);
+        }
+
         self.last_snapshot = self.last_snapshot.max(self.last_checkpoint);
         JournalCover {
             position: self.position,
@@ -312,5 +320,26 @@ impl JournalEffects {
                     .is_some_and(|ino| ino != 0 && !self.unchanged.contains(&ino))
         };
         marked.iter().any(is_file) || self.chains.iter().any(|(_, chain)| chain.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairnfs_base::runtime::PausedClock;
+
+    use super::*;
+
+    #[test]
+    fn change_during_a_base_is_replicated_with_it() {
+        let clock = Arc::new(PausedClock::default());
+        let mut tracker = Tracker { clock: clock.clone(), ..Tracker::default() };
+        let base = tracker.reserve_checkpoint(1);
+        tracker.snapshot();
+        tracker.note_file_change();
+        tracker.snapshot();
+
+        clock.advance(Duration::from_secs(1));
+        assert_eq!(tracker.lag(base - 1), Duration::from_secs(1));
+        assert_eq!(tracker.lag(base), Duration::ZERO);
     }
 }
