@@ -64,7 +64,7 @@ fn upload_without_its_copies_changes_nothing() {
     fs::rename(world.path("b"), world.path("b.lost")).unwrap();
     for path in ["/api/files/new", "/api/files/old?replace=true"] {
         let response = site.by(&admin, Method::PUT, path, &path.repeat(100));
-        assert!(response.status >= 500, "{}", response.body);
+        assert_eq!(response.status, 409, "{}", response.body);
     }
 
     assert_eq!(names(&site.mount.at), ["old"]);
