@@ -1,6 +1,7 @@
 //! The error type of the metadata layer.
 
 use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Error, ErrorCode};
 
 pub type Result<T, E = MetadataError> = std::result::Result<T, E>;
 
@@ -81,4 +82,23 @@ pub enum MetadataError {
     /// A file operation of a checkpoint failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
+}
+
+impl MetadataError {
+    /// Returns the kind of failure. A missing record is not [`ErrorCode::NotFound`], which would let
+    /// a caller take a dangling reference for an absent path.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Damaged { .. } | Self::Unopenable(_) => ErrorCode::Damaged,
+            Self::Contended => ErrorCode::Busy,
+            _ => ErrorCode::Failed,
+        }
+    }
+}
+
+impl From<MetadataError> for Error {
+    fn from(error: MetadataError) -> Self {
+        Self::from_source(error.code(), error)
+    }
 }

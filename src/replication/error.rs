@@ -1,7 +1,8 @@
 //! The error type of the replication layer.
 
-use cairnfs_backends::BackendError;
+use cairnfs_backends::{BackendError, ErrorKind};
 use cairnfs_base::content::ContentError;
+use cairnfs_base::types::error::{Error, ErrorCode};
 use cairnfs_base::types::{BackendId, Cid};
 use cairnfs_metadata::MetadataError;
 use cairnfs_store::StoreError;
@@ -94,4 +95,24 @@ pub enum ReplicationError {
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
+}
+
+impl ReplicationError {
+    /// Returns the kind of failure.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::BelowLevel { .. } => ErrorCode::Degraded,
+            Self::Backend(cause) if cause.kind == ErrorKind::Full => ErrorCode::Degraded,
+            Self::Metadata(cause) => cause.code(),
+            Self::Store(cause) => cause.code(),
+            _ => ErrorCode::Failed,
+        }
+    }
+}
+
+impl From<ReplicationError> for Error {
+    fn from(error: ReplicationError) -> Self {
+        Self::from_source(error.code(), error)
+    }
 }

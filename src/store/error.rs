@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use cairnfs_base::types::error::{Error, ErrorCode};
 use cairnfs_base::types::{Cid, SegmentId};
 
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
@@ -50,7 +51,22 @@ pub enum StoreError {
     },
 }
 
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        Self::from_source(error.code(), error)
+    }
+}
+
 impl StoreError {
+    /// Returns the kind of failure.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Corrupt { .. } | Self::SegmentMissing { .. } => ErrorCode::Damaged,
+            _ => ErrorCode::Failed,
+        }
+    }
+
     /// Classifies an I/O error on `path` as `NoSpace`, `TooLarge` or `Io`.
     pub fn io(path: &Path, source: io::Error) -> Self {
         match source.kind() {

@@ -3,6 +3,7 @@
 use cairnfs_backends::ErrorKind;
 use cairnfs_base::content::ContentError;
 use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Error, ErrorCode};
 use cairnfs_metadata::MetadataError;
 use cairnfs_replication::ReplicationError;
 use cairnfs_store::StoreError;
@@ -49,7 +50,24 @@ impl From<Os> for VfsError {
     }
 }
 
+impl From<VfsError> for Error {
+    fn from(error: VfsError) -> Self {
+        Self::from_source(error.code(), error)
+    }
+}
+
 impl VfsError {
+    /// Returns the kind of failure.
+    #[must_use]
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::Metadata(cause) => cause.code(),
+            Self::Store(cause) => cause.code(),
+            Self::Replication(cause) => cause.code(),
+            _ => ErrorCode::Failed,
+        }
+    }
+
     /// Returns the errno for this error. This is the only place where errors are mapped to errno
     /// values.
     #[must_use]

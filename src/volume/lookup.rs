@@ -1,10 +1,9 @@
 //! Resolves the paths and backend ids that a request names, and finds withheld backends.
 
-use cairnfs_backends::{ErrorKind, Withheld};
+use cairnfs_backends::Withheld;
 use cairnfs_base::types::error::{Error, ErrorCode, PathError, Result, usage};
 use cairnfs_base::types::{BackendId, Ino, Name, printable, printable_path};
 use cairnfs_metadata::{InodeFlags, MetadataError};
-use cairnfs_replication::ReplicationError;
 use cairnfs_vfs::VfsError;
 use rustix::io::Errno;
 
@@ -37,13 +36,7 @@ pub fn vfs_failure(error: VfsError, context: &str) -> Error {
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
         VfsError::Metadata(MetadataError::NotPermitted(InodeFlags::REASON)) => ErrorCode::Denied,
-        VfsError::Replication(ReplicationError::BelowLevel { .. }) => ErrorCode::Degraded,
-        VfsError::Replication(ReplicationError::Backend(cause))
-            if cause.kind == ErrorKind::Full =>
-        {
-            ErrorCode::Degraded
-        }
-        _ => ErrorCode::Failed,
+        other => other.code(),
     };
     Error::new(code, format!("{context}: {error}"))
 }

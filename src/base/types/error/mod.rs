@@ -2,7 +2,7 @@
 //!
 //! It has a kind, a message, an optional *hint* that suggests the next step, and a source. The kind
 //! determines the exit code and the HTTP status. A layer whose callers need to tell its errors
-//! apart defines its own enum, which becomes the source.
+//! apart defines its own enum. `From` converts that, and gives it its kind.
 
 mod failure;
 mod wire;
@@ -160,6 +160,12 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
         self.hint.iter().try_for_each(|hint| write!(f, "{HINT_SEPARATOR}{hint}"))
+    }
+}
+
+impl From<std::io::Error> for Error {
+    fn from(error: std::io::Error) -> Self {
+        failed(error)
     }
 }
 
