@@ -57,6 +57,7 @@ mod operation;
 mod overlap;
 mod pacing;
 mod registry;
+pub mod scratch;
 mod settings;
 mod spec;
 #[cfg(test)]

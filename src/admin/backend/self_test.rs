@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cairnfs_backends::encryption::key_store::KeyStore;
 use cairnfs_backends::open::open_with_keys;
+use cairnfs_backends::scratch::Scratch;
 use cairnfs_backends::{
     Backend, BackendError, BackendSpec, JournalMode, JournalStore, Presence, Trial, object_lock,
     open, pinned_disk,
@@ -116,8 +117,7 @@ impl Operation for TestBackend {
 
 /// Writes, reads, lists and deletes at `url`, timing each step. Needs no volume, and blocks.
 ///
-/// With `make`, initializes a missing backend as adding it would, except that a local directory is
-/// left as it was.
+/// With `make`, the location need not be a backend yet. It is then left as it was.
 ///
 /// # Errors
 /// `Usage` for an invalid URL; `Failed` for the first step that fails; `Damaged` for wrong data.
@@ -133,6 +133,12 @@ pub fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
     }
 
     // Test without encryption, which needs a volume's keys but no further storage features.
+    if may_create && !is_directory {
+        let bridge = Bridge::start(1).map_err(failed)?;
+        if let Some(scratch) = Scratch::for_unused(&spec.unencoded(), &bridge).map_err(failed)? {
+            return test_new_server(spec, &scratch, &bridge);
+        }
+    }
     let backend = open(&spec.unencoded(), make).map_err(|error| {
         let hint = "Nothing was written. If this is a new location, run the test again with \
                     --make.";
@@ -167,6 +173,23 @@ fn test_new_directory(spec: BackendSpec, path: &Path) -> Result<BackendTestRepor
     let report = run_steps(backend.map_err(failed)?.as_ref(), spec)?;
 
     scratch.close().map_err(failed)?;
+    Ok(report)
+}
+
+/// Tests the server on which the new backend `spec` would be, in a temporary folder.
+fn test_new_server(
+    spec: BackendSpec,
+    scratch: &Scratch,
+    bridge: &Bridge,
+) -> Result<BackendTestReport> {
+    let create = true;
+    let opened = open(&scratch.spec, create).map_err(failed);
+    let report = opened.and_then(|backend| run_steps(backend.as_ref(), scratch.spec.clone()));
+
+    let removed = bridge.wait_unless_stalled(STEP_DEADLINE, scratch.remove());
+    let removed = removed.map_err(failed).and_then(|removed| removed.map_err(failed));
+    let mut report = BackendTestReport { url: spec.url, ..report? };
+    report.warnings.extend(removed.err().map(|error| format!("test files remain: {error}")));
     Ok(report)
 }
 

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::error::Result;
+use crate::error::{BackendError, ErrorKind, Result};
 
 /// Ordinary files at a backend's address. Paths are relative to it and have the form `FOLDER/NAME`.
 #[async_trait]
@@ -35,6 +35,17 @@ pub trait PlainFolder: Send + Sync {
     /// Deletes a file, if it exists.
     async fn delete(&self, path: &str) -> Result<()>;
 
+    /// Returns whether the top folder exists and has entries.
+    async fn occupancy(&self) -> Result<Occupancy> {
+        Ok(Occupancy::Unknown)
+    }
+
+    /// Deletes `folder`, which ends with a slash, with everything in it. Only a store whose
+    /// [`Self::occupancy`] is known can do so.
+    async fn remove_tree(&self, folder: &str) -> Result<()> {
+        Err(BackendError::new(ErrorKind::Unsupported, format!("cannot remove {folder}")))
+    }
+
     /// Visits the path of each file that is in an archive tier. This takes a request per file.
     async fn each_archived(
         &self,
@@ -42,6 +53,20 @@ pub trait PlainFolder: Send + Sync {
     ) -> Result<()> {
         Ok(())
     }
+}
+
+/// The start of the name of a test's temporary folder. One that a crash has left behind does not
+/// keep its location from becoming a backend.
+pub(crate) const SCRATCH_PREFIX: &str = "cairn-test-";
+
+/// What the top of a [`PlainFolder`] holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Occupancy {
+    Missing,
+    /// It has no entries, apart from the temporary folders of tests.
+    Empty,
+    InUse,
+    Unknown,
 }
 
 /// Receives the [`PlainFolder`] of a kind that stores files, while a backend is opened.

@@ -21,6 +21,7 @@ use super::listing::PausedListings;
 use super::names::NameCache;
 use super::store::{PROBE, Store};
 use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::plain_folder::SCRATCH_PREFIX;
 use crate::marker::{
     MARKER, Marker, MarkerCopy, MarkerRepair, SECOND_MARKER, either, is_lost, no_marker,
 };
@@ -116,7 +117,7 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
     let mut lister = operator.lister_options("", options).await.map_err(fail)?;
     while let Some(entry) = lister.try_next().await.map_err(fail)? {
         let path = entry.path();
-        if path.is_empty() || path == "/" {
+        if path.is_empty() || path == "/" || path.starts_with(SCRATCH_PREFIX) {
             continue;
         }
 

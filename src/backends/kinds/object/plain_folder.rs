@@ -14,7 +14,7 @@ use opendal::options::{ListOptions, ReadOptions};
 use super::error::{explain, is_archived};
 use super::store::{CONCURRENCY, Store};
 use crate::error::{BackendError, Result};
-use crate::layout::plain_folder::PlainFolder;
+use crate::layout::plain_folder::{Occupancy, PlainFolder, SCRATCH_PREFIX};
 
 /// Reads and writes the objects of a store as ordinary files, without the layout of a backend.
 pub(crate) struct ObjectFolder(pub Store);
@@ -23,6 +23,11 @@ impl ObjectFolder {
     /// Returns the operator for the default storage class, through which all requests go.
     fn operator(&self) -> &opendal::Operator {
         &self.0.small
+    }
+
+    /// Returns whether a folder exists by itself. In a bucket it is only a prefix of keys.
+    fn has_directories(&self) -> bool {
+        matches!(self.0.description.kind, "sftp" | "webdav")
     }
 
     fn fail(&self, action: &str, path: &str, error: opendal::Error) -> BackendError {
@@ -94,6 +99,39 @@ impl PlainFolder for ObjectFolder {
 
     async fn delete(&self, path: &str) -> Result<()> {
         self.operator().delete(path).await.map_err(|error| self.fail("delete", path, error))
+    }
+
+    async fn occupancy(&self) -> Result<Occupancy> {
+        if !self.has_directories() && !matches!(self.0.description.kind, "s3" | "gcs" | "azblob") {
+            return Ok(Occupancy::Unknown);
+        }
+
+        // A directory that exists is among its own entries.
+        let fail = |error| self.fail("list", "the entries", error);
+        let mut occupancy =
+            if self.has_directories() { Occupancy::Missing } else { Occupancy::Empty };
+        let mut entries = self.operator().lister("").await.map_err(fail)?;
+        while let Some(entry) = entries.try_next().await.map_err(fail)? {
+            let name = entry.path().trim_matches('/');
+            if !name.is_empty() && !name.starts_with(SCRATCH_PREFIX) {
+                return Ok(Occupancy::InUse);
+            }
+            occupancy = Occupancy::Empty;
+        }
+        Ok(occupancy)
+    }
+
+    async fn remove_tree(&self, folder: &str) -> Result<()> {
+        debug_assert!(folder.starts_with(SCRATCH_PREFIX) && folder.ends_with('/'), "{folder}");
+        let entries = self.operator().list(folder).await;
+        for entry in entries.map_err(|error| self.fail("list", folder, error))? {
+            if !entry.metadata().is_dir() {
+                self.delete(entry.path()).await?;
+            } else if entry.path() != folder {
+                self.remove_tree(entry.path()).await?;
+            }
+        }
+        if self.has_directories() { self.delete(folder).await } else { Ok(()) }
     }
 
     async fn each_archived(

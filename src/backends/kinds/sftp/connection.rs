@@ -285,6 +285,12 @@ impl Connection {
         }
     }
 
+    /// Removes an empty directory, if it exists.
+    pub async fn remove_dir(&self, path: &str) -> Result<(), Failure> {
+        let removed = none_on_status(self.session.rmdir(path).await, StatusCode::NoSuchFile);
+        self.observe(removed).map(drop)
+    }
+
     /// Removes a file. Returns `false` if it did not exist.
     pub async fn remove(&self, path: &str) -> Result<bool, Failure> {
         let removed = none_on_status(self.session.remove(path).await, StatusCode::NoSuchFile);

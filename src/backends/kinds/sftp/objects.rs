@@ -102,6 +102,13 @@ impl Objects for RemoteDir {
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
+        if let Some(folder) = key.strip_suffix('/') {
+            let path = &self.path(folder);
+            let remove =
+                |connection: Arc<Connection>| async move { connection.remove_dir(path).await };
+            return Ok(self.pool.run(remove).await?);
+        }
+
         let (folder, _) = split_key(key);
         let remove = |connection: Arc<Connection>| async move {
             connection.remove(&self.path(key)).await?;
@@ -114,17 +121,20 @@ impl Objects for RemoteDir {
         Ok(self.pool.run(remove).await?)
     }
 
-    async fn list(&self, folder: &str, _recursive: bool) -> Result<Vec<ObjectEntry>> {
+    async fn list(&self, folder: &str, recursive: bool) -> Result<Vec<ObjectEntry>> {
         let path = &self.path(folder.trim_end_matches('/'));
         let listing =
             self.pool.run(|connection| async move { connection.entries(path).await }).await?;
+        // The top of a plain folder lists itself, so that an empty one differs from a missing one.
+        let is_top = self.is_plain_folder && !recursive && folder.trim_matches('/').is_empty();
+        let itself = (is_top && listing.is_some()).then(|| ObjectEntry::folder("/".to_owned()));
         let entries =
             listing.into_iter().flatten().filter_map(|entry| object_entry(folder, &entry));
 
         // In `blocks`, skip names that are too long for a shard. Such a directory is not Cairn's,
         // and may be unreadable.
         let is_listed = |key: &str| folder != BLOCKS || key.len() <= BLOCKS.len() + "xx/".len();
-        Ok(entries.filter(|entry| is_listed(&entry.key)).collect())
+        Ok(entries.filter(|entry| is_listed(&entry.key)).chain(itself).collect())
     }
 }
 

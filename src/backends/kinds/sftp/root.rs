@@ -17,6 +17,7 @@ use super::error::{Failure, explain};
 use super::pool::ConnectionPool;
 use super::settings::SftpSettings;
 use crate::error::{BackendError, ErrorKind, Result};
+use crate::layout::plain_folder::SCRATCH_PREFIX;
 use crate::marker::{
     MARKER, MARKER_MAX, Marker, MarkerCopy, SECOND_MARKER, either, is_lost, no_marker,
 };
@@ -166,7 +167,8 @@ async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) ->
     let fail = |failure| explain(location, "create a backend in", failure);
     create_path(connection, root).await.map_err(fail)?;
     let entries = connection.entries(root).await.map_err(fail)?.unwrap_or_default();
-    let foreign_entry = entries.iter().find(|entry| !OWN_ENTRIES.contains(&entry.name.as_str()));
+    let is_own = |name: &str| OWN_ENTRIES.contains(&name) || name.starts_with(SCRATCH_PREFIX);
+    let foreign_entry = entries.iter().find(|entry| !is_own(&entry.name));
     if let Some(foreign) = foreign_entry {
         let message = format!(
             "{location} is not a backend and not empty (it contains `{}`): choose an empty or new \
