@@ -20,8 +20,8 @@ use cairnfs_volume::lookup::{resolve, split_path, vfs_failure};
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
 use cairnfs_volume::protocol::operations::restore_points::RestoredPath;
 use cairnfs_volume::protocol::operations::snapshot::{
-    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot, RestoreSnapshot,
-    RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
+    CreateSnapshot, HeldSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RemovedSnapshot,
+    RestoreSnapshot, RestoredTree, ShowSnapshot, Snapshot, SnapshotDetails, Snapshots,
 };
 use cairnfs_volume::workers::restore_points::RestorePointKeeper;
 use cairnfs_volume::{Volume, record_event};
@@ -113,7 +113,7 @@ fn apply_point_changes(volume: &Volume) -> Result<()> {
 }
 
 impl Operation for HoldSnapshot {
-    fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshot> {
+    fn run(self, Context { volume, .. }: Context<'_>) -> Result<HeldSnapshot> {
         let Some(point) = find_point(volume, &self.name) else {
             find_manual(volume, &self.name)?;
             return Err(usage(format!(
@@ -127,6 +127,7 @@ impl Operation for HoldSnapshot {
         volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
         apply_point_changes(volume)?;
         flagged(volume, describe_point(&RestorePoint { held: self.held, ..point }))
+            .map(HeldSnapshot)
     }
 }
 

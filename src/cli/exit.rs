@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairnfs_base::runtime::Worker;
-use cairnfs_base::types::counted;
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
 
 /// Returns the process's exit code for a kind of failure. Scripts rely on these numbers.
@@ -24,15 +23,6 @@ pub(super) fn exit_code(code: ErrorCode) -> u8 {
 pub(super) fn report_failure(failure: &Error) -> ExitCode {
     super::output::print_stderr(format_args!("cairn: {failure}"));
     ExitCode::from(exit_code(failure.code))
-}
-
-/// Fails if the destination of a copy has refused attributes.
-pub(super) fn require_attributes(unset_count: u64) -> Result<()> {
-    if unset_count == 0 {
-        return Ok(());
-    }
-    let attributes = counted(unset_count, "attribute", "attributes");
-    Err(failed(format!("the files are in place, but {attributes} could not be set")))
 }
 
 /// Calls `handle` with the number of each SIGINT and SIGTERM. After this call, those signals do not

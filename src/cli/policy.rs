@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use cairnfs_base::types::error::{Result, failed, usage};
 use cairnfs_base::types::input::time::local_time;
-use cairnfs_base::types::{ByteSize, Suggestion, Timestamp, grouped, printable};
+use cairnfs_base::types::{Timestamp, grouped, printable};
 use cairnfs_replication::{ReplicationStatus, check_name};
 use cairnfs_volume::file_names::printable_once;
 use cairnfs_volume::protocol::operations::policy::{
@@ -19,6 +19,7 @@ use cairnfs_volume::protocol::operations::policy::{
     PolicyExplanation, PolicyPreview, PolicyScope, PreviewPolicy, RemovePolicy, SetPolicy,
     ShowPolicy,
 };
+use cairnfs_volume::protocol::outcome::Report;
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
@@ -39,22 +40,16 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
             let target = Target::of_volume(volume)?;
             confirm_change(&target, PolicyScope::Name(name.clone()), &text, output)?;
             let defined = target.call(&DefinePolicy { name, text }, output)?;
-            let verb = if defined.changed { "Updated" } else { "Defined" };
-            let name = &defined.name;
-            let policy = &defined.policy;
-            output.lines(&defined, &[format!("{verb} the policy {name}: {policy}")]);
+            output.report(&defined)?;
             if !defined.changed {
-                output.note(&format!("apply it with `cairn policy set {name} PATH`"));
+                output.note(&format!("apply it with `cairn policy set {} PATH`", defined.name));
             }
-            note_unknown_backends(&defined.unknown_backends, output);
-            note_warnings(&defined.unmet_target, output);
         }
         PolicyVerb::Ls { volume } => {
             print_policies(&Target::of_volume(volume)?.call(&ListPolicies {}, output)?, output);
         }
         PolicyVerb::Rm { name, volume } => {
-            let response = Target::of_volume(volume)?.call(&RemovePolicy { name }, output)?;
-            output.lines(&response, &[format!("Removed the policy {}.", response.name)]);
+            output.report(&Target::of_volume(volume)?.call(&RemovePolicy { name }, output)?)?;
         }
         PolicyVerb::Explain { path, volume } => {
             let TargetPath { target, path } = Target::of_path_in(&path, volume)?;
@@ -163,8 +158,12 @@ fn set(
         confirm_change(&target, scope, &text, output)?;
     }
     let change = target.call(&SetPolicy { path, text, dry_run }, output)?;
-    print_change(&change, &target, output);
-    Ok(())
+    let mut outcome = change.outcome();
+    if let PolicyChange::Preview(preview) = &change {
+        outcome.lines.push(String::new());
+        outcome.lines.extend(preview_table(preview));
+    }
+    output.outcome(&change, outcome)
 }
 
 /// At a terminal, asks before a change that takes the last copy on a backend from any file.
@@ -190,45 +189,8 @@ pub(super) fn confirm_release() -> Result<()> {
     Err(failed("nothing was changed"))
 }
 
-fn note_warnings<'w>(warnings: impl IntoIterator<Item = &'w String>, output: &Output) {
-    for warning in warnings {
-        output.note(&format!("warning: {warning}"));
-    }
-}
-
-fn print_change(change: &PolicyChange, target: &Target, output: &Output) {
-    match change {
-        PolicyChange::Preview(preview) => {
-            output.lines(preview, &preview_lines(preview));
-            note_warnings(preview.last_copy_warning().iter().chain(&preview.unmet_target), output);
-            output.note("this was a dry run: nothing was changed");
-        }
-        PolicyChange::Path(change) => {
-            let path = with_leading_slash(&change.path);
-            let text = if change.set.is_empty() {
-                format!("{path} now inherits its policy: {}", change.policy)
-            } else {
-                format!("Set the policy of {path}: {}", change.policy)
-            };
-            output.lines(change, &[text]);
-            note_unknown_backends(&change.unknown_backends, output);
-            note_warnings(change.warning.iter().chain(&change.unmet_target), output);
-        }
-        PolicyChange::Volume(change) => {
-            output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
-            note_warnings(change.warning.iter().chain(&change.unmet_target), output);
-            if let Some(policy) = &change.root_policy {
-                output.note(&format!(
-                    "a rule on / overrides it, so files get {policy}; remove that rule with {}",
-                    Suggestion::cairn("policy set '' /").on(target.volume())
-                ));
-            }
-        }
-    }
-}
-
-/// Formats the text output of `cairn policy set --dry-run`.
-fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
+/// Formats the number of files in each state, before and after a change.
+fn preview_table(preview: &PolicyPreview) -> Vec<String> {
     let PolicyPreview { before, after, .. } = preview;
     let mut table = Table::new(&["DISTINCT FILES", "NOW", "AFTER THE CHANGE"]).right_align(&[1, 2]);
     for (state, before, after) in [
@@ -239,28 +201,7 @@ fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
     ] {
         table.row(vec![state.into(), grouped(before), grouped(after)]);
     }
-
-    let mut lines = vec![
-        format!("The volume's policy would be: {}", printable(&preview.policy)),
-        format!(
-            "It would create {} ({}) and release {}.",
-            copies(preview.copies_to_make),
-            ByteSize(preview.bytes_to_send),
-            copies(preview.copies_to_give_up)
-        ),
-        String::new(),
-    ];
-    lines.extend(table.lines());
-    lines
-}
-
-fn note_unknown_backends(backends: &[String], output: &Output) {
-    for id in backends {
-        output.note(&format!(
-            "the volume has no backend `{}` (`cairn backend list` shows them)",
-            printable(id)
-        ));
-    }
+    table.lines()
 }
 
 /// Formats the text output of `cairn policy explain`.

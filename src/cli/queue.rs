@@ -11,12 +11,13 @@ use std::time::Duration;
 use cairnfs_base::types::error::Result;
 use cairnfs_base::types::input::duration::format_duration;
 use cairnfs_base::types::input::time::local_time;
-use cairnfs_base::types::{ByteSize, Suggestion, grouped, printable};
-use cairnfs_volume::protocol::operations::pins::{Paused, QueueRow};
+use cairnfs_base::types::{ByteSize, grouped, printable};
+use cairnfs_volume::protocol::operations::pins::QueueRow;
 use cairnfs_volume::protocol::operations::queue::{
     CancelQueued, ListQueue, PauseQueue, PinsCancelled, PinsRetried, QueueItem, QueueListing,
-    QueuePauses, ResumeQueue, RetryQueued,
+    ResumeQueue, RetryQueued,
 };
+use cairnfs_volume::protocol::outcome::pins::describe_pauses;
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
@@ -104,21 +105,12 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
             print_listing(&listing, output);
         }
         QueueVerb::Pause { target, backend } => {
-            let response = resolve_volume(target, output)?.call(&PauseQueue { backend }, output)?;
-            let backends = describe_backends(&response);
-            let resume = resume_command(&response);
-            let text = format!("Paused uploads to {backends}. Run {resume} to continue.");
-            output.sentence(&response, &text);
+            output
+                .report(&resolve_volume(target, output)?.call(&PauseQueue { backend }, output)?)?;
         }
         QueueVerb::Resume { target, backend } => {
-            let response =
-                resolve_volume(target, output)?.call(&ResumeQueue { backend }, output)?;
-            let text = match (describe_pauses(&response.paused), &response.backend) {
-                (None, _) => format!("Resumed uploads to {}.", describe_backends(&response)),
-                (Some(pauses), Some(id)) => format!("Lifted the pause on {id}, but {pauses}."),
-                (Some(pauses), None) => format!("Resumed the queue, but {pauses}."),
-            };
-            output.sentence(&response, &text);
+            output
+                .report(&resolve_volume(target, output)?.call(&ResumeQueue { backend }, output)?)?;
         }
         QueueVerb::Retry { named } => retry(named, output)?,
         QueueVerb::Cancel { named } => cancel(named, output)?,
@@ -145,12 +137,7 @@ fn retry(named: PinSelection, output: &Output) -> Result<()> {
 
     let merge = |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
     let total = call_in_batches(&target, selectors, output, |of| RetryQueued { of }, merge)?;
-    let text = match total.contents {
-        0 => "There is nothing to retry.".to_owned(),
-        count => format!("Retrying the replication of {} now.", files(count)),
-    };
-    output.sentence(&total, &text);
-    Ok(())
+    output.report(&total)
 }
 
 fn cancel(named: RequiredPinSelection, output: &Output) -> Result<()> {
@@ -160,15 +147,7 @@ fn cancel(named: RequiredPinSelection, output: &Output) -> Result<()> {
         total.cancelled += batch.cancelled;
     };
     let total = call_in_batches(&target, selectors, output, |of| CancelQueued { of }, merge)?;
-    let text = match total.cancelled {
-        0 => "There is nothing to cancel: no selected file is queued.".to_owned(),
-        count => format!(
-            "Suspended the replication of {} for a day. `cairn queue retry` resumes it.",
-            files(count)
-        ),
-    };
-    output.sentence(&total, &text);
-    Ok(())
+    output.report(&total)
 }
 
 /// Fetches pages until the limit is reached or the queue ends. The counters are the last page's.
@@ -183,34 +162,6 @@ fn fetch_pages(target: &Target, mut request: ListQueue, output: &Output) -> Resu
             return Ok(QueueListing { items, ..page });
         }
         request.after = page.next;
-    }
-}
-
-/// Names the backends that a pause or resume applied to.
-fn describe_backends(response: &QueuePauses) -> String {
-    match &response.backend {
-        Some(id) => format!("backend \"{id}\""),
-        None => "all backends".to_owned(),
-    }
-}
-
-/// Returns the command that ends a pause.
-fn resume_command(response: &QueuePauses) -> Suggestion {
-    match &response.backend {
-        Some(id) => Suggestion::cairn("queue resume --backend").arg(id),
-        None => Suggestion::cairn("queue resume"),
-    }
-}
-
-/// Describes what is paused, if anything.
-fn describe_pauses(paused: &Paused) -> Option<String> {
-    match (paused.all, paused.backends.as_slice()) {
-        (true, _) => Some("the whole queue is paused; run `cairn queue resume`".into()),
-        (false, []) => None,
-        (false, ids @ [first, ..]) => Some(format!(
-            "uploads to {} are paused; run `cairn queue resume --backend {first}`",
-            ids.join(", ")
-        )),
     }
 }
 

@@ -6,19 +6,19 @@ use std::path::{Path, PathBuf};
 
 use cairnfs_archive::copy::rules::{NewerNames, mixture_of};
 use cairnfs_base::runtime::Directory;
-use cairnfs_base::types::error::{Result, damaged, failed, usage};
-use cairnfs_base::types::{ByteSize, Suggestion, counted};
+use cairnfs_base::types::Suggestion;
+use cairnfs_base::types::error::{Result, failed, usage};
 use cairnfs_volume::protocol::operations::restore_points::{
-    ExportVersion, RestorePath, RestoredPath, StateSource,
+    ExportVersion, RestorePath, RestoredPath,
 };
+use cairnfs_volume::protocol::outcome::Report;
 use clap::Args;
 
 use super::args::path::expand_home;
 use super::args::time::{check_time_zone, state_selector};
 use super::client::{Target, TargetPath, is_same_directory, mount_containing};
-use super::exit::require_attributes;
 use super::output::{Output, ask_for_text, is_interactive, shown};
-use super::timeline::{BackupKeys, describe_moment, print_notes};
+use super::timeline::BackupKeys;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -71,76 +71,9 @@ pub(super) fn ask_about_newer(mixture: &str, output: &Output) -> Result<NewerNam
     })
 }
 
-/// Says what a restore has done with the newer names.
-pub(super) fn newer_lines(removed: u64, kept: u64, ignored: u64) -> Vec<String> {
-    let names = |count| counted(count, "newer name", "newer names");
-    let removed = (removed > 0).then(|| format!("Deleted {}.", names(removed)));
-    let kept = (kept > 0).then(|| format!("Kept {}.", names(kept)));
-    let ignored = (ignored > 0)
-        .then(|| format!("Left {} unchanged.", counted(ignored, "ignored path", "ignored paths")));
-    removed.into_iter().chain(kept).chain(ignored).collect()
-}
-
 /// Returns the command that takes `path` back to the restore point `undo_point`.
 pub(super) fn undo_command(path: &Path, undo_point: &str) -> Suggestion {
     Suggestion::cairn("restore").path(path).words("--at").arg(undo_point).words("--delete")
-}
-
-/// Describes a restore, except for how to undo it.
-pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
-    let path = &restored.path;
-    let from = describe_moment(&restored.from);
-    let is_unchanged =
-        restored.files + restored.directories + restored.removed + restored.lost_files == 0;
-    let summary = if is_unchanged && restored.existing + restored.ignored > 0 {
-        format!("{path} has nothing to bring back from {from}.")
-    } else if is_unchanged && restored.blocked == 0 {
-        format!("{path} already has every file that it had at {from}.")
-    } else {
-        let files = counted(restored.files, "file", "files");
-        format!("Restored {path} as of {from}: {files}, {}.", ByteSize(restored.bytes))
-    };
-
-    let mut lines = vec![summary];
-    lines.extend(restored.former_path.iter().map(|former| format!("It was called {former} then.")));
-    if matches!(
-        restored.from.source,
-        StateSource::Trash | StateSource::Backup | StateSource::OtherVolume
-    ) {
-        lines.push(format!("Source: {}.", restored.from.describe_source()));
-    }
-    if restored.replaced > 0 {
-        let files = counted(restored.replaced, "existing file", "existing files");
-        lines.push(format!("Replaced {files}."));
-    }
-    lines.extend(newer_lines(restored.removed, restored.kept, restored.ignored));
-    if restored.blocked > 0 {
-        let directories = counted(restored.blocked, "directory", "directories");
-        lines.push(format!(
-            "Kept {directories} in place of a file; --delete replaces those that have no ignored \
-             or excluded files."
-        ));
-    }
-    lines
-}
-
-/// Fails if a restore had to leave out files.
-pub(super) fn restore_outcome(restored: &RestoredPath) -> Result<()> {
-    if restored.lost_files == 0 {
-        return Ok(());
-    }
-
-    let hint = match restored.unreachable_files {
-        0 => "`cairn versions` shows whether a backup has them",
-        _ => "attach that backend, and restore again",
-    };
-    let outcome = match restored.files {
-        0 => "no file was restored",
-        _ => "everything else was restored",
-    };
-
-    let problem = format!("{}; {outcome}\n  {}", restored.omission(), restored.lost.join("\n  "));
-    Err(damaged(problem).with_hint(hint))
 }
 
 /// Resolves a second path argument, which must be in the same volume as the first.
@@ -242,17 +175,11 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
         restore_in_volume(&target, RestorePath { to, ..request }, output)?
     };
 
-    let mut lines = restored_lines(&restored);
-    if let Some(undo_point) = &restored.undo
-        && restored.replaced + restored.removed > 0
-    {
+    let mut outcome = restored.outcome();
+    if let Some(undo_point) = restored.undo_point() {
         let undo = undo_command(&path_argument, undo_point);
         let undo = if volume.is_some() { undo.on(target.volume()) } else { undo };
-        lines.push(format!("To undo this: {}", undo.line()));
+        outcome.lines.push(format!("To undo this: {}", undo.line()));
     }
-
-    output.lines(&restored, &lines);
-    print_notes(&restored.notes, output);
-    restore_outcome(&restored)?;
-    require_attributes(restored.unset_attributes)
+    output.outcome(&restored, outcome)
 }

@@ -15,13 +15,12 @@ use cairnfs_archive::backup::create::plaintext::PlannedTarget;
 use cairnfs_archive::backup::retention::Retention;
 use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use cairnfs_base::types::error::{Result, not_found, usage};
-use cairnfs_base::types::input::duration::format_duration;
 use cairnfs_base::types::input::time::local_time;
-use cairnfs_base::types::{ByteSize, counted, printable};
+use cairnfs_base::types::{ByteSize, printable};
 use cairnfs_volume::config::{BackupTargets, Settings};
 use cairnfs_volume::file_names::printable_once;
 use cairnfs_volume::protocol::operations::schedule::{
-    ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, SetSchedule,
+    ListSchedules, RemoveSchedule, RunSchedule, ScheduleStatus, SetSchedule,
 };
 use clap::{Args, Subcommand};
 
@@ -259,9 +258,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         remember(target.volume(), &location, |entry| files.add_to(entry), output);
     }
 
-    let name = &added.schedule.name;
-    let next = local_time(&added.next);
-    output.sentence(&added, &format!("Saved schedule \"{name}\". Its next run is at {next}."));
+    output.report(&added)?;
     if replaces_default {
         output.note("it replaces the default schedule of daily snapshots");
     }
@@ -308,13 +305,6 @@ fn schedule_lines(schedules: &[ScheduleStatus]) -> Vec<String> {
     table.lines().into_iter().chain(problems).collect()
 }
 
-fn format_run_duration(run: &ScheduleRun) -> String {
-    match run.duration_ms {
-        ms @ ..1000 => format!("{ms}ms"),
-        ms => format_duration(Duration::from_millis(ms)),
-    }
-}
-
 fn history_lines(status: &ScheduleStatus) -> Vec<String> {
     if status.history.is_empty() {
         return vec![format!("No runs yet. The first is at {}.", local_time(&status.next))];
@@ -325,7 +315,7 @@ fn history_lines(status: &ScheduleStatus) -> Vec<String> {
     for run in &status.history {
         table.row(vec![
             local_time(&run.started),
-            format_run_duration(run),
+            run.duration(),
             ByteSize(run.bytes).to_string(),
             ByteSize(run.written_bytes).to_string(),
             run.result.as_str().into(),
@@ -362,22 +352,10 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             output.lines(status, &history_lines(status));
         }
         ScheduleVerb::Run(Named { name, target }) => {
-            let run = select_volume(target)?.call(&RunSchedule { name }, output)?;
-            let detail = printable_once(&run.detail);
-            let size = ByteSize(run.bytes);
-            let text = match run.result {
-                RunResult::Skipped => format!("Nothing has changed since {detail}."),
-                _ => format!("Finished in {}: {detail} ({size}).", format_run_duration(&run)),
-            };
-            output.sentence(&run, &text);
+            output.report(&select_volume(target)?.call(&RunSchedule { name }, output)?)?;
         }
         ScheduleVerb::Rm(Named { name, target }) => {
-            let response = select_volume(target)?.call(&RemoveSchedule { name }, output)?;
-            output.sentence(&response, &format!("Removed schedule \"{}\".", response.removed));
-            if response.snapshots > 0 {
-                let snapshots = counted(response.snapshots, "snapshot stays", "snapshots stay");
-                output.note(&format!("its {snapshots} until `cairn snapshot rm`"));
-            }
+            output.report(&select_volume(target)?.call(&RemoveSchedule { name }, output)?)?;
         }
     }
 

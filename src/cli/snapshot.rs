@@ -14,6 +14,7 @@ use cairnfs_volume::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, ShowSnapshot,
     Snapshot,
 };
+use cairnfs_volume::protocol::outcome::Report;
 use clap::Subcommand;
 
 use super::args::target::MountOrVolume;
@@ -101,8 +102,6 @@ fn describe_size(files: u64, bytes: u64) -> String {
     format!("{}, {}", counted(files, "file", "files"), ByteSize(bytes))
 }
 
-const INCOMPLETE_NOTE: &str = "it is incomplete: some of its files are stored nowhere";
-
 fn table(snapshots: &[Snapshot]) -> Vec<String> {
     let mut table = Table::new(&["NAME", "CREATED", "FILES", "SIZE", "PATH"]).right_align(&[2, 3]);
     for Snapshot { created, name, path, files, bytes, held, incomplete, .. } in snapshots {
@@ -166,19 +165,11 @@ fn create(
     };
 
     let created = target.call(&CreateSnapshot { name, path }, output)?;
-    let Snapshot { name, path, files, bytes, .. } = &created;
-    let source = if path == "/" { "the whole volume" } else { path };
-    let mut lines = vec![format!(
-        "Created snapshot \"{name}\" of {source} ({}).",
-        describe_size(*files, *bytes)
-    )];
-    let location = |root: PathBuf| format!("Read it at {}/.snapshots/{name}", shown(&root));
-    lines.extend(target.mountpoint().map(location));
-    output.lines(&created, &lines);
-    if created.incomplete {
-        output.note(INCOMPLETE_NOTE);
-    }
-    Ok(())
+    let mut outcome = created.outcome();
+    let location =
+        |root: PathBuf| format!("Read it at {}/.snapshots/{}", shown(&root), created.name);
+    outcome.lines.extend(target.mountpoint().map(location));
+    output.outcome(&created, outcome)
 }
 
 /// Splits a list of snapshots at its commas, if all of its items exist and the whole does not.
@@ -221,40 +212,28 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
                 format!("Removing it would free at least {}.", ByteSize(details.exclusive_bytes)),
             ];
             output.lines(&details, &lines);
-            if details.snapshot.incomplete {
-                output.note(INCOMPLETE_NOTE);
+            if let Some(warning) = details.snapshot.warning() {
+                output.note(&format!("warning: {warning}"));
             }
         }
         SnapshotVerb::Rm { name, target } => {
             let volume = select_volume(target)?;
             for name in split_names(&volume, name, output)? {
-                let removed = volume.call(&RemoveSnapshot { name }, output)?;
-                output.sentence(&removed, &format!("Removed snapshot \"{}\".", removed.removed));
+                output.report(&volume.call(&RemoveSnapshot { name }, output)?)?;
             }
         }
         SnapshotVerb::Hold { name, target } => {
-            let held = select_volume(target)?.call(&HoldSnapshot { name, held: true }, output)?;
-            output.sentence(&held, &format!("Snapshot \"{}\" is held.", held.name));
-            if held.incomplete {
-                output.note(INCOMPLETE_NOTE);
-            }
+            let request = HoldSnapshot { name, held: true };
+            output.report(&select_volume(target)?.call(&request, output)?)?;
         }
         SnapshotVerb::Release { name, target } => {
-            let released =
-                select_volume(target)?.call(&HoldSnapshot { name, held: false }, output)?;
-            output.sentence(&released, &format!("Snapshot \"{}\" is released.", released.name));
+            let request = HoldSnapshot { name, held: false };
+            output.report(&select_volume(target)?.call(&request, output)?)?;
         }
         SnapshotVerb::Restore { name, path, to: destination, volume } => {
             let TargetPath { target, path: to } = Target::of_destination(&destination, volume)?;
             let path = path.unwrap_or_default().as_os_str().as_bytes().to_vec();
-            let source = printable(&name);
-            let restored = target.call(&RestoreSnapshot { name, path, to }, output)?;
-            let text = format!(
-                "Restored {} from snapshot \"{source}\" ({}).",
-                shown(&destination),
-                describe_size(restored.files, restored.bytes)
-            );
-            output.sentence(&restored, &text);
+            output.report(&target.call(&RestoreSnapshot { name, path, to }, output)?)?;
         }
     }
 

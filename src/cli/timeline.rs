@@ -13,7 +13,7 @@ use cairnfs_base::types::input::duration::format_duration;
 use cairnfs_base::types::input::time::{exact_local_time, local_time, parse_time};
 use cairnfs_base::types::{ByteSize, Suggestion, grouped, printable};
 use cairnfs_volume::protocol::operations::restore_points::{
-    ChangeKind, ChangedPath, CompareTrees, FindNames, FoundName, ListVersions, MAX_CHANGES, Moment,
+    ChangeKind, ChangedPath, CompareTrees, FindNames, FoundName, ListVersions, MAX_CHANGES,
     PathVersion, StateSource,
 };
 use clap::Args;
@@ -107,14 +107,10 @@ pub(super) struct Find {
     volume: Option<PathBuf>,
 }
 
-pub(super) fn print_notes(notes: &[String], output: &Output) {
+fn print_notes(notes: &[String], output: &Output) {
     for note in notes {
         output.note(note);
     }
-}
-
-pub(super) fn describe_moment(moment: &Moment) -> String {
-    format!("{} ({})", exact_local_time(&moment.time), moment.name)
 }
 
 /// Returns the cells of one version in the table of `cairn versions`.
@@ -141,8 +137,8 @@ fn version_row(version: &PathVersion) -> Vec<String> {
 pub(super) fn versions(arguments: Versions, output: &Output) -> Result<()> {
     let TargetPath { target, path } =
         Target::of_path_or_root(arguments.path.as_deref(), arguments.volume)?;
-    let listing = target
-        .call(&ListVersions { path, stays_local: false, keys: arguments.keys.read()? }, output)?;
+    let request = ListVersions { path, keys: arguments.keys.read()?, ..ListVersions::default() };
+    let listing = target.call(&request, output)?;
     let mut table =
         Table::new(&["AT", "TIME", "MODIFIED", "SIZE", "CONTENT", "SOURCE"]).right_align(&[3]);
     for version in &listing.versions {
@@ -219,8 +215,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
     output.note(&format!(
         "from {} to {}: {added} added, {removed} removed, {modified} modified, {attributes} with \
          other attributes",
-        describe_moment(&comparison.from),
-        describe_moment(&comparison.to)
+        comparison.from, comparison.to
     ));
 
     print_notes(&comparison.notes, output);

@@ -19,7 +19,9 @@ use cairnfs_replication::machine::{SurveyCounts, VerificationCounts};
 use cairnfs_volume::lookup::{known_backend, resolve, withheld_backends};
 use cairnfs_volume::open::RECONCILE_DEADLINE;
 use cairnfs_volume::protocol::handler::{Progress, ProgressReport};
-use cairnfs_volume::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
+use cairnfs_volume::protocol::operations::backend::heal::{
+    BlockedPins, Heal, HealReport, Trim, TrimReport,
+};
 use cairnfs_volume::protocol::operations::backend::membership::{
     ReadOnlyState, RecoverBackend, RecoveredBackend, SetReadOnly,
 };
@@ -216,9 +218,9 @@ fn deferred_pins(volume: &Volume, scope: &Scope) -> Result<Option<BlockedPins>> 
 }
 
 impl Operation for Trim {
-    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<HealReport> {
+    fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<TrimReport> {
         let wait = self.wait.then(|| Interruption::of_client(volume, client));
-        heal_scope(volume, &Scope::Surplus, wait, progress)
+        heal_scope(volume, &Scope::Surplus, wait, progress).map(TrimReport)
     }
 }
 

@@ -375,7 +375,11 @@ impl Operation for SetBackend {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<ChangedBackend> {
         let id = known_backend(volume, &self.id)?;
         let earlier = PartialBackends::current(volume);
-        let changed = change_settings(volume, id, self.values, mountpoint)?;
+        let earlier_domain = volume.registry.domain_of(&id);
+        let mut changed = change_settings(volume, id, self.values, mountpoint)?;
+        if volume.registry.domain_of(&changed.id) != earlier_domain {
+            changed.same_place_as = location_in_same_domain(volume, &changed.id);
+        }
         Ok(ChangedBackend { warning: shares::warning_since(volume, &earlier), ..changed })
     }
 }
@@ -406,6 +410,7 @@ pub(super) fn change_settings(
             url: changed.url,
             changed: Vec::new(),
             contents_considered: None,
+            same_place_as: None,
             warning: None,
         });
     }
@@ -455,6 +460,7 @@ pub(super) fn change_settings(
         url: changed.url,
         changed: keys,
         contents_considered: Some(contents_considered),
+        same_place_as: None,
         warning: None,
     })
 }

@@ -247,8 +247,8 @@ fn ensure_no_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> 
     Ok(())
 }
 
-fn is_same_job(a: &MoveRecord, b: &MoveRecord) -> bool {
-    a.kind == b.kind && a.from == b.from && a.to == b.to && a.below == b.below
+fn has_same_route(a: &MoveRecord, b: &MoveRecord) -> bool {
+    a.kind == b.kind && a.from == b.from && a.to == b.to
 }
 
 /// Previews, stops or starts a job, as `options` say. If the same job is already running, it is
@@ -266,7 +266,11 @@ fn run_job_command(
         return Ok(MigrationReport { dry_run: true, ..describe_job(&job, &report).into() });
     }
 
-    let running = active_jobs(volume).find(|active| is_same_job(&active.record, &job));
+    // Jobs do not overlap, so the backends alone identify the one to stop.
+    let is_any_path = options.stop && job.below.is_none();
+    let running = active_jobs(volume).find(|ActiveJob { record, .. }| {
+        has_same_route(record, &job) && (is_any_path || record.below == job.below)
+    });
     if options.stop {
         let Some(ActiveJob { number, record, report }) = running else {
             return Err(not_found(format!("no `{}` is in progress", job_name(&job))));

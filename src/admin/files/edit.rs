@@ -27,7 +27,8 @@ pub fn edit(
     let request =
         EditRequest { volume, name_editor, access: user.map_or(Access::All, Access::User) };
     let entry = request.resolve(&path)?;
-    let mut edited = EditedFiles { path: display_path(&path), to: None, entries: 1 };
+    let mut edited =
+        EditedFiles { edit: edit.clone(), path: display_path(&path), to: None, entries: 1 };
     match edit {
         FileEdit::CreateDirectory => request.create_directory(&entry)?,
         FileEdit::Rename { to } => {

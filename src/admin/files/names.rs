@@ -28,8 +28,7 @@ use rustix::io::Errno;
 
 use super::hidden_names::HiddenNames;
 
-/// The advice that follows "already exists" when an upload is refused. Those two words must stay:
-/// the dashboard's `upload.js` looks for them, because the API's error code is just `busy`.
+/// The advice that follows "already exists" when an upload is refused.
 const HOW_TO_REPLACE: &str = "send its ETag as If-Match to replace it, or use `replace=true`";
 
 /// Replaces [`HOW_TO_REPLACE`] with `advice` in the text of an API error.

@@ -1,4 +1,5 @@
-//! `cairn restore --to` with a destination outside the volume, which the client has opened.
+//! Copies a version out of the volume: to a directory that the client has opened, for `cairn
+//! restore --to`, or as the download of an HTTP client.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -6,23 +7,39 @@ use std::path::Path;
 
 use cairnfs_archive::copy::directory::{Options, Restored, copy_into};
 use cairnfs_archive::copy::saved::Bundle;
+use cairnfs_archive::copy::tar::Download;
 use cairnfs_base::runtime::Directory;
 use cairnfs_base::types::error::{Result, failed, usage};
-use cairnfs_base::types::{Name, counted, printable_path};
+use cairnfs_base::types::{FileKind, Name, counted, printable_path};
 use cairnfs_volume::lookup::{split_path, vfs_failure};
 use cairnfs_volume::protocol::handler::ProgressReport;
-use cairnfs_volume::protocol::operations::restore_points::{ExportVersion, RestoredPath};
+use cairnfs_volume::protocol::operations::restore_points::{
+    DownloadVersion, ExportVersion, RestoredPath,
+};
 
 use super::conclude;
 use super::copier::report_problems;
 use super::earlier::Earlier;
-use crate::backup::transfer::client_path;
+use crate::backup::transfer::{client_output, client_path};
 use crate::operation::{Context, Operation, Registered, register};
 use crate::timeline::open::Timeline;
-use crate::timeline::select::version_to_restore;
+use crate::timeline::select::{version_to_read, version_to_restore};
 use crate::timeline::state::path_of;
 
-pub(crate) const OPERATIONS: &[Registered] = &[register::<ExportVersion>()];
+pub(crate) const OPERATIONS: &[Registered] =
+    &[register::<ExportVersion>(), register::<DownloadVersion>()];
+
+/// Rebuilds the files of a version that are stored only as differences to another one.
+fn rebuild_deltas(timeline: &Timeline<'_>, earlier: &Earlier<'_>) -> Result<()> {
+    let Some(view) = earlier.open.view() else { return Ok(()) };
+    let sources = earlier.open.volume_data.sources().as_ref();
+    let is_cancelled = || timeline.interruption.check("the restore").is_err();
+    earlier.each_top(&mut |top| {
+        let rebuilt =
+            timeline.volume.vfs.rebuild_deltas_for_reading(view, top, sources, &is_cancelled);
+        rebuilt.map_err(|error| vfs_failure(error, "restore"))
+    })
+}
 
 /// Copies a version, with its sidecars, into `directory` as the path `to`.
 fn copy_out(
@@ -35,14 +52,7 @@ fn copy_out(
     let Context { volume, progress, .. } = context;
     let name = Name::new(to.file_name().unwrap_or_default().as_bytes()).map_err(usage)?;
     let _hold = volume.store.hold();
-    if let Some(view) = earlier.open.view() {
-        let sources = earlier.open.volume_data.sources().as_ref();
-        let is_cancelled = || timeline.interruption.check("the restore").is_err();
-        earlier.each_top(&mut |top| {
-            let rebuilt = volume.vfs.rebuild_deltas_for_reading(view, top, sources, &is_cancelled);
-            rebuilt.map_err(|error| vfs_failure(error, "restore"))
-        })?;
-    }
+    rebuild_deltas(timeline, earlier)?;
 
     let top = earlier.subtree();
     let sidecars = earlier.sidecars(Some(&name))?;
@@ -119,6 +129,34 @@ impl Operation for ExportVersion {
             }
             conclude(timeline, &earlier, &mut report)?;
             Ok(report)
+        })
+    }
+}
+
+impl Operation for DownloadVersion {
+    fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<()> {
+        let (names, path) = split_path(&self.path)?;
+        let mut out = client_output(client, self.fd)?;
+
+        // The descriptor is this process's own, but the timeline is that of an HTTP client.
+        let http_client = 0;
+        Timeline::with(volume, http_client, &self.keys, |timeline| {
+            let version = version_to_read(timeline, &names, self.at.as_deref())?;
+            let _hold = volume.store.hold();
+            let earlier = Earlier::of(timeline, &version)?;
+            if !self.as_tar && earlier.node.kind != FileKind::File {
+                return Err(usage(format!("{path} is not a regular file")));
+            }
+            rebuild_deltas(timeline, &earlier)?;
+
+            let source = earlier.subtree();
+            let mut progress = |_: &str, _, _| Ok(timeline.interruption.check("the download")?);
+            let download = Download::new(source.data, &mut out, &mut progress)?;
+            if self.as_tar {
+                Ok(download.tar(names.last().map_or(b"volume", Name::as_bytes), &source)?)
+            } else {
+                Ok(download.file(&earlier.node)?)
+            }
         })
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::rules::NewerNames;
 use cairnfs_archive::copy::saved::SavedTree;
@@ -102,7 +101,7 @@ impl Operation for PreviewRestore {
     fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<RestorePreview> {
         let deadline = Instant::now() + TIME_LIMIT;
         let (names, _) = split_path(&self.path)?;
-        Timeline::with(volume, client, &Credentials::default(), |timeline| {
+        Timeline::with(volume, client, &self.keys, |timeline| {
             let version = version_to_restore(timeline, &names, self.at.as_deref())?;
             let earlier = Earlier::of(timeline, &version)?;
             let destination =

@@ -110,6 +110,7 @@ impl Operation for BrowsePast {
             at: state.moment(),
             shown_at: None,
             exists_now: current_top.is_some_and(|node| node.is_directory()),
+            top_depth: names.len() - state.scope(&names).map_or(0, <[Name]>::len),
             entries: Vec::new(),
             next: None,
         };

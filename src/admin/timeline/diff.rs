@@ -4,6 +4,8 @@
 //! up to the limit of the request. If a restore point precedes both states, only the paths that have
 //! changed since that point are visited.
 
+use std::ops::ControlFlow;
+
 use cairnfs_archive::copy::compare::{Compared, Comparison, Pair};
 use cairnfs_archive::copy::node::Node;
 use cairnfs_base::types::error::{Result, damaged, failed, not_found};
@@ -134,18 +136,52 @@ fn compare(
     let (names, _) = split_path(&request.path)?;
     let from = select(timeline, &names, &request.from)?;
     let to = select(timeline, &names, &request.to)?;
+    let mut differences =
+        Differences { from: from.state.moment(), to: to.state.moment(), ..Differences::default() };
+    each_change(timeline, &names, [&from, &to], progress, &mut |changed| {
+        differences.count(changed.change);
+        if differences.changes.len() < request.limit as usize {
+            differences.changes.push(changed);
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(Differences { notes: timeline.notes(), ..differences })
+}
+
+/// Returns whether anything at or below the path `names` differs between two states.
+pub(super) fn differs(
+    timeline: &Timeline<'_>,
+    names: &[Name],
+    states: [&PathState; 2],
+) -> Result<bool> {
+    let mut has_change = false;
+    each_change(timeline, names, states, &mut |_| {}, &mut |_| {
+        has_change = true;
+        ControlFlow::Break(())
+    })?;
+    Ok(has_change)
+}
+
+/// Visits the changes at and below the path `names` between two states, in path order.
+fn each_change(
+    timeline: &Timeline<'_>,
+    names: &[Name],
+    [from, to]: [&PathState; 2],
+    progress: Progress<'_>,
+    visit: &mut dyn FnMut(ChangedPath) -> ControlFlow<()>,
+) -> Result<()> {
     let written = timeline.volume.vfs.files_with_uncommitted_data();
-    let old = Side::open(timeline, &from, &names)?;
-    let new = Side::open(timeline, &to, &names)?;
+    let old = Side::open(timeline, from, names)?;
+    let new = Side::open(timeline, to, names)?;
     if old.top.is_none() && new.top.is_none() {
-        let is_ignored = is_ignored_path(timeline.volume, &names)?;
+        let is_ignored = is_ignored_path(timeline.volume, names)?;
         let reason =
             if is_ignored { "is ignored, and so has no history" } else { "exists at neither time" };
-        return Err(not_found(format!("{} {reason}", path_of(&names))));
+        return Err(not_found(format!("{} {reason}", path_of(names))));
     }
 
     let is_renamed =
-        [&from, &to].iter().flat_map(|path| &path.found).any(|found| found.names != names);
+        [from, to].iter().flat_map(|path| &path.found).any(|found| found.names != names);
     let has_directory = old.top.iter().chain(&new.top).any(Node::is_directory);
     let changes = if is_renamed || !has_directory {
         None
@@ -155,8 +191,6 @@ fn compare(
 
     // For each entered directory, its inode if only its changed names have to be compared.
     let mut tracked: Vec<Option<Ino>> = Vec::new();
-    let mut differences =
-        Differences { from: from.state.moment(), to: to.state.moment(), ..Differences::default() };
     let tops = Pair { old: old.top.clone(), new: new.top.clone() };
     let mut walk = Comparison::new(old.open.tree(), new.open.tree(), tops);
     let mut done = 0u64;
@@ -180,7 +214,7 @@ fn compare(
             (None, Some(node), Some(parents)) => old.omits(&walk, parents.old.as_ref(), node)?,
             (Some(node), None, Some(parents)) => {
                 new.omits(&walk, parents.new.as_ref(), node)?
-                    || is_ignored_now(timeline.volume, &[&names, walk.names()].concat(), node)?
+                    || is_ignored_now(timeline.volume, &[names, walk.names()].concat(), node)?
             }
             _ => false,
         };
@@ -188,11 +222,10 @@ fn compare(
             continue;
         }
 
-        if let Some(change) = change_of(&pair) {
-            differences.count(change);
-            if differences.changes.len() < request.limit as usize {
-                differences.changes.push(changed_path(change, path(), &pair));
-            }
+        if let Some(change) = change_of(&pair)
+            && visit(changed_path(change, path(), &pair)).is_break()
+        {
+            break;
         }
         if !pair.has_directory() {
             continue;
@@ -201,7 +234,7 @@ fn compare(
         let directory =
             changes.as_ref().and_then(|changes| match (tracked.last(), walk.names().last()) {
                 (Some(parent), Some(name)) => changes.subdirectory((*parent)?, name),
-                _ => changes.directory_at(&names),
+                _ => changes.directory_at(names),
             });
         tracked.push(directory);
         match changes.as_ref().zip(directory) {
@@ -210,7 +243,7 @@ fn compare(
         }
     }
 
-    Ok(Differences { notes: timeline.notes(), ..differences })
+    Ok(())
 }
 
 impl Operation for CompareTrees {

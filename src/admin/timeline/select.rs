@@ -442,13 +442,29 @@ pub(crate) fn version_to_restore(
     at: Option<&str>,
 ) -> Result<Version> {
     let path_state = select_or_last(timeline, names, at)?;
-    let moment = path_state.state.moment();
     if path_state.state.is_current() {
         return Err(
             usage("choose an earlier time than now").with_hint("`cairn versions` lists them")
         );
     }
+    readable_version(timeline, names, path_state)
+}
 
+/// Like [`version_to_restore`], and the current version may be selected too.
+pub(crate) fn version_to_read(
+    timeline: &Timeline<'_>,
+    names: &[Name],
+    at: Option<&str>,
+) -> Result<Version> {
+    readable_version(timeline, names, select_or_last(timeline, names, at)?)
+}
+
+fn readable_version(
+    timeline: &Timeline<'_>,
+    names: &[Name],
+    path_state: PathState,
+) -> Result<Version> {
+    let moment = path_state.state.moment();
     let version = Version::of(path_state).ok_or_else(|| {
         let time = exact_local_time(&moment.time);
         not_found(format!("{} did not exist at {time} ({})", path_of(names), moment.name))

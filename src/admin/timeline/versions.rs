@@ -3,6 +3,8 @@
 //! A run of states in which the path did not change is listed as one version, under the nearest
 //! source that can restore it.
 
+use std::time::{Duration, Instant};
+
 use cairnfs_archive::copy::node::Node;
 use cairnfs_base::types::error::{Result, failed};
 use cairnfs_base::types::input::time::rfc3339;
@@ -12,6 +14,7 @@ use cairnfs_volume::Volume;
 use cairnfs_volume::lookup::split_path;
 use cairnfs_volume::protocol::operations::restore_points::{ListVersions, PathVersion, Versions};
 
+use super::diff::differs;
 use super::open::{Contact, Timeline};
 use super::select::never_existed;
 use super::sources::VolumeSources;
@@ -22,6 +25,9 @@ use crate::policy::ignore::is_ignored_path;
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<ListVersions>()];
 
+/// The time after which directories are no longer compared, and so count as changed.
+const COMPARISON_TIME: Duration = Duration::from_secs(5);
+
 /// Returns whether a path is unchanged between two states. A directory always counts as changed,
 /// because its entries are not compared.
 fn is_same_version(older: &PathState, newer: &PathState) -> bool {
@@ -31,6 +37,36 @@ fn is_same_version(older: &PathState, newer: &PathState) -> bool {
         }
         (older, newer) => older.is_none() && newer.is_none(),
     }
+}
+
+/// Returns whether a path is a directory in both states, and has the same contents. A state that
+/// cannot be read or lacks files is not known to be the same.
+fn is_same_directory(timeline: &Timeline<'_>, names: &[Name], states: [&PathState; 2]) -> bool {
+    let is_whole_directory = |path: &&PathState| {
+        path.node().is_some_and(Node::is_directory) && !path.state.is_incomplete()
+    };
+    states.iter().all(is_whole_directory)
+        && differs(timeline, names, states).is_ok_and(|differs| !differs)
+}
+
+/// Splits a path's history into the runs of states in which it did not change.
+fn runs<'h>(
+    timeline: &Timeline<'_>,
+    names: &[Name],
+    history: &'h [PathState],
+    compares_directories: bool,
+) -> Vec<&'h [PathState]> {
+    let deadline = Instant::now() + COMPARISON_TIME;
+    let is_same = |older: &PathState, newer: &PathState| {
+        let may_compare = compares_directories && Instant::now() < deadline;
+        is_same_version(older, newer)
+            || (may_compare && is_same_directory(timeline, names, [older, newer]))
+    };
+
+    // The newest states matter most, and so are compared first.
+    let mut runs: Vec<_> = history.chunk_by(is_same).rev().collect();
+    runs.reverse();
+    runs
 }
 
 /// Returns whether the volume no longer stores the content that a state in it has for the path.
@@ -71,7 +107,8 @@ fn representatives<'r>(volume: &Volume, run: &'r [PathState]) -> Result<Vec<&'r 
     })
 }
 
-fn list(timeline: &Timeline<'_>, names: &[Name], stays_local: bool) -> Result<Versions> {
+fn list(timeline: &Timeline<'_>, names: &[Name], request: &ListVersions) -> Result<Versions> {
+    let ListVersions { stays_local, compares_directories, .. } = *request;
     let volume = timeline.volume;
     let contacts: &[Contact] =
         if stays_local { &[Contact::None] } else { &[Contact::Brief, Contact::Patient] };
@@ -85,7 +122,7 @@ fn list(timeline: &Timeline<'_>, names: &[Name], stays_local: bool) -> Result<Ve
         };
 
         let mut versions = Vec::new();
-        for run in path_states[first..].chunk_by(is_same_version) {
+        for run in runs(timeline, names, &path_states[first..], compares_directories) {
             for path in representatives(volume, run)? {
                 versions.push(describe(volume, path, names)?);
             }
@@ -108,8 +145,6 @@ fn list(timeline: &Timeline<'_>, names: &[Name], stays_local: bool) -> Result<Ve
 impl Operation for ListVersions {
     fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<Versions> {
         let (names, _) = split_path(&self.path)?;
-        Timeline::with(volume, client, &self.keys, |timeline| {
-            list(timeline, &names, self.stays_local)
-        })
+        Timeline::with(volume, client, &self.keys, |timeline| list(timeline, &names, &self))
     }
 }

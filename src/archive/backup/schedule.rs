@@ -413,7 +413,12 @@ impl ScheduleSpec {
         let only_for = |key: &'static str, is_set: bool, tasks: &[ScheduleTask]| {
             if is_set && !tasks.contains(&self.task) {
                 let task = self.task.as_str();
-                return Err(InvalidKey::new(key, format!("a {task} schedule has no such setting")));
+                return Err(InvalidKey::new(
+                    key,
+                    format!(
+                        "a {task} schedule has no such setting; leave it out, or choose another task"
+                    ),
+                ));
             }
             Ok(())
         };

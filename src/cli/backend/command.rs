@@ -9,25 +9,26 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use cairnfs_backends::{BackendSpec, Removable};
-use cairnfs_base::types::error::{Result, damaged, failed, usage};
-use cairnfs_base::types::{BackendId, counted, printable};
+use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::{BackendId, printable};
 use cairnfs_volume::config::Settings;
 use cairnfs_volume::lookup::unknown_backend;
 use cairnfs_volume::protocol::operations::archive::ExportBackend;
 use cairnfs_volume::protocol::operations::backend::membership::{
-    AddBackend, AddedBackend, EjectBackend, ImportBackend, RecoverBackend, RemoveBackend,
-    SetBackend, SetReadOnly,
+    AddBackend, EjectBackend, ImportBackend, RecoverBackend, RemoveBackend, SetBackend, SetReadOnly,
 };
 use cairnfs_volume::protocol::operations::backend::migration::{
     DrainBackend, PreviewDrain, Rebalance, ReplaceBackend,
 };
 use cairnfs_volume::protocol::operations::status::report::{GetStatus, ListBackends};
+use cairnfs_volume::protocol::outcome::Report;
+use cairnfs_volume::protocol::request::Request;
 use clap::Subcommand;
 use url::Url;
 
-use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
+use super::drain_preview::describe_drain_preview;
+use super::migrate::MoveOptions;
 use super::table::{detail_lines, print_table};
-use super::text;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, warn_of_import_limit};
 use crate::cli::client::{Target, TargetPath};
@@ -259,8 +260,7 @@ pub(crate) enum BackendVerb {
         /// Backend ID, or the path or URL of any location.
         #[arg(value_name = "ID|URL")]
         url: String,
-        /// Test a new location. A server is set up as `cairn backend add` would; a local
-        /// directory is left as it was.
+        /// Test a location that is not a backend yet, and leave it as it was.
         #[arg(long)]
         make: bool,
         #[arg(from_global)]
@@ -277,22 +277,20 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::List { target } => list(target, output)?,
         BackendVerb::Show { id, volume } => show(&id, volume, output)?,
         BackendVerb::Remove { id, force, volume } => {
-            remove(&RemoveBackend { id, force }, volume, output)?;
+            run(&RemoveBackend { id, force }, volume, output)?;
         }
         BackendVerb::Drain { id, dry_run: true, volume, .. } => {
             let preview = Target::of_volume(volume)?.call(&PreviewDrain { id }, output)?;
-            output.lines(&preview, &text::describe_drain_preview(&preview));
+            output.lines(&preview, &describe_drain_preview(&preview));
             output.note("this was a dry run: nothing was changed");
         }
         BackendVerb::Drain { id, stop, wait, volume, .. } => {
-            let request = DrainBackend { id, stop, wait };
-            let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.sentence(&response, &text::describe_drain(&response));
+            drain(&DrainBackend { id, stop, wait }, volume, output)?;
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
             let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
             let folder = folder.map(|path| path.into_os_string().into_vec());
-            import(&ImportBackend { id, folder, dry_run }, volume, output)?;
+            run(&ImportBackend { id, folder, dry_run }, volume, output)?;
         }
         BackendVerb::Export { id, output: file, car_version, volume } => {
             export(id, &file, car_version, volume, output)?;
@@ -302,22 +300,17 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
             replace(request.with_empty_settings_dropped(), id.as_ref(), target, output)?;
         }
         BackendVerb::Rebalance { options: MoveOptions { wait, dry_run, stop }, volume } => {
-            let request = Rebalance { wait, dry_run, stop };
-            print_rebalance_report(&Target::of_volume(volume)?.call(&request, output)?, output);
+            run(&Rebalance { wait, dry_run, stop }, volume, output)?;
         }
         BackendVerb::Set { id, settings, volume } => set(id, settings, volume, output)?,
         BackendVerb::ReadOnly { id, off, volume } => {
-            let request = SetReadOnly { id, off };
-            let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.lines(&response, &[text::describe_read_only(&response)]);
+            run(&SetReadOnly { id, off }, volume, output)?;
         }
         BackendVerb::Eject { id, force, undo, volume } => {
             super::eject::eject(EjectBackend { id, force, undo }, volume, output)?;
         }
         BackendVerb::Recover { id, wait, volume } => {
-            let request = RecoverBackend { id, wait };
-            let response = Target::of_volume(volume)?.call(&request, output)?;
-            output.lines(&response, &[text::describe_recovery(&response)]);
+            run(&RecoverBackend { id, wait }, volume, output)?;
         }
         #[cfg(feature = "rclone")]
         BackendVerb::Login { url, client } => super::login::login(&url, client, output)?,
@@ -345,29 +338,24 @@ fn show(id: &str, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     Ok(())
 }
 
-fn remove(request: &RemoveBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let response = Target::of_volume(volume)?.call(request, output)?;
-    output.lines(&response, &text::describe_removal(&response));
-    for path in &response.given_up_paths {
-        output.note(&format!("no verified copy remains of {}", printable(path)));
-    }
-    Ok(())
+/// Sends a change to the volume, and prints its outcome.
+fn run<R: Request<Response: Report>>(
+    request: &R,
+    volume: Option<PathBuf>,
+    output: &Output,
+) -> Result<()> {
+    output.report(&Target::of_volume(volume)?.call(request, output)?)
 }
 
-fn import(request: &ImportBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
-    let response = Target::of_volume(volume)?.call(request, output)?;
-    output.lines(&response, &text::describe_import(&response));
-    for damage in &response.archives_damaged {
-        output.note(&format!("an archive was only partly read: {damage}"));
+fn drain(request: &DrainBackend, volume: Option<PathBuf>, output: &Output) -> Result<()> {
+    let report = Target::of_volume(volume)?.call(request, output)?;
+    output.report(&report)?;
+    match (report.draining, report.copies_left) {
+        (false, _) => {}
+        (true, 0) => output.note(&format!("remove it with `cairn backend remove {}`", report.id)),
+        (true, _) => output.note("--wait follows the progress"),
     }
-
-    match response.archives_damaged.len() as u64 {
-        0 => Ok(()),
-        count => Err(damaged(format!(
-            "{} damaged, so copies may be missing",
-            counted(count, "archive is", "archives are")
-        ))),
-    }
+    Ok(())
 }
 
 /// Writes the content of the backend `id` to `file`, as a CAR archive of that `version`.
@@ -418,21 +406,15 @@ fn replace(
     ensure_keys_of(&target, &request.url, output)?;
 
     let report = target.call(&request, output)?;
-    print_move_report(&report, output);
+    let mut outcome = report.outcome();
+    if !report.done && !report.stopped {
+        let old = &request.old;
+        outcome.notes.push(format!("`cairn backend replace {old} --wait` follows the progress"));
+    }
     if request.url.is_some() {
-        note_safety_warnings(&target, output)?;
+        outcome.warnings.extend(target.call(&GetStatus {}, output)?.safety.warnings);
     }
-
-    let Some(versions) = report.unreachable_versions else { return Ok(()) };
-    let loss = format!(
-        "the restore points lose {} that only the unreachable backend has",
-        counted(versions, "earlier version", "earlier versions")
-    );
-    if report.done {
-        return Err(damaged(loss));
-    }
-    output.note(&format!("warning: {loss}"));
-    Ok(())
+    output.outcome(&report, outcome)
 }
 
 /// Parses `KEY=VALUE` arguments. Each key may occur once.
@@ -477,11 +459,7 @@ fn set(
         ensure_keys_of(&target, new_spec.as_ref().map(|spec| &spec.url), output)?;
     }
 
-    let response = target.call(&request, output)?;
-    output.lines(&response, &[text::describe_change(&response)]);
-    if let Some(warning) = &response.warning {
-        output.note(&format!("warning: {warning}"));
-    }
+    output.report(&target.call(&request, output)?)?;
     if starts_encrypting {
         output.note(
             "new data is encrypted now, and a mount encrypts the rest in the background; `cairn \
@@ -512,7 +490,7 @@ fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) 
     let request = AddBackend { url };
     ensure_keys_of(target, [&request.url], output)?;
     let added = target.call(&request, output)?;
-    print_added(&added, output);
+    output.report(&added)?;
 
     let is_id_derived =
         !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
@@ -527,33 +505,6 @@ fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) 
             "the ID {id} comes from the address; for a clearer one, run `cairn backend remove \
              {id}` and add it again with --id NAME"
         ));
-    }
-    Ok(())
-}
-
-fn print_added(added: &AddedBackend, output: &Output) {
-    output.lines(added, &[text::describe_addition(added)]);
-    if let Some(other_id) = &added.same_place_as {
-        let id = &added.id;
-        output.note(&format!(
-            "warning: this backend is on the same device as `{other_id}`, so copies on both count as one. Use \
-             another disk or, if they do fail separately, run `cairn backend set {id} domain=NAME`"
-        ));
-    }
-
-    for note in &added.notes {
-        output.note(note);
-    }
-    if let Some(warning) = &added.warning {
-        output.note(&format!("warning: {warning}"));
-    }
-}
-
-/// Prints the safety warnings of the volume's current status.
-fn note_safety_warnings(target: &Target, output: &Output) -> Result<()> {
-    let status = target.call(&GetStatus {}, output)?;
-    for warning in &status.safety.warnings {
-        output.note(&format!("warning: {warning}"));
     }
     Ok(())
 }

@@ -18,7 +18,6 @@ use cairnfs_volume::protocol::operations::backend::membership::{EjectBackend, Ej
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use serde::Serialize;
 
-use super::text;
 use crate::cli::client::{Target, is_same_directory};
 use crate::cli::folders::{Folder, own_folders};
 use crate::cli::output::{Output, shown};
@@ -211,20 +210,15 @@ pub(super) fn eject(
 fn describe(ejected: &EjectOutput, target: &Target, is_disk_free: bool) -> Vec<String> {
     let EjectOutput { named, others } = ejected;
     if others.is_empty() {
-        return vec![text::describe_ejection(named, is_disk_free)];
+        return vec![named.sentence(is_disk_free)];
     }
 
     // The disk is mentioned once, after all folders.
     let mentions_disk = false;
     let folder = target.mountpoint().unwrap_or(target.volume().into());
-    let mut lines =
-        vec![format!("{}: {}", shown(&folder), text::describe_ejection(named, mentions_disk))];
+    let mut lines = vec![format!("{}: {}", shown(&folder), named.sentence(mentions_disk))];
     for other in others {
-        lines.push(format!(
-            "{}: {}",
-            other.folder,
-            text::describe_ejection(&other.backend, mentions_disk)
-        ));
+        lines.push(format!("{}: {}", other.folder, other.backend.sentence(mentions_disk)));
     }
     if named.ejected && is_disk_free {
         lines.push("The disk can be unmounted.".to_owned());

@@ -1,4 +1,4 @@
-//! `cairn migrate`, and the options and report that all replica moves share.
+//! `cairn migrate`, and the options that all replica moves share.
 //!
 //! A *move* is a background job that transfers replicas between backends. `cairn migrate`,
 //! `cairn backend replace` and `cairn backend rebalance` each start one.
@@ -6,83 +6,12 @@
 use std::path::PathBuf;
 
 use cairnfs_base::types::error::Result;
-use cairnfs_base::types::{ByteSize, counted};
-use cairnfs_replication::machine::plain_reason;
-use cairnfs_volume::protocol::operations::backend::migration::{
-    self, MigrationReport, RebalanceReport,
-};
+use cairnfs_volume::protocol::operations::backend::migration::{self};
 use clap::Args;
 
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 use crate::cli::pins::select::{Scope, resolve_scope};
-use crate::cli::pins::text::copies;
-
-/// Describes the state of a move as a sentence.
-fn summary(report: &MigrationReport) -> String {
-    let job = &report.job;
-    let route = match (&job.from, &job.to) {
-        (Some(from), Some(to)) => format!("from {from} to {to}"),
-        _ => "to emptier backends".to_owned(),
-    };
-
-    let moved = format!("{} ({})", copies(job.moved), ByteSize(job.moved_bytes));
-    let remaining = format!("{} ({})", copies(job.left), ByteSize(job.left_bytes));
-    let replacement = match (&job.from, &job.to) {
-        (Some(old), Some(new)) if job.kind == "replace" => Some((old, new)),
-        _ => None,
-    };
-    let is_idle = job.left == 0 && job.moved == 0 && job.waits.is_empty();
-    match replacement {
-        _ if report.stopped => format!("Stopped moving copies {route}, after {moved}."),
-        Some((old, new)) if report.done => {
-            format!("Replaced {old} with {new}: moved {moved} and removed {old}.")
-        }
-        Some((old, new)) => format!(
-            "Replacing {old} with {new}: {remaining} to move. {old} is removed once it is empty; \
-             `cairn backend replace {old} --wait` follows the progress."
-        ),
-        None if is_idle => format!("There are no copies to move {route}."),
-        None if report.dry_run => format!("Would move {remaining} {route}."),
-        None if report.done => format!("Moved {moved} {route}."),
-        None => {
-            format!("Moving {remaining} {route} in the background; --wait follows the progress.")
-        }
-    }
-}
-
-pub(super) fn print_move_report(report: &MigrationReport, output: &Output) {
-    output.sentence(report, &summary(report));
-    note_unmoved(report, output);
-}
-
-pub(super) fn print_rebalance_report(report: &RebalanceReport, output: &Output) {
-    output.lines(report, &[summary(&report.migration)]);
-    for id in &report.room_not_known {
-        output.note(&format!(
-            "{id} was skipped because its capacity is unknown; set it with `cairn backend set \
-             {id} capacity=SIZE`"
-        ));
-    }
-    note_unmoved(&report.migration, output);
-}
-
-/// Prints, by reason, how many copies will not move and how many have to wait.
-fn note_unmoved(report: &MigrationReport, output: &Output) {
-    for (reason, count) in &report.job.stays {
-        let count = counted(*count, "copy stays", "copies stay");
-        output.note(&format!("{count} in place: {}", plain_reason(reason)));
-    }
-
-    for (reason, count) in &report.job.waits {
-        let count = counted(*count, "copy has", "copies have");
-        output.note(&format!("{count} to wait: {}", plain_reason(reason)));
-    }
-
-    if report.dry_run {
-        output.note("this was a dry run: nothing was changed");
-    }
-}
 
 /// Runs `cairn migrate`.
 pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
@@ -99,7 +28,11 @@ pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
     let from = args.from;
     let to = args.to;
     let request = migration::Migrate { from, to, path, wait, dry_run, stop };
-    print_move_report(&target.call(&request, output)?, output);
+    let report = target.call(&request, output)?;
+    output.report(&report)?;
+    if !(report.done || report.stopped || report.dry_run) {
+        output.note("--wait follows the progress");
+    }
     Ok(())
 }
 

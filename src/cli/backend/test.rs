@@ -8,14 +8,14 @@ use cairnfs_base::types::error::{Result, usage};
 use cairnfs_volume::lookup::unknown_backend;
 use cairnfs_volume::protocol::operations::backend::membership::{BackendTestReport, TestBackend};
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::outcome::Report;
 
-use super::table::shown_url;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::table::Table;
 
 /// Runs the self-test on `backend`, which is an ID, a path or a URL, and prints the time of each
-/// step. `make` sets up a new location first.
+/// step. `make` also accepts a location that is not a backend yet.
 pub(super) fn test(
     backend: &str,
     make: bool,
@@ -32,13 +32,9 @@ pub(super) fn test(
         table.row(vec![step.step.clone(), "ok".into(), format!("{:.1} ms", step.ms)]);
     }
 
-    let mut lines = table.lines();
-    lines.push(format!("{} passed all {} steps.", shown_url(&report.url), report.steps.len()));
-    output.lines(&report, &lines);
-    for warning in &report.warnings {
-        output.note(&format!("warning: {warning}"));
-    }
-    Ok(())
+    let mut outcome = report.outcome();
+    outcome.lines.splice(..0, table.lines());
+    output.outcome(&report, outcome)
 }
 
 /// Tests the volume's backend named `word` in the volume's process, which has its credentials.

@@ -21,10 +21,10 @@ use cairnfs_archive::backup::repository::Repository;
 use cairnfs_archive::backup::restore::drill;
 use cairnfs_archive::backup::{Location, Progress, check, prune, restore};
 use cairnfs_archive::copy::directory::graft::Grafter;
-use cairnfs_archive::copy::directory::{Helpers, Options, Restored};
+use cairnfs_archive::copy::directory::{Helpers, Options};
 use cairnfs_base::runtime::{Clock, SystemClock};
 use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
-use cairnfs_base::types::{counted, printable, printable_path};
+use cairnfs_base::types::{counted, printable_path};
 use cairnfs_metadata::QuotaLimits;
 use cairnfs_volume::config::BackupTargets;
 use cairnfs_volume::identity::Identity;
@@ -35,6 +35,9 @@ use cairnfs_volume::protocol::operations::backup::{BackupChange, BackupRecord, C
 use cairnfs_volume::protocol::operations::pins::{ReplicatePins, What};
 use cairnfs_volume::protocol::operations::quota::SetQuota;
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::outcome::backups::{
+    describe_lock, drill_outcome, verification_outcome,
+};
 use serde::Serialize;
 
 use super::args::{
@@ -49,7 +52,7 @@ use super::text;
 use crate::cli::args::path::expand_home;
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::{Target, TargetPath, mount_containing};
-use crate::cli::exit::{require_attributes, termination_flag};
+use crate::cli::exit::termination_flag;
 use crate::cli::output::{Output, shown};
 use crate::cli::restore::ask_about_newer;
 
@@ -183,7 +186,7 @@ fn renew(from: Option<String>, stop: bool, volume: MountOrVolume, output: &Outpu
     }
 
     let until = humantime::format_rfc3339_seconds(renewed.until()).to_string();
-    output.sentence(&RenewedLocks { locked_until: Some(&until) }, &text::describe_lock(&until));
+    output.sentence(&RenewedLocks { locked_until: Some(&until) }, &describe_lock(&until));
     Ok(())
 }
 
@@ -233,7 +236,8 @@ fn drill_backups(
         let drilled = with_progress(output, Some(&terminated), |progress| {
             drill(target, manifest, scratch, progress)
         })?;
-        output.lines(&drilled, &text::describe_drill(&drilled, target.has_encountered_archived()));
+        let result =
+            output.outcome(&drilled, drill_outcome(&drilled, target.has_encountered_archived()));
         open.review(Evidence::Restored(&drilled), output)?;
 
         // The result is recorded in the log of the volume that was backed up, if that is on this
@@ -250,7 +254,7 @@ fn drill_backups(
                 &BackupRecord::of_drill(&manifests[..=position], target.location(), &drilled),
             );
         }
-        outcome = outcome.and(check_restored(&drilled));
+        outcome = outcome.and(result);
     }
 
     outcome.map_err(|error| target.explain_damage(error))
@@ -407,20 +411,14 @@ fn restore(open: &OpenTarget, arguments: &Restore, output: &Output) -> Result<()
         Some(mount) => mount.await_copies(&options.destination, output),
         None => Ok(()),
     };
-    output.lines(
-        &restored,
-        &text::describe_restore(
-            &restored,
-            &manifest,
-            &options.destination,
-            target.has_encountered_archived(),
-        ),
-    );
+    let has_archived = target.has_encountered_archived();
+    let outcome = text::describe_restore(&restored, &manifest, &options.destination, has_archived);
+    let result = output.outcome(&restored, outcome);
 
     if let Some(id) = &arguments.backend {
         replicate_restored(&options.destination, id, output)?;
     }
-    check_restored(&restored).map_err(|error| target.explain_damage(error))?;
+    result.map_err(|error| target.explain_damage(error))?;
     sync_result
 }
 
@@ -432,22 +430,6 @@ fn replicate_restored(destination: &Path, id: &str, output: &Output) -> Result<(
     let files = counted(volume.call(&request, output)?.files, "file has", "files have");
     output.note(&format!("{files} a copy on {id}"));
     Ok(())
-}
-
-/// Fails if a restore has left out any path or attribute.
-fn check_restored(restored: &Restored) -> Result<()> {
-    let paths = |count| counted(count, "path", "paths");
-    if restored.damaged.count > 0 {
-        let missing = paths(restored.damaged.count);
-        let problem = format!("the backup cannot supply {missing}; all other paths are whole");
-        return Err(Error::new(ErrorCode::Damaged, problem)
-            .with_hint("`cairn backup verify` shows which other backups are whole"));
-    }
-
-    if restored.failed.count > 0 {
-        return Err(failed(format!("{} could not be restored", paths(restored.failed.count))));
-    }
-    require_attributes(restored.unset_attributes)
 }
 
 /// Holds, releases or removes one backup.
@@ -463,9 +445,7 @@ fn change_backup(backup: &OneBackup, state: BackupChange, output: &Output) -> Re
         }
     })?;
 
-    let sentence = format!("Backup {} is {}.", printable(id), state.as_str());
-    output.sentence(&ChangedBackup { id: id.to_owned(), state }, &sentence);
-    Ok(())
+    output.report(&ChangedBackup { id: id.to_owned(), state })
 }
 
 /// Reads `fraction` of the target's data and reports the damage. Fails if there is any.
@@ -473,23 +453,10 @@ fn verify(open: &OpenTarget, fraction: f64, output: &Output) -> Result<()> {
     let target = &open.repository;
     let verified =
         with_progress(output, None, |progress| check::verify(target, fraction, progress))?;
-    output.lines(
-        &verified,
-        &text::describe_verification(&verified, target.has_encountered_archived()),
-    );
+    let outcome = verification_outcome(&verified, target.has_encountered_archived());
+    let result = output.outcome(&verified, outcome);
     open.review(Evidence::Verified(&verified), output)?;
-    if verified.is_sound() {
-        return Ok(());
-    }
-
-    let hint = if verified.backups.iter().all(check::BackupState::is_whole) {
-        "no backup depends on the damage, and `cairn backup prune` removes it"
-    } else {
-        "`cairn backup create` stores again whatever the volume still has, and `cairn backup \
-         prune` then removes the damaged parts"
-    };
-    let error = Error::new(ErrorCode::Damaged, "the target is damaged").with_hint(hint);
-    Err(target.explain_damage(error))
+    result.map_err(|error| target.explain_damage(error))
 }
 
 fn prune(open: &OpenTarget, arguments: &Prune, output: &Output) -> Result<()> {

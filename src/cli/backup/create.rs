@@ -1,19 +1,19 @@
 //! `cairn backup create`, which asks the volume to write a backup, and to remember its target.
 
 use cairnfs_archive::backup::Location;
+use cairnfs_archive::backup::create::Options;
 use cairnfs_archive::backup::create::plaintext::PlannedTarget;
-use cairnfs_archive::backup::create::{Created, Options};
 use cairnfs_backends::{BackendSpec, EncryptionChoice, Removable, UrlOptions};
-use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
-use cairnfs_base::types::{ByteSize, counted};
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_volume::config::{BackupTarget, BackupTargets};
 use cairnfs_volume::protocol::operations::backup::CreateBackup;
+use cairnfs_volume::protocol::outcome::backups::creation_outcome;
 
 use super::args::{Create, PASSPHRASE_VARIABLE};
 use super::command::warn_of_shared_disk;
 use super::plaintext::{prompt_for_credentials, wants_encryption, warn_of_unused_passphrase};
 use super::select::{credentials_for, remember, target_to_write};
-use super::text;
 use crate::cli::client::{Target, TargetPath};
 use crate::cli::output::Output;
 
@@ -52,16 +52,6 @@ fn note_new_target(entry: &BackupTarget, output: &Output) {
         "; reading it needs --identity".to_owned()
     };
     output.note(&format!("the volume remembers this target as {}{needs}", entry.name));
-}
-
-fn require_complete(created: &Created) -> Result<()> {
-    if created.unreadable.count == 0 {
-        return Ok(());
-    }
-    let files = counted(created.unreadable.count, "file", "files");
-    let problem = format!("the backup is incomplete: {files} could not be read from the volume");
-    Err(Error::new(ErrorCode::Damaged, problem)
-        .with_hint("check `cairn status`, then back up again"))
 }
 
 /// Runs `cairn backup create`. Fails after the report if some files could not be read.
@@ -109,7 +99,7 @@ pub(super) fn create(arguments: Create, output: &Output) -> Result<()> {
         must_exist: named.is_some(),
     };
     let created = volume.call(&request, output)?;
-    output.lines(&created, &text::describe_creation(&created, &location));
+    let result = output.outcome(&created, creation_outcome(&created, Some(&location)));
     warn_of_shared_disk(&location, &volume, output);
 
     let describe = |entry: &mut BackupTarget| {
@@ -121,5 +111,5 @@ pub(super) fn create(arguments: Create, output: &Output) -> Result<()> {
         }
     };
     remember(volume.volume(), &location, describe, output);
-    require_complete(&created)
+    result
 }

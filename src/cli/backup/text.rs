@@ -1,44 +1,22 @@
 //! The output of the `cairn backup` commands.
 //!
-//! Each function converts one command's result to the lines that are printed without `--json`. A
-//! summary comes first, and any problems follow as lists of paths.
-//!
-//! Where a function takes `has_archived`, it says whether some of the unreadable parts are only in
-//! an archive tier.
+//! Each function describes one command's result, as it is printed without `--json`.
 
 use std::path::Path;
 
-use cairnfs_archive::backup::Location;
 use cairnfs_archive::backup::browse::{BackupFile, ListedBackups};
-use cairnfs_archive::backup::check::Verified;
-use cairnfs_archive::backup::create::Created;
-use cairnfs_archive::backup::manifest::{Excludes, Manifest, Problems};
+use cairnfs_archive::backup::manifest::{Excludes, Manifest};
 use cairnfs_archive::backup::prune::Pruned;
 use cairnfs_archive::copy::directory::{Restored, unprotected_note};
 use cairnfs_base::types::input::time::{local_time, rfc3339};
 use cairnfs_base::types::{ByteSize, counted, grouped, printable};
+use cairnfs_volume::protocol::outcome::Outcome;
+use cairnfs_volume::protocol::outcome::backups::restore_outcome;
+use cairnfs_volume::protocol::outcome::restores::newer_lines;
 
 use crate::cli::output::{or_dash, shown};
-use crate::cli::restore::{newer_lines, undo_command};
+use crate::cli::restore::undo_command;
 use crate::cli::table::Table;
-
-/// Number of paths that the text shows per list. JSON has more.
-const SHOWN_PATHS: usize = 20;
-
-/// Appends a titled list of paths, unless it is empty.
-fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
-    if problems.count == 0 {
-        return;
-    }
-
-    lines.push(format!("{title} ({}):", grouped(problems.count)));
-    for problem in problems.first.iter().take(SHOWN_PATHS) {
-        lines.push(format!("  {}: {}", problem.path, printable(&problem.reason)));
-    }
-    if problems.count > SHOWN_PATHS as u64 {
-        lines.push(format!("  and {} more", grouped(problems.count - SHOWN_PATHS as u64)));
-    }
-}
 
 pub(super) fn describe_listing(listed: &ListedBackups) -> Vec<String> {
     if listed.backups.is_empty() {
@@ -88,118 +66,13 @@ pub(super) fn describe_file(file: &BackupFile) -> String {
     }
 }
 
-pub(super) fn describe_lock(until: &str) -> String {
-    format!("What the target holds now is locked until at least {}.", local_time(until))
-}
-
-pub(super) fn describe_creation(created: &Created, target: &Location) -> Vec<String> {
-    let mut lines = vec![
-        format!(
-            "Backed up {} ({}, {}) as {}.",
-            printable(created.folder.as_ref().unwrap_or(&created.path)),
-            counted(created.files, "file", "files"),
-            ByteSize(created.bytes),
-            created.id
-        ),
-        format!(
-            "Wrote {} to {target}, {}.",
-            ByteSize(created.written_bytes),
-            if created.encrypted { "encrypted" } else { "not encrypted" }
-        ),
-    ];
-
-    lines.extend(created.locked_until.as_deref().map(describe_lock));
-    if created.unknown_parts > 0 {
-        lines.push(format!(
-            "{} could not be reused without the private key; pass --identity to do so.",
-            counted(created.unknown_parts, "existing part", "existing parts")
-        ));
-    }
-
-    if created.unavailable_parts > 0 {
-        lines.push(format!(
-            "{} archived or gone. This backup does not depend on that data; `cairn backup verify` \
-             shows which others do.",
-            counted(created.unavailable_parts, "existing part is", "existing parts are")
-        ));
-    }
-
-    if created.excluded > 0 {
-        lines.push(format!("Excluded {}.", counted(created.excluded, "path", "paths")));
-    }
-
-    add_problems(&mut lines, "Only Cairn can restore these, not `ipfs get`", &created.long_names);
-    add_problems(&mut lines, "Not backed up", &created.unreadable);
-    lines
-}
-
-/// Formats the result of `cairn backup verify`, which ends with the verdict.
-pub(super) fn describe_verification(verified: &Verified, has_archived: bool) -> Vec<String> {
-    let mut lines = vec![format!(
-        "Read {} of {} ({}).",
-        grouped(verified.parts_read),
-        counted(verified.parts, "part", "parts"),
-        ByteSize(verified.bytes_read)
-    )];
-    if verified.rebuilt_indexes > 0 {
-        lines.push(format!("Rebuilt {}.", counted(verified.rebuilt_indexes, "index", "indexes")));
-    }
-
-    if verified.repaired_copies > 0 {
-        let copies = counted(verified.repaired_copies, "copy", "copies");
-        lines.push(format!("Repaired {copies} of heads, keys and settings."));
-    }
-
-    if verified.possibly_inconsistent > 0 {
-        lines.push(format!(
-            "{} by Cairn 0.1.0. If the volume was in use then, files that were being written may be \
-             empty or inconsistent, which no verification can detect. Create a new backup.",
-            counted(verified.possibly_inconsistent, "backup was made", "backups were made")
-        ));
-    }
-
-    add_problems(&mut lines, parts_title(has_archived), &verified.damaged_parts);
-    for backup in &verified.backups {
-        let title = format!("Paths that {} cannot restore", printable(&backup.id));
-        add_problems(&mut lines, &title, &backup.affected);
-        let title = format!("Paths of {} that only Cairn can restore", printable(&backup.id));
-        add_problems(&mut lines, &title, &backup.lost_nodes);
-    }
-
-    let intact = verified.backups.iter().filter(|backup| backup.is_whole()).count();
-    let total = counted(verified.backups.len() as u64, "backup", "backups");
-    lines.push(match verified.backups.len() - intact {
-        0 => format!("No damage found in {} of {total}.", grouped(intact as u64)),
-        damaged if has_archived => {
-            format!("{} of {total} cannot be read in full now.", grouped(damaged as u64))
-        }
-        damaged => format!("Damage found in {} of {total}.", grouped(damaged as u64)),
-    });
-    lines
-}
-
-fn parts_title(has_archived: bool) -> &'static str {
-    if has_archived { "Archived or damaged parts" } else { "Damaged parts" }
-}
-
-fn add_restore_problems(lines: &mut Vec<String>, restored: &Restored, has_archived: bool) {
-    add_problems(lines, "Kept as they are", &restored.skipped);
-    let has_only_attributes = restored.warnings.count == restored.unset_attributes;
-    let title = if has_only_attributes { "Attributes not set" } else { "Warnings" };
-    add_problems(lines, title, &restored.warnings);
-    add_problems(lines, "Not restored", &restored.failed);
-    add_problems(lines, parts_title(has_archived), &restored.damaged_parts);
-
-    let cause = if has_archived { "those parts" } else { "damage" };
-    add_problems(lines, &format!("Not restored because of {cause}"), &restored.damaged);
-}
-
+/// `has_archived` says whether some of the unreadable parts are only in an archive tier.
 pub(super) fn describe_restore(
     restored: &Restored,
     manifest: &Manifest,
     destination: &Path,
     has_archived: bool,
-) -> Vec<String> {
+) -> Outcome {
     let mut lines = vec![format!(
         "Restored {} ({}) to {} from the backup of {}.",
         counted(restored.files, "file", "files"),
@@ -235,19 +108,7 @@ pub(super) fn describe_restore(
             counted(restored.unapplied_rules, "policy or quota was", "policies and quotas were");
         lines.push(format!("{rules} not set, because the destination is not in a Cairn mount."));
     }
-    add_restore_problems(&mut lines, restored, has_archived);
-    lines
-}
-
-pub(super) fn describe_drill(drilled: &Restored, has_archived: bool) -> Vec<String> {
-    let mut lines = vec![format!(
-        "Read {} ({}) of {} as a restore would, and compared them with their CIDs.",
-        counted(drilled.files, "file", "files"),
-        ByteSize(drilled.bytes),
-        printable(&drilled.id)
-    )];
-    add_restore_problems(&mut lines, drilled, has_archived);
-    lines
+    restore_outcome(lines, restored, has_archived)
 }
 
 pub(super) fn describe_prune(pruned: &Pruned) -> Vec<String> {

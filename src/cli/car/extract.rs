@@ -9,6 +9,7 @@ use cairnfs_archive::extract::{self, Options};
 use cairnfs_archive::{Archive, Step, Tolerance, Tree};
 use cairnfs_base::types::error::{Error, Result, damaged, failed, not_found, usage};
 use cairnfs_base::types::{ByteSize, FileKind, counted, printable, printable_path};
+use cairnfs_volume::protocol::outcome::restores::require_attributes;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde::Serialize;
 
@@ -17,7 +18,7 @@ use super::read::Inputs;
 use crate::cli::args::path::expand_home;
 use crate::cli::backup::args::path_in_backup;
 use crate::cli::backup::command::with_progress;
-use crate::cli::exit::{require_attributes, termination_flag};
+use crate::cli::exit::termination_flag;
 use crate::cli::output::{Output, line, print_stderr, shown};
 
 #[derive(Debug, Args)]

@@ -12,12 +12,13 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use cairnfs_volume::protocol::outcome::{Outcome, Report};
 use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::progress::Progress;
 use cairnfs_base::telemetry::repeats::take_repeat_summaries;
-use cairnfs_base::types::error::Error;
+use cairnfs_base::types::error::{Error, Result};
 
 pub(super) use cairnfs_base::types::shell_word;
 use cairnfs_base::types::{name_volume, named_path, printable};
@@ -160,6 +161,28 @@ impl Output {
         if !self.printed_json(value) {
             line(&self.advice(text));
         }
+    }
+
+    /// Prints the outcome of a change, or its `response` in JSON mode. Fails if the outcome is a
+    /// failure.
+    pub fn report(&self, response: &(impl Report + Serialize)) -> Result<()> {
+        self.outcome(response, response.outcome())
+    }
+
+    /// Like [`Output::report`], for an outcome to which the command has added its own lines.
+    pub fn outcome(&self, response: &impl Serialize, outcome: Outcome) -> Result<()> {
+        // An indented line holds a path, which is not advice whatever it contains.
+        let advised =
+            |text: &String| if text.starts_with(' ') { text.clone() } else { self.advice(text) };
+        self.lines(response, &outcome.lines.iter().map(advised).collect::<Vec<_>>());
+
+        for warning in &outcome.warnings {
+            self.note(&format!("warning: {warning}"));
+        }
+        for note in &outcome.notes {
+            self.note(note);
+        }
+        outcome.into_result()
     }
 
     /// Prints `lines`, or `value` in JSON mode.

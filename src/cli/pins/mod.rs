@@ -12,13 +12,14 @@ pub(super) mod text;
 use std::ffi::OsString;
 use std::time::SystemTime;
 
-use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::input::time::parse_time;
 use cairnfs_base::types::{ByteSize, Timestamp, grouped};
 use cairnfs_volume::protocol::operations::pins::{
     GetPinStatus, ListPins, MapPins, PinListing, PinStatus, PinsReplicated, PinsUnpinned,
     PinsVerified, ReplicatePins, Unpin, VerifyPins, What,
 };
+use cairnfs_volume::protocol::outcome::Report;
 use clap::Subcommand;
 
 use self::select::{
@@ -231,7 +232,7 @@ fn verify(
     let merge = |total: &mut PinsVerified, batch: PinsVerified| merge_verified(total, &batch);
     let total = call_in_batches(&target, selectors, output, request, merge)?;
 
-    output.lines(&total, &text::verified_lines(&total));
+    output.report(&total)?;
     if !total.waited && total.contents > 0 {
         output.note(
             "verification runs in the background; use --wait to see the result. If an unmount \
@@ -250,8 +251,7 @@ fn replicate(
     let Selection { target, selectors } = selection;
     let merge = |total: &mut PinsReplicated, batch: PinsReplicated| merge_replicated(total, &batch);
     let total = call_in_batches(&target, selectors, output, request, merge)?;
-    output.lines(&total, &[text::replicated_line(&total)]);
-    Ok(())
+    output.report(&total)
 }
 
 /// Unpins the selected paths and, with `files`, the files with the selected CIDs. At a terminal, it
@@ -266,17 +266,12 @@ fn unpin(selection: Selection, files: bool, dry_run: bool, output: &Output) -> R
     if !dry_run && is_interactive() {
         let preview = call(true)?;
         if !preview.released.is_empty() {
-            print_stderr(text::unpinned_lines(&preview).join("\n"));
+            print_stderr(preview.outcome().lines.join("\n"));
             confirm_release()?;
         }
     }
 
-    let total = call(dry_run)?;
-    output.lines(&total, &text::unpinned_lines(&total));
-    if dry_run {
-        output.note("this was a dry run: nothing was changed");
-    }
-    Ok(())
+    output.report(&call(dry_run)?)
 }
 
 /// Prints the number of files in each state, by directory.
@@ -316,15 +311,6 @@ fn resolve_prefix(
 
 /// Prints the pins that match `request`, and the cursor with which to continue.
 fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
-    if let Some(min) = request.min_size
-        && let Some(max) = request.max_size
-        && min > max
-    {
-        let min = ByteSize(min);
-        let max = ByteSize(max);
-        return Err(usage(format!("--min-size ({min}) is larger than --max-size ({max})")));
-    }
-
     let listing = fetch_pages(target, request, output)?;
     output.lines(&listing, &text::list_lines(&listing.pins));
     match (listing.examined, &listing.next) {

@@ -9,16 +9,13 @@ use cairnfs_base::types::{ByteSize, counted, grouped, printable};
 use cairnfs_metadata::{PinState, VerifyMethod};
 use cairnfs_replication::CopyStatus;
 use cairnfs_volume::protocol::operations::pins::{
-    Copy, DirectoryTotals, ListedPin, PinDetails, PinMap, PinTotals, PinsReplicated, PinsUnpinned,
-    PinsVerified, SelectedPin,
+    Copy, DirectoryTotals, ListedPin, PinDetails, PinMap, PinTotals, SelectedPin,
 };
+use cairnfs_volume::protocol::outcome::pins::join_nonzero;
 
 use crate::cli::backend::table::totals_lines as backend_totals_lines;
 use crate::cli::queue::eta;
 use crate::cli::table::Table;
-
-/// Maximum number of paths that the result of unpinning lists.
-const MAX_UNPINNED_PATHS: usize = 20;
 
 /// Formats a number of files: `1 file`, `1,200 files`.
 pub(crate) fn files(count: u64) -> String {
@@ -28,15 +25,6 @@ pub(crate) fn files(count: u64) -> String {
 /// Formats a number of copies: `1 copy`, `1,200 copies`.
 pub(crate) fn copies(count: u64) -> String {
     counted(count, "copy", "copies")
-}
-
-/// Formats a selection, which has fewer pins than files if some files are identical.
-fn describe_selection(file_count: u64, pins: u64) -> String {
-    if file_count > pins {
-        format!("{} ({} distinct)", files(file_count), grouped(pins))
-    } else {
-        files(pins)
-    }
 }
 
 /// Returns the first path of a pin and the number of other files that have it.
@@ -196,14 +184,6 @@ fn replica_lines(replicas: &[Copy], problem: &str) -> Vec<String> {
     table.lines()
 }
 
-/// Joins the counts that are not zero: `3 verified, 1 stale`.
-fn join_nonzero(counts: &[(u64, &str)]) -> String {
-    let nonzero = counts.iter().filter(|(count, _)| *count > 0);
-    let terms: Vec<String> =
-        nonzero.map(|(count, label)| format!("{} {label}", grouped(*count))).collect();
-    if terms.is_empty() { "none".into() } else { terms.join(", ") }
-}
-
 pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTotals) -> Vec<String> {
     if pins.total == 0 {
         return vec!["There are no pins yet: every file with data gets one.".into()];
@@ -258,95 +238,4 @@ pub(super) fn map_lines(map: &PinMap) -> Vec<String> {
         table.row(std::iter::once(name).chain(counts).collect());
     }
     table.lines()
-}
-
-pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
-    let selected = describe_selection(total.files, total.contents);
-    let checked_copies = total.verified + total.audited + total.repaired;
-    let summary = match (total.contents, total.waited) {
-        (0, _) => "There are no files with data to verify.".to_owned(),
-        (_, false) => format!("Started verifying {selected}."),
-        (_, true) if checked_copies == 0 => {
-            format!("Read no copies of {selected}.")
-        }
-        (_, true) => {
-            let count = copies(checked_copies);
-            let results = join_nonzero(&[
-                (total.verified, "intact"),
-                (total.audited, "passed the audit"),
-                (total.repaired, "bad and repaired"),
-            ]);
-            format!("Checked {count} of {selected}: {results}.")
-        }
-    };
-
-    let mut lines = vec![summary];
-    if total.left_out > 0 {
-        let skipped = counted(total.left_out, "recently verified copy", "recently verified copies");
-        lines.push(format!("Skipped {skipped}."));
-    }
-
-    if total.metadata_repaired > 0 {
-        let blocks = counted(total.metadata_repaired, "metadata block", "metadata blocks");
-        lines.push(format!("Repaired {blocks}."));
-    }
-    lines
-}
-
-pub(super) fn replicated_line(total: &PinsReplicated) -> String {
-    let selected = describe_selection(total.files, total.contents);
-    let already_present = total.there_before.unwrap_or(0);
-    match (&total.to, total.complete) {
-        _ if total.contents == 0 => "There are no files with data to replicate.".into(),
-        (None, None) => {
-            format!("Requested the missing copies of {selected}; --wait waits for them.")
-        }
-        (None, Some(_)) => format!("No copies of {selected} are missing."),
-        (Some(to), _) if already_present == total.contents => {
-            format!("{to} already holds {selected}.")
-        }
-        (Some(to), complete) => {
-            let verb = if complete.is_some() { "Copied" } else { "Started copying" };
-            let remark = match already_present {
-                0 => String::new(),
-                count => format!("; it already held {}", grouped(count)),
-            };
-            let count = files(total.contents.saturating_sub(already_present));
-            format!("{verb} {count} to {to}{remark}.")
-        }
-    }
-}
-
-pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
-    let verb = if total.dry_run { "Would unpin" } else { "Unpinned" };
-    let will = if total.dry_run { "would" } else { "will" };
-    let mut lines = vec![format!("{verb} {} ({}):", files(total.files), ByteSize(total.bytes))];
-    for row in total.unpinned.iter().take(MAX_UNPINNED_PATHS) {
-        let cid = row.cid.as_ref().map(|cid| format!("  {cid}")).unwrap_or_default();
-        let undo = if total.dry_run { String::new() } else { format!("  (undo: {})", row.undo) };
-        lines.push(format!("  {}{cid}{undo}", row.path));
-    }
-
-    if total.unpinned.len() > MAX_UNPINNED_PATHS {
-        let unlisted = total.unpinned.len() - MAX_UNPINNED_PATHS;
-        lines.push(format!("  and {unlisted} more; --json lists them all"));
-    }
-
-    if total.files_kept > 0 {
-        lines.push(format!(
-            "{} {will} keep several copies, which a more specific policy, a snapshot or an \
-             identical file requires.",
-            files(total.files_kept)
-        ));
-    }
-
-    let released: u64 = total.released.iter().map(|backend| backend.copies).sum();
-    if released == 0 {
-        lines.push(format!("No copies {will} be released now."));
-    } else {
-        let released = copies(released);
-        lines.push(format!("{released} {will} be released, once a remaining copy is verified:"));
-        lines.extend(backend_totals_lines("BACKEND", &total.released));
-    }
-    lines
 }

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use cairnfs_admin::policy::ignore::{parse_patterns, shown_pattern};
 use cairnfs_archive::backup::patterns::read_pattern_file;
 use cairnfs_base::types::error::{Result, failed, usage};
-use cairnfs_base::types::{ByteSize, counted, grouped};
+use cairnfs_base::types::{ByteSize, grouped};
 use cairnfs_volume::protocol::operations::policy::ignore::{
     ChangeIgnoreRules, ChangedIgnoreRules, IgnoreRule, ListIgnoreRules,
 };
+use cairnfs_volume::protocol::outcome::Report;
 use clap::{Args, Subcommand};
 
 use crate::cli::client::{Target, TargetPath};
@@ -134,8 +135,12 @@ pub(crate) fn ignore(verb: IgnoreVerb, output: &Output) -> Result<()> {
 
     let Selected { target, folder } = selected;
     let change = change_rules(&target, ChangeIgnoreRules { folder, ..request }, output)?;
-    output.lines(&change, &change_lines(&change));
-    Ok(())
+    let mut outcome = change.outcome();
+    let changed_rules = [change.added.as_slice(), &change.removed].concat();
+    if !changed_rules.is_empty() {
+        outcome.lines.extend(table(&changed_rules));
+    }
+    output.outcome(&change, outcome)
 }
 
 fn list(volume: Option<PathBuf>, output: &Output) -> Result<()> {
@@ -147,29 +152,6 @@ fn list(volume: Option<PathBuf>, output: &Output) -> Result<()> {
         output.lines(&listing, &table(&listing.rules));
     }
     Ok(())
-}
-
-fn change_lines(change: &ChangedIgnoreRules) -> Vec<String> {
-    let mut lines = Vec::new();
-    for (verb, rules) in [("Added", &change.added), ("Removed", &change.removed)] {
-        if !rules.is_empty() {
-            lines.push(format!("{verb} {}:", counted(rules.len() as u64, "rule", "rules")));
-            lines.extend(table(rules));
-        }
-    }
-
-    if lines.is_empty() {
-        lines.push("The volume has these rules already.".to_owned());
-    }
-    if change.unprotected_files > 0 {
-        let files = counted(change.unprotected_files, "file is", "files are");
-        lines
-            .push(format!("{files} no longer protected ({}).", ByteSize(change.unprotected_bytes)));
-    }
-    if change.removed.iter().any(|rule| rule.files > 0) {
-        lines.push("Files that no rule matches now are replicated in the background.".to_owned());
-    }
-    lines
 }
 
 fn table(rules: &[IgnoreRule]) -> Vec<String> {

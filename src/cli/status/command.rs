@@ -19,9 +19,7 @@ use cairnfs_replication::BackendState;
 use cairnfs_volume::file_names::{paths_at_risk, printable_once};
 use cairnfs_volume::protocol::operations::backup::{BackupRecord, TargetStatus};
 use cairnfs_volume::protocol::operations::status::history::SnapshotSaving;
-use cairnfs_volume::protocol::operations::status::report::{
-    Alarm, VolumeState, suggests_new_backend,
-};
+use cairnfs_volume::protocol::operations::status::report::{Alarm, VolumeState};
 use cairnfs_volume::protocol::operations::status::safety::{BackendCoverage, lag_text};
 use cairnfs_volume::protocol::operations::status::volume::{Location, VolumeStatus};
 use cairnfs_volume::safety::alarm_title;
@@ -172,32 +170,8 @@ impl Report<'_> {
         self.print_list("ALARM", status.alarms.iter().map(|alarm| self.describe_alarm(alarm)));
         self.print_list("CONFLICT", self.status.safety.conflicts.iter().map(conflict::describe));
 
-        let undefined = status.undefined_policies.iter().map(|name| {
-            format!(
-                "files use the policy {name}, which is not defined; their inherited policy \
-                 applies until you run {}",
-                Suggestion::cairn("policy define").arg(name).words("TEXT").on(self.dir)
-            )
-        });
-
-        let warnings = undefined.chain(self.status.safety.warnings.iter().cloned());
-        self.print_list("warning", warnings.chain(self.failure_domain_warning()));
+        self.print_list("warning", status.warnings().into_iter());
         self.print_list("note", self.status.safety.notes.iter().cloned());
-    }
-
-    /// Returns a warning if the volume has too few failure domains, unless the next step already
-    /// suggests a new backend.
-    fn failure_domain_warning(&self) -> Option<String> {
-        let VolumeStatus { places: domains, wanted_places: required_domains, next_step, .. } =
-            self.status;
-        if domains >= required_domains || next_step.as_deref().is_some_and(suggests_new_backend) {
-            return None;
-        }
-
-        Some(format!(
-            "the volume's policy needs {required_domains} failure domains and it has {domains}; \
-             add a backend on another disk (`cairn backend add URL`)"
-        ))
     }
 
     /// Without `--verbose`, leaves out the advice and whatever the verdict has said already.

@@ -93,7 +93,7 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
             }
         }
         ClusterVerb::Promote { target, node, force } => {
-            promote(&select_volume(target)?, &PromoteNode { node, force }, output)
+            output.report(&select_volume(target)?.call(&PromoteNode { node, force }, output)?)
         }
         ClusterVerb::Leave { target, node } => leave(&select_volume(target)?, node, output),
     }
@@ -110,14 +110,6 @@ fn print_status(target: &Target, output: &Output) -> Result<ClusterStatus> {
     Ok(status)
 }
 
-fn promote(target: &Target, request: &PromoteNode, output: &Output) -> Result<()> {
-    let promoted = target.call(request, output)?;
-    let leader = printable(&promoted.leader);
-    let epoch = promoted.epoch;
-    output.sentence(&promoted, &format!("Node \"{leader}\" is the leader, in epoch {epoch}."));
-    Ok(())
-}
-
 /// Removes `node` from the cluster, or this node if none is named.
 fn leave(target: &Target, node: Option<String>, output: &Output) -> Result<()> {
     if node.is_none()
@@ -127,17 +119,7 @@ fn leave(target: &Target, node: Option<String>, output: &Output) -> Result<()> {
         return forget(target, &cluster, output);
     }
 
-    let departure = target.call(&LeaveCluster { node }, output)?;
-    let consequence = match (departure.had_store, departure.is_mounted) {
-        (true, true) => " Its store is no longer used; unmount the node.",
-        (true, false) => " Its store is no longer used.",
-        (false, true) => " Its mount is now a read-only follower.",
-        (false, false) => "",
-    };
-    let text =
-        format!("Node \"{}\" has left the cluster.{consequence}", printable(&departure.node));
-    output.sentence(&departure, &text);
-    Ok(())
+    output.report(&target.call(&LeaveCluster { node }, output)?)
 }
 
 /// Makes an unmounted volume forget its cluster, which may be gone.

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use cairnfs_base::runtime::{Clock, SystemClock};
-use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::input::cid::is_cid_reference;
 use cairnfs_base::types::input::time::local_time;
 use cairnfs_base::types::{ByteSize, Timestamp, counted, printable};
@@ -19,6 +19,7 @@ use cairnfs_volume::file_names::printable_once;
 use cairnfs_volume::protocol::operations::gc::{
     CollectGarbage, GcPass, ListTrash, RestoreTrash, RestoreTrashPath, TrashPage,
 };
+use cairnfs_volume::protocol::outcome::Report;
 use clap::{Args, Subcommand};
 
 use crate::cli::args::target::MountOrVolume;
@@ -243,11 +244,7 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
         );
     }
 
-    if report.locations.iter().all(|pass| matches!(pass, GcPass::Failed { .. })) {
-        return Err(failed("no location could be scanned"));
-    }
-
-    report.unfinished.map_or(Ok(()), |text| Err(Error::new(ErrorCode::Degraded, text)))
+    report.outcome().into_result()
 }
 
 fn trash_table(page: &TrashPage) -> Table {
@@ -284,32 +281,7 @@ fn restore_path(
 ) -> Result<()> {
     let TargetPath { target, path } = Target::of_destination(source, volume.clone())?;
     let to = destination(&target, to, volume)?;
-    let restored = target.call(&RestoreTrashPath { path, to }, output)?;
-    let files = counted(restored.files, "file", "files");
-    let path = restored.path.trim_start_matches('/');
-    let mut lines = vec![format!("Restored {files} ({}) to /{path}.", ByteSize(restored.bytes))];
-    if restored.directories > 0 {
-        let directories = counted(restored.directories, "directory", "directories");
-        lines.push(format!("Created {directories}."));
-    }
-
-    if restored.existing > 0 {
-        let files = counted(restored.existing, "file exists and was", "files exist and were");
-        lines.push(format!("{files} not replaced."));
-    }
-
-    output.lines(&restored, &lines);
-    if restored.directories > 0 {
-        output.note(
-            "the trash may lack the latest changes, and has files that were deleted earlier, such \
-             as lock files; `cairn versions PATH` lists the states of one moment",
-        );
-    }
-
-    let Some(omission) = restored.omission() else { return Ok(()) };
-    let text =
-        format!("{omission}; everything else was restored\n  {}", restored.skipped.join("\n  "));
-    Err(damaged(text).with_hint("attach any backend that is missing, and restore again"))
+    output.report(&target.call(&RestoreTrashPath { path, to }, output)?)
 }
 
 /// Runs a subcommand of `cairn trash`.
@@ -354,13 +326,5 @@ fn restore_cid(
 ) -> Result<()> {
     let to = to.ok_or_else(|| usage("a CID has no name, so add the new file's path"))?;
     let TargetPath { target, path } = Target::of_destination(to, volume)?;
-    let restored = target.call(&RestoreTrash { cid: cid.to_owned(), path }, output)?;
-    let text = format!(
-        "Restored /{} ({}) with mode 600; the trash does not keep permissions.",
-        printable_once(restored.path.trim_start_matches('/')),
-        ByteSize(restored.size)
-    );
-    output.lines(&restored, &[text]);
-
-    Ok(())
+    output.report(&target.call(&RestoreTrash { cid: cid.to_owned(), path }, output)?)
 }

@@ -20,6 +20,7 @@ use cairnfs_volume::identity::Identity;
 use cairnfs_volume::owner::own_new_volume;
 use cairnfs_volume::protocol::operations::maintenance::{FetchAll, Fetched};
 use cairnfs_volume::protocol::operations::restore_points::{RestorePath, RestoredPath};
+use cairnfs_volume::protocol::outcome::Report;
 use cairnfs_volume::recovery::Recovery;
 use cairnfs_volume::recovery::held_folders::folders_below;
 use cairnfs_volume::recovery::totals::FileCount;
@@ -38,7 +39,6 @@ use crate::cli::args::time::state_selector;
 use crate::cli::client::Target;
 use crate::cli::key::passphrase::UnlockOptions;
 use crate::cli::output::{Output, line, print_repeats, print_stderr, shown};
-use crate::cli::restore::{restore_outcome, restored_lines};
 
 /// The output of `cairn recover`.
 #[derive(Serialize)]
@@ -277,7 +277,7 @@ fn summary_lines<S>(summary: &RecoveryReport<'_, S>, dir: &Path) -> Vec<String> 
         summary.checkpoint
     )];
     if let Some(restored) = summary.restored {
-        lines.extend(restored_lines(restored));
+        lines.extend(restored.outcome().lines);
     }
     lines
 }
@@ -308,7 +308,7 @@ fn check_complete(
     output: &Output,
 ) -> Result<()> {
     if let Some(restored) = restored {
-        restore_outcome(restored).map_err(|loss| recovery.unless_curable(loss))?;
+        restored.require_all_files().map_err(|loss| recovery.unless_curable(loss))?;
     }
     if let Some(state) = request.whole_state(recovery) {
         let unreadable_files = state.unreadable_files.max(count.unreadable_files);

@@ -135,8 +135,9 @@ pub struct Message {
 }
 
 impl Message {
-    /// Encodes a request. Fails if it holds a host path that is not UTF-8.
+    /// Validates and encodes a request. Fails too if it holds a host path that is not UTF-8.
     pub fn new<R: Request>(request: &R) -> Result<Self> {
+        request.validate()?;
         let Value::Object(fields) = encode(request)? else {
             return Err(failed(format!("the request `{}` is not a struct", R::NAME)));
         };

@@ -7,9 +7,20 @@
 pub mod publication;
 
 use cairnfs_archive::backup::manifest::Problems;
+use cairnfs_base::types::error::{Result, usage};
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::request::request;
+use crate::protocol::request::{Request, request};
+
+/// The newest version of the CAR format.
+pub const NEWEST_CAR_VERSION: u8 = 2;
+
+fn check_car_version(version: u8) -> Result<()> {
+    if !(1..=NEWEST_CAR_VERSION).contains(&version) {
+        return Err(usage("version must be 1 or 2"));
+    }
+    Ok(())
+}
 
 /// Writes a CAR archive of all pins that have a good replica on a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -23,7 +34,18 @@ pub struct ExportBackend {
     pub version: u8,
 }
 
-request!(ExportBackend, "backend_export", ExportedBackend, read_only);
+impl Request for ExportBackend {
+    const NAME: &'static str = "backend_export";
+    type Response = ExportedBackend;
+
+    fn validate(&self) -> Result<()> {
+        check_car_version(self.version)
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// Exports a file or directory as a CAR archive.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -46,7 +68,18 @@ pub struct Export {
     pub salvage: bool,
 }
 
-request!(Export, "export", ExportedTree, read_only);
+impl Request for Export {
+    const NAME: &'static str = "export";
+    type Response = ExportedTree;
+
+    fn validate(&self) -> Result<()> {
+        check_car_version(self.version)
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// Where an export puts modes, owners, times, extended attributes and hard links.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,14 +1,11 @@
 //! Requests and responses that list and edit directories, return CIDs and wait for replication.
-//!
-//! A listing has two types. The daemon encodes the crate-private [`FileListing`], and clients
-//! decode the same JSON as the public [`Tree`].
 
 use cairnfs_replication::WriteResult;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::pins::{ListedPin, Pin};
+use super::pins::ListedPin;
 use crate::protocol::request::{Request, request};
 
 /// Returns a page of a directory, with each entry's pin.
@@ -78,6 +75,7 @@ pub enum FileEdit {
 /// The response to [`EditFiles`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EditedFiles {
+    pub edit: FileEdit,
     pub path: String,
     /// The new path of a renamed entry.
     pub to: Option<String>,
@@ -120,10 +118,13 @@ pub struct SyncedPath {
     pub waits: Option<String>,
 }
 
-/// The response to [`ListFiles`]. Clients read it as a [`Tree`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A page of a directory listing or of search results.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Tree)]
 pub struct FileListing {
+    /// Path of the directory, relative to the volume root.
     pub path: String,
+    /// The entries, in creation order.
     pub entries: Vec<ListedEntry>,
     /// Pass this as `after` to get the next page. Null on the last page.
     pub next: Option<String>,
@@ -132,44 +133,10 @@ pub struct FileListing {
     pub total: Option<u64>,
 }
 
-/// An [`Entry`] as the response encodes it, with the keys of [`ListedPin`] in `pin`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ListedEntry {
-    pub name: String,
-    pub path: String,
-    pub href: String,
-    pub kind: String,
-    pub size: u64,
-    pub modified: String,
-    pub pin: Option<ListedPin>,
-}
-
-impl From<FileListing> for Tree {
-    fn from(FileListing { path, entries, next, .. }: FileListing) -> Self {
-        Self { path, entries: entries.into_iter().map(Entry::from).collect(), next }
-    }
-}
-
-impl From<ListedEntry> for Entry {
-    fn from(ListedEntry { name, path, href, kind, size, modified, pin }: ListedEntry) -> Self {
-        Self { name, path, href, kind, size, modified, pin: pin.map(Pin::from) }
-    }
-}
-
-/// A page of a directory listing or of search results.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Tree {
-    /// Path of the directory, relative to the volume root.
-    pub path: String,
-    /// The entries, in creation order.
-    pub entries: Vec<Entry>,
-    /// Pass this as `after` to get the next page. Null on the last page.
-    pub next: Option<String>,
-}
-
 /// A directory entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Entry {
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Entry)]
+pub struct ListedEntry {
     /// Name for display. Invalid UTF-8 is replaced.
     pub name: String,
     /// Path for display, relative to the volume root.
@@ -183,7 +150,7 @@ pub struct Entry {
     /// Modification time (RFC 3339).
     pub modified: String,
     /// The file's last committed content and its replicas. Null if the entry has no blocks.
-    pub pin: Option<Pin>,
+    pub pin: Option<ListedPin>,
 }
 
 /// The result of an SQL query.

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use cairnfs_base::types::error::{Result, usage};
 use cairnfs_replication::Collected;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::protocol::request::{Request, request};
 
@@ -38,7 +39,7 @@ impl Request for CollectGarbage {
 
     fn validate(&self) -> Result<()> {
         if self.no_grace && !self.run {
-            return Err(usage("--no-grace requires --run"));
+            return Err(usage("ignoring the grace period (no-grace) requires a real run (run)"));
         }
 
         let runs_on_one_backend = self.run && self.id.is_some();
@@ -92,7 +93,7 @@ pub struct RestoreTrashPath {
 request!(RestoreTrashPath, "trash_restore_path", RestoredFiles);
 
 /// The response to [`RestoreTrashPath`].
-#[derive(Debug, Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct RestoredFiles {
     /// The destination.
     pub path: String,
@@ -113,18 +114,11 @@ pub struct RestoredFiles {
     pub first_cause: Option<String>,
 }
 
-impl RestoredFiles {
-    /// Returns a clause that explains why files were skipped, or `None` if no cause was recorded.
-    pub fn omission(&self) -> Option<String> {
-        let files = cairnfs_base::types::counted(self.skipped_files, "file", "files");
-        let cause = self.first_cause.as_ref()?;
-        Some(format!("the content of {files} cannot be read ({cause})"))
-    }
-}
-
-/// The response to [`CollectGarbage`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The result of garbage collection.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = GcResult)]
 pub struct GcReport {
+    /// Whether the request only reported what it would delete.
     pub dry_run: bool,
     /// The grace period that applied, in seconds.
     pub grace_s: u64,
@@ -146,8 +140,9 @@ pub struct GcReport {
 }
 
 /// The result of garbage collection in one location.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
+#[schema(as = GcLocation)]
 pub enum GcPass {
     Failed {
         backend: String,
@@ -159,13 +154,15 @@ pub enum GcPass {
     Local(LocalGcPass),
     Backend {
         backend: String,
+        /// The counters, as in `cairn gc --json`.
         #[serde(flatten)]
+        #[schema(value_type = Object)]
         collected: Collected,
     },
 }
 
 /// The result of garbage collection in the local store, which has no grace period.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct LocalGcPass {
     /// Always `local`.
     pub backend: String,
@@ -188,7 +185,7 @@ pub struct LocalGcPass {
 }
 
 /// The response to [`ListTrash`].
-#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct TrashPage {
     /// Unreferenced pins in CID order.
     pub contents: Vec<TrashEntry>,
@@ -197,7 +194,7 @@ pub struct TrashPage {
 }
 
 /// An unreferenced pin that can be restored.
-#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct TrashEntry {
     pub cid: String,
     /// File size in bytes.
@@ -217,7 +214,7 @@ pub struct TrashEntry {
 }
 
 /// The response to [`RestoreTrash`].
-#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct RestoredFile {
     pub path: String,
     pub cid: String,

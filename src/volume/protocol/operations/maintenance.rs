@@ -21,12 +21,13 @@ pub struct WriteCheckpoint {
 request!(WriteCheckpoint, "checkpoint", CheckpointStatus);
 
 /// Checks the consistency of the volume.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schema(as = FsckRequest)]
 pub struct Fsck {
-    /// Repairs problems where possible.
+    /// Repairs problems where possible. The volume must not be mounted or served.
     pub repair: bool,
-    /// Rehashes every block.
+    /// Rehashes every block in the local store.
     pub deep: bool,
 }
 

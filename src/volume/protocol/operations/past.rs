@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_base::types::FileKind;
 use cairnfs_base::types::input::zoneless::ZonelessTime;
 use serde::{Deserialize, Serialize};
@@ -66,6 +67,7 @@ pub struct PreviewRestore {
     pub path: Vec<u8>,
     /// Defaults to the last state before the path's deletion.
     pub at: Option<String>,
+    pub keys: Credentials,
 }
 
 request!(PreviewRestore, "preview_restore", RestorePreview, read_only);
@@ -128,6 +130,8 @@ pub struct PastDirectory {
     /// directory did not exist then.
     pub shown_at: Option<Vec<u8>>,
     pub exists_now: bool,
+    /// Number of names in the path of the folder that the state is of. It has nothing above that.
+    pub top_depth: usize,
     pub entries: Vec<PastEntry>,
     pub next: Option<String>,
 }

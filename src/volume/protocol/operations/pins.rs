@@ -2,10 +2,9 @@
 //!
 //! A pin is the stored content of one or more identical files, together with its replicas. Requests
 //! select pins with [`What`].
-//!
-//! Some responses have two types. The daemon encodes a crate-private one, such as [`PinListing`],
-//! and clients decode the same JSON as a public one, which cannot change, such as [`PinsPage`].
 
+use cairnfs_base::types::ByteSize;
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_metadata::{PinState, VerifyMethod};
 use cairnfs_replication::{CopyStatus, ReplicationStatus};
 use serde::{Deserialize, Serialize};
@@ -40,7 +39,25 @@ pub struct ListPins {
     pub after: Option<String>,
 }
 
-request!(ListPins, "pin.list", PinListing, read_only);
+impl Request for ListPins {
+    const NAME: &'static str = "pin.list";
+    type Response = PinListing;
+
+    fn validate(&self) -> Result<()> {
+        match self.min_size.zip(self.max_size) {
+            Some((min, max)) if min > max => Err(usage(format!(
+                "the minimum size ({}) is larger than the maximum size ({})",
+                ByteSize(min),
+                ByteSize(max)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
+    }
+}
 
 /// Counts files by directory, replication state and age of verification.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -126,8 +143,8 @@ impl Request for Unpin {
     }
 }
 
-/// A pin as every response encodes it. Unlike [`Pin`], it writes `queue` even if that is null.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The stored content of one or more files, and its replicas.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct PinDetails {
     /// Root CID.
     pub cid: String,
@@ -142,7 +159,10 @@ pub struct PinDetails {
     /// Time at which the volume first stored this content (RFC 3339).
     pub created: String,
     /// Replica count relative to the policy.
+    #[schema(value_type = String, example = "at_target")]
     pub pin: PinState,
+    /// Replication status.
+    #[schema(value_type = String, example = "COMPLETE")]
     pub status: ReplicationStatus,
     /// Number of distinct replicas that count toward the policy.
     pub have: u64,
@@ -156,8 +176,9 @@ pub struct PinDetails {
     pub queue: Option<QueueRow>,
 }
 
-/// A pin and the path of a file that has it. Clients read it as a [`Pin`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A pin and the path of a file that has it.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = Pin)]
 pub struct ListedPin {
     /// The requested path, or else the path of one file with this content, if one was found.
     pub path: Option<String>,
@@ -165,29 +186,12 @@ pub struct ListedPin {
     pub details: PinDetails,
 }
 
-impl From<ListedPin> for Pin {
-    fn from(ListedPin { path, details }: ListedPin) -> Self {
-        Self {
-            cid: Some(details.cid),
-            path,
-            size: details.size,
-            files: details.files,
-            created: Some(details.created),
-            pin: Some(details.pin),
-            status: Some(details.status),
-            have: details.have,
-            target: details.target,
-            copies: details.copies,
-            missing: details.missing,
-            queue: details.queue,
-        }
-    }
-}
-
-/// The response to [`ListPins`]. Clients read it as a [`PinsPage`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A page of pins.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = PinsPage)]
 pub struct PinListing {
-    /// The matching pins. May be empty although more follow.
+    /// The matching pins. May be empty although more follow, because each page scans a bounded
+    /// number of rows.
     pub pins: Vec<ListedPin>,
     /// Number of rows scanned.
     pub examined: u64,
@@ -201,7 +205,7 @@ pub struct PinListing {
 pub enum PinStatus {
     /// The request named no pin.
     Totals(PinTotals),
-    /// The named pins, in request order. Clients read them as [`PinsOf`].
+    /// The named pins, in request order.
     Selected { pins: Vec<SelectedPin> },
 }
 
@@ -213,12 +217,20 @@ impl PinStatus {
             Self::Selected { pins } => pins,
         }
     }
+
+    /// Returns the first selected pin, unless that is a directory or a file without one.
+    pub fn into_stored(self) -> Option<ListedPin> {
+        match self.into_pins().into_iter().next()? {
+            SelectedPin::Stored(pin) => Some(*pin),
+            SelectedPin::Directory { .. } | SelectedPin::Empty { .. } => None,
+        }
+    }
 }
 
 /// The status of one path or CID.
 ///
-/// Clients decode every variant as a [`Pin`]. The variants without content therefore have the
-/// fields `cid`, `copies` and `missing` too, where `cid: ()` encodes as `null`.
+/// Every variant has the fields `cid`, `copies` and `missing`, so that a script can read them
+/// alike. `cid: ()` encodes as `null`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum SelectedPin {
@@ -270,29 +282,6 @@ pub struct DirectoryTotals {
     pub backends: Vec<BackendTotals>,
     /// Paths of the first few files that are below their target or have a damaged replica.
     pub affected_paths: Vec<String>,
-}
-
-impl From<SelectedPin> for Pin {
-    fn from(selected: SelectedPin) -> Self {
-        match selected {
-            SelectedPin::Stored(pin) => (*pin).into(),
-            SelectedPin::Directory { path, .. } => SelectedPin::empty(Some(path), false).into(),
-            SelectedPin::Empty { path, copies, missing, .. } => Self {
-                cid: None,
-                path,
-                size: 0,
-                files: 0,
-                created: None,
-                pin: None,
-                status: None,
-                have: 0,
-                target: 0,
-                copies,
-                missing,
-                queue: None,
-            },
-        }
-    }
 }
 
 /// The volume's pin, replica and queue counters.
@@ -455,64 +444,6 @@ pub struct UnpinnedPath {
     pub undo: String,
 }
 
-/// A page of pins.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PinsPage {
-    /// The matching pins. May be empty although more follow, because each page scans a bounded
-    /// number of rows.
-    pub pins: Vec<Pin>,
-    /// Number of rows scanned.
-    pub examined: u64,
-    /// Pass this as `after` to get the next page. Null on the last page.
-    pub next: Option<String>,
-}
-
-/// Pins that were requested individually.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PinsOf {
-    /// The pins, in request order.
-    pub pins: Vec<Pin>,
-}
-
-/// The stored content of one or more files, and its replicas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Pin {
-    /// Root CID. Null for an empty file, which has no blocks.
-    pub cid: Option<String>,
-    /// The requested path, or else the path of one file with this content. Null if none was found.
-    pub path: Option<String>,
-    /// Logical size in bytes.
-    #[serde(default)]
-    pub size: u64,
-    /// Number of files with this content.
-    #[serde(default)]
-    pub files: u64,
-    /// Time at which the volume first stored this content (RFC 3339).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub created: Option<String>,
-    /// Replica count relative to the policy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>, example = "at_target")]
-    pub pin: Option<PinState>,
-    /// Replication status.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>, example = "COMPLETE")]
-    pub status: Option<ReplicationStatus>,
-    /// Number of distinct replicas that count toward the policy.
-    #[serde(default)]
-    pub have: u64,
-    /// Target number of replicas.
-    #[serde(default)]
-    pub target: u64,
-    /// Existing and planned replicas.
-    pub copies: Vec<Copy>,
-    /// Describes the missing replicas and the cause. Empty if none are missing.
-    pub missing: String,
-    /// The pin's entry in the replication queue, if it is queued.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queue: Option<QueueRow>,
-}
-
 /// An existing or planned replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Copy {
@@ -551,19 +482,6 @@ pub struct QueueRow {
     pub waits: String,
 }
 
-/// A page of the replication queue, most at risk first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct QueuePage {
-    /// Total number of queued pins.
-    pub pending: u64,
-    /// Pause state of the queue and the backends.
-    pub paused: Paused,
-    /// The queued pins on this page.
-    pub items: Vec<QueuedPin>,
-    /// Pass this as `after` to get the next page. Null on the last page.
-    pub next: Option<String>,
-}
-
 /// The replication work that the user has paused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Paused {
@@ -571,18 +489,6 @@ pub struct Paused {
     pub all: bool,
     /// Ids of the paused backends.
     pub backends: Vec<String>,
-}
-
-/// A pin that is waiting for replicas.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct QueuedPin {
-    /// The pin and its replicas.
-    #[serde(flatten)]
-    pub pin: Pin,
-    /// Scheduled and running jobs.
-    pub work: Vec<Work>,
-    /// Estimated seconds until all jobs complete. Null if unknown.
-    pub eta_s: Option<u64>,
 }
 
 /// A replication job on one backend.
@@ -626,8 +532,5 @@ mod tests {
         let wire = json!({ "pins": [stored, empty] });
         let status: PinStatus = decode(wire.clone()).unwrap();
         assert_eq!(encode(&status).unwrap(), wire);
-
-        let pins: Vec<Pin> = status.into_pins().into_iter().map(Pin::from).collect();
-        assert_eq!(pins, decode::<PinsOf>(wire).unwrap().pins);
     }
 }

@@ -74,8 +74,9 @@ pub struct CancelQueued {
 
 request!(CancelQueued, "queue.cancel", PinsCancelled);
 
-/// The response to [`ListQueue`]. Clients read it as a [`QueuePage`](super::pins::QueuePage).
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A page of the replication queue, most at risk first.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = QueuePage)]
 pub struct QueueListing {
     /// Total number of queued pins.
     pub pending: u64,
@@ -85,8 +86,9 @@ pub struct QueueListing {
     pub next: Option<String>,
 }
 
-/// A queued pin. Unlike [`QueuedPin`](super::pins::QueuedPin), it has no `path` key.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A pin that is waiting for replicas.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[schema(as = QueuedPin)]
 pub struct QueueItem {
     #[serde(flatten)]
     pub details: PinDetails,

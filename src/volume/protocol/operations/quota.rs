@@ -3,10 +3,11 @@
 //! A *quota* limits the bytes or the inodes, or both, below a directory.
 
 use cairnfs_base::types::Ino;
+use cairnfs_base::types::error::{Result, usage};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::protocol::request::request;
+use crate::protocol::request::{Request, request};
 
 /// Sets a directory's quota.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -20,7 +21,17 @@ pub struct SetQuota {
     pub inodes: Option<u64>,
 }
 
-request!(SetQuota, "quota_set", Quota);
+impl Request for SetQuota {
+    const NAME: &'static str = "quota_set";
+    type Response = Quota;
+
+    fn validate(&self) -> Result<()> {
+        if self.bytes.is_none() && self.inodes.is_none() {
+            return Err(usage("no limit specified: give a size, a number of inodes or both"));
+        }
+        Ok(())
+    }
+}
 
 /// Returns the quotas that apply to a path.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_archive::copy::rules::NewerNames;
 use cairnfs_base::types::counted;
 use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::input::time::exact_local_time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -24,6 +25,9 @@ pub struct ListVersions {
     /// Lists the backups as the volume last saw them, and contacts no target.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays_local: bool,
+    /// Lists a directory only for the states in which something in it differs from the next.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub compares_directories: bool,
     #[serde(default, skip_serializing_if = "Credentials::is_empty")]
     pub keys: Credentials,
 }
@@ -155,6 +159,20 @@ pub struct ExportVersion {
 
 request!(ExportVersion, "export_version", RestoredPath, read_only);
 
+/// Writes a version of a file, or a tar archive of any other path, to a file descriptor of the
+/// client. It is for HTTP clients, and so reads no backups of other volumes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DownloadVersion {
+    pub path: Vec<u8>,
+    pub at: Option<String>,
+    pub as_tar: bool,
+    pub fd: i32,
+    pub keys: Credentials,
+}
+
+request!(DownloadVersion, "download_version", (), read_only);
+
 /// Returns the name of a restore point that has the current tree, and creates one if need be.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -189,6 +207,12 @@ pub struct Moment {
     /// The target that holds a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+}
+
+impl std::fmt::Display for Moment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", exact_local_time(&self.time), self.name)
+    }
 }
 
 impl Moment {
@@ -256,7 +280,8 @@ pub struct PathVersion {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Versions {
     pub path: String,
-    /// Oldest first; the last is the current state. A directory is listed for every moment.
+    /// Oldest first; the last is the current state. By default, a directory is listed for every
+    /// moment.
     pub versions: Vec<PathVersion>,
     /// Seconds between automatic restore points, or 0 if they are off.
     pub interval_s: u64,

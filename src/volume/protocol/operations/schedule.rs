@@ -2,7 +2,10 @@
 //!
 //! A schedule repeats a snapshot, backup, verification or drill. A *run* is one execution of it.
 
+use std::time::Duration;
+
 use cairnfs_archive::backup::schedule::ScheduleSpec;
+use cairnfs_base::types::input::duration::format_duration;
 use cairnfs_base::types::macros::named_enum;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -80,6 +83,15 @@ pub struct ScheduleRun {
     pub written_bytes: u64,
     /// The snapshot's name, the backup's ID, or the error.
     pub detail: String,
+}
+
+impl ScheduleRun {
+    pub fn duration(&self) -> String {
+        match self.duration_ms {
+            ms @ ..1000 => format!("{ms}ms"),
+            ms => format_duration(Duration::from_millis(ms)),
+        }
+    }
 }
 
 /// A run in progress.

@@ -5,14 +5,18 @@
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::request::request;
+use crate::protocol::text_or_bytes;
 
 /// Takes a snapshot of a directory.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = CreateSnapshotRequest)]
 pub struct CreateSnapshot {
-    /// Name of the snapshot. Defaults to the current time.
+    /// Name of the snapshot (default: the current time).
     pub name: Option<String>,
-    /// Path of the directory relative to the volume root, or empty for the root.
+    /// Directory relative to the volume root (default: the root).
+    #[serde(default, deserialize_with = "text_or_bytes::path")]
+    #[schema(value_type = String)]
     pub path: Vec<u8>,
 }
 
@@ -67,7 +71,12 @@ pub struct HoldSnapshot {
     pub held: bool,
 }
 
-request!(HoldSnapshot, "snapshot.hold", Snapshot);
+request!(HoldSnapshot, "snapshot.hold", HeldSnapshot);
+
+/// The response to [`HoldSnapshot`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct HeldSnapshot(pub Snapshot);
 
 /// A snapshot and the size of its tree.
 #[derive(Debug, Clone, Serialize, Deserialize, utoipa::ToSchema)]

@@ -7,6 +7,7 @@
 //! The reports count pins.
 
 use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, usage};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -31,6 +32,13 @@ impl Request for Heal {
     const NAME: &'static str = "heal";
     type Response = HealReport;
 
+    fn validate(&self) -> Result<()> {
+        if self.off_machine && (self.backend.is_some() || self.path.is_some()) {
+            return Err(usage("off_machine cannot be combined with backend or path"));
+        }
+        Ok(())
+    }
+
     fn is_open_to_user_tokens(&self) -> bool {
         self.path.is_none() && !self.off_machine
     }
@@ -46,7 +54,7 @@ pub struct Trim {
 
 impl Request for Trim {
     const NAME: &'static str = "trim";
-    type Response = HealReport;
+    type Response = TrimReport;
 
     fn is_open_to_user_tokens(&self) -> bool {
         true
@@ -89,6 +97,11 @@ pub struct HealReport {
     /// Pins that cannot be healed, by reason.
     pub cannot: Vec<BlockedPins>,
 }
+
+/// The result of a trim.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct TrimReport(pub HealReport);
 
 /// Pins that cannot be healed for the same reason.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

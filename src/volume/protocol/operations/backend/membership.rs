@@ -48,12 +48,13 @@ impl Request for SetBackend {
 }
 
 /// Tests a backend by writing, reading and deleting a block.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Tested)]
 pub struct TestBackend {
-    /// URL of the backend.
+    /// URL of the backend, as for adding it.
     pub url: String,
-    /// Initializes the backend if it does not exist, as adding it would.
+    /// Also tests a location that is not a backend yet, and leaves it as it was.
     #[serde(default)]
     pub make: bool,
 }
@@ -182,6 +183,10 @@ pub struct ChangedBackend {
     /// Number of pins whose placement was planned again. Absent if the URL did not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents_considered: Option<u64>,
+    /// Present if the change has put it in the failure domain of this other location.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub same_place_as: Option<BackendId>,
     /// Present if a backend has stopped getting every file: which one, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,

@@ -5,6 +5,7 @@
 //! can make no more progress.
 
 use cairnfs_base::types::BackendId;
+use cairnfs_base::types::error::{Result, usage};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -80,6 +81,13 @@ impl ReplaceBackend {
 
 request!(ReplaceBackend, "backend_replace", MigrationReport);
 
+fn refuse_stopping_a_preview(dry_run: bool, stop: bool) -> Result<()> {
+    if dry_run && stop {
+        return Err(usage("dry_run and stop are mutually exclusive"));
+    }
+    Ok(())
+}
+
 /// Moves replicas from fuller backends to emptier ones.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -95,6 +103,10 @@ pub struct Rebalance {
 impl Request for Rebalance {
     const NAME: &'static str = "backend_rebalance";
     type Response = RebalanceReport;
+
+    fn validate(&self) -> Result<()> {
+        refuse_stopping_a_preview(self.dry_run, self.stop)
+    }
 
     fn is_read_only(&self) -> bool {
         self.dry_run
@@ -119,13 +131,17 @@ pub struct Migrate {
     pub wait: bool,
     /// Only reports what would move.
     pub dry_run: bool,
-    /// Stops the migration.
+    /// Stops the migration. Without `path`, it stops the one of any path.
     pub stop: bool,
 }
 
 impl Request for Migrate {
     const NAME: &'static str = "migrate";
     type Response = MigrationReport;
+
+    fn validate(&self) -> Result<()> {
+        refuse_stopping_a_preview(self.dry_run, self.stop)
+    }
 
     fn is_read_only(&self) -> bool {
         self.dry_run

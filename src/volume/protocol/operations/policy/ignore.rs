@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::protocol::request::request;
+use crate::protocol::text_or_bytes;
 
 /// Lists the ignore rules.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -14,14 +15,18 @@ pub struct ListIgnoreRules {}
 request!(ListIgnoreRules, "ignore_list", IgnoreRules, read_only);
 
 /// Adds and removes ignore rules.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schema(as = ChangeIgnoreRulesRequest)]
 pub struct ChangeIgnoreRules {
     /// The directory of the rules. Without one, rules are added to the root, and removed from the
     /// one directory that has them.
+    #[serde(deserialize_with = "text_or_bytes::optional_path")]
+    #[schema(value_type = Option<String>)]
     pub folder: Option<Vec<u8>>,
-    /// Lines in the syntax of gitignore(5).
+    /// Patterns to add, in the syntax of gitignore(5).
     pub add: Vec<String>,
+    /// Patterns to remove.
     pub remove: Vec<String>,
     /// Allows a change that ends the protection of files.
     pub confirmed: bool,

@@ -12,12 +12,6 @@ use crate::protocol::request::request;
 /// The command that a status suggests if the volume needs another backend.
 pub const ADD_BACKEND: &str = "backend add";
 
-/// Returns whether the `next_step` of a status suggests [`ADD_BACKEND`]. The API has that step only
-/// as text.
-pub fn suggests_new_backend(next_step: &str) -> bool {
-    next_step.contains(ADD_BACKEND)
-}
-
 /// Returns the volume's status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -184,6 +178,26 @@ pub struct Move {
     pub stays: BTreeMap<String, u64>,
     /// Number of pins that cannot be moved yet, by reason.
     pub waits: BTreeMap<String, u64>,
+}
+
+impl Move {
+    /// Says where the copies go, as in `from a to b`.
+    pub fn route(&self) -> String {
+        match (&self.from, &self.to) {
+            (Some(from), Some(to)) => format!("from {from} to {to}"),
+            _ => "to emptier backends".to_owned(),
+        }
+    }
+
+    /// Returns the old and the new backend, if the job replaces one.
+    pub fn replacement(&self) -> Option<(&str, &str)> {
+        self.from.as_deref().zip(self.to.as_deref()).filter(|_| self.kind == "replace")
+    }
+
+    /// Returns whether the job has moved nothing, and has found nothing to move.
+    pub fn is_idle(&self) -> bool {
+        self.left == 0 && self.moved == 0 && self.waits.is_empty()
+    }
 }
 
 /// Storage usage and cost of the volume.

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use cairnfs_backends::encryption::state::EncryptionState;
+use cairnfs_base::types::{Suggestion, printable};
 use cairnfs_replication::BackendState;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::history::HistorySpace;
 use super::report::{
-    Alarm, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts, QueueCounts, VolumeState,
+    ADD_BACKEND, Alarm, CacheUse, Capacity, Checkpoint, Memory, Month, Move, PinCounts,
+    QueueCounts, VolumeState,
 };
 use super::safety::Safety;
 use super::scrub::ScrubStatus;
@@ -87,6 +89,33 @@ impl VolumeStatus {
     /// unplugged, and not yet overdue.
     pub fn awaits_disk(&self) -> bool {
         self.safety.awaits_disk
+    }
+
+    /// Returns what is amiss in the configuration, each with its remedy.
+    pub fn warnings(&self) -> Vec<String> {
+        let undefined = self.undefined_policies.iter().map(|name| {
+            format!(
+                "files use the policy {}, which is not defined; their inherited policy applies until \
+                 you run {}",
+                printable(name),
+                Suggestion::cairn("policy define").arg(name).words("TEXT")
+            )
+        });
+        let warnings = undefined.chain(self.safety.warnings.iter().cloned());
+        warnings.chain(self.failure_domain_warning()).collect()
+    }
+
+    /// Returns a warning if the volume has too few failure domains, unless the next step already
+    /// suggests a new backend.
+    fn failure_domain_warning(&self) -> Option<String> {
+        let is_suggested = self.next_step.as_ref().is_some_and(|step| step.contains(ADD_BACKEND));
+        (self.places < self.wanted_places && !is_suggested).then(|| {
+            format!(
+                "the volume's policy needs {} failure domains and it has {}; add a backend on \
+                 another disk (`cairn backend add URL`)",
+                self.wanted_places, self.places
+            )
+        })
     }
 }
 
